@@ -50,7 +50,7 @@ impl Building for LevelBuilding {
     }
 
     fn keep(&mut self) -> u32 {
-        self.values.settle();
+        self.values.install();
         self.kept = true;
         self.number
     }

@@ -69,8 +69,10 @@ pub fn mend(state: &dyn State, relocate: &mut Relocate<'_>, give: &mut Give<'_>)
     let rows: Vec<Vec<u8>> = relocations.iter().map(|change| change.row.clone()).collect();
     if !rows.is_empty() {
         writer.sync()?;
+        // Until rows name the new file a sweep would take it for dead.
+        let relocated = relocate(relocations);
         writer.settle();
-        relocate(relocations)?;
+        relocated?;
         rows.iter().for_each(|row| values.settle_damaged(row, None));
     }
     Ok(rows.len())
@@ -84,6 +86,8 @@ pub type Relocate<'a> = dyn FnMut(Vec<Relocation>) -> Result<()> + 'a;
 pub struct SpaceFacts {
     /// The first segment that the log needs.
     pub first_segment: u32,
+    /// [`super::values::Values::installs`] at a moment when the state was the live one.
+    pub installs: u64,
     /// So many bytes may be dead however little there is.
     pub slack: u64,
     /// Much was removed: all rows are looked at, which else happens only if it is worth while.
@@ -95,7 +99,7 @@ pub struct SpaceFacts {
 /// Gives space back, until `stopped`. False if there was none to give. Errors: those of the disk, and of `relocate`.
 pub fn run(
     state: &dyn State,
-    SpaceFacts { first_segment, slack, mut removed, tight }: SpaceFacts,
+    SpaceFacts { first_segment, installs, slack, mut removed, tight }: SpaceFacts,
     relocate: &mut Relocate<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
@@ -103,7 +107,7 @@ pub fn run(
     let mut given = false;
     loop {
         let values = state.values();
-        let mut files = values.settled(first_segment)?;
+        let mut files = values.settled(first_segment, installs)?;
         let unnamed = values.never_named(&files);
         if !unnamed.is_empty() {
             files.retain(|file, _| !unnamed.contains(file));

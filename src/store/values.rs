@@ -57,6 +57,8 @@ struct Files {
     next: u32,
     /// Files that no row names yet, because an index is being filled.
     filling: BTreeSet<u32>,
+    /// See [`Values::installs`].
+    installs: u64,
     /// The first segment that was begun since the start, and those from there on in which a value was left.
     begun: u32,
     named: BTreeSet<u32>,
@@ -286,13 +288,23 @@ impl Values {
         lock(&self.files).looked = (all, alive);
     }
 
-    /// The files that may have died, with their lengths: all but segments from `first_segment` on, and those that fill an index.
-    pub(super) fn settled(&self, first_segment: u32) -> Result<BTreeMap<u32, u64>> {
-        // Before the names are read: a file that is made behind that is not among them.
-        let filling = lock(&self.files).filling.clone();
+    /// How many indexes were filled and kept since the start.
+    pub fn installs(&self) -> u64 {
+        lock(&self.files).installs
+    }
+
+    /// The files that may have died, with their lengths: all but segments from `first_segment` on, and those that fill an index. None
+    /// once there were more than so many `installs`: the caller's index knows nothing of the new one's files.
+    pub(super) fn settled(&self, first_segment: u32, installs: u64) -> Result<BTreeMap<u32, u64>> {
         let broken = |cause| failed(&*self.disk, "read", "", cause);
+        // In this order: a file is noted as filling before it has a name, and an install is counted before its files are not.
+        let names = self.disk.list().map_err(broken)?;
+        let filling = lock(&self.files).filling.clone();
         let mut settled = BTreeMap::new();
-        for number in self.disk.list().map_err(broken)?.iter().filter_map(|name| number(name)) {
+        if self.installs() != installs {
+            return Ok(settled);
+        }
+        for number in names.iter().filter_map(|name| number(name)) {
             if (number < first_segment || number >= FIRST) && !filling.contains(&number) {
                 let length = self.open(number).and_then(|file| file.length()).map_err(broken)?;
                 settled.insert(number, length);
@@ -410,6 +422,12 @@ impl ValueWriter {
         synced.map_err(|cause| failed(&*self.values.disk, "write", "", cause))
     }
 
+    /// As [`ValueWriter::settle`], for an index that is about to take the place of the live one.
+    pub fn install(&mut self) {
+        lock(&self.values.files).installs += 1;
+        self.settle();
+    }
+
     /// Rows name these files from here on, or will after the next start.
     pub fn settle(&mut self) {
         let mut files = lock(&self.values.files);
@@ -435,9 +453,9 @@ impl Drop for ValueWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::doubles::{Disk as Simulated, Random};
+    use crate::store::doubles::{Disk as Simulated, MemoryGenerations, Random};
     use crate::store::keys;
-    use crate::store::log::{LogWrite, RaftLog as _, SegmentLog};
+    use crate::store::log::{LogWrite, RaftLog as _, SegmentLog, planted};
     use crate::store::reclaim::{Relocation, SpaceFacts, relocated_as as relocated, run};
     use crate::store::record::{Meta, Record, checksum, encode, placed};
     use crate::store::state::{Batch, Building as _, Generations as _, State, View, Visit};
@@ -460,6 +478,10 @@ mod tests {
         GoneBeforeFlush,
         /// A value that was written anew takes the place of a newer one.
         OverwritesNewer,
+        /// A sweep of the old index goes on while a new one is installed.
+        SweepBesideInstall,
+        /// Frames that a file had before it was used again count.
+        FormerLife,
     }
 
     /// A state that does not flush.
@@ -507,18 +529,47 @@ mod tests {
         state.write(&rows)
     }
 
+    /// Installs a copy of all rows. A sweep that began before has its turn after each step.
+    fn install(
+        log: &mut SegmentLog,
+        generations: &mut MemoryGenerations,
+        bug: Bug,
+    ) -> Result<Arc<dyn State>> {
+        let (old, first_segment) = (generations.live(), log.first_segment());
+        let before = old.values().installs();
+        let sweep = || {
+            let installs = if bug == Bug::SweepBesideInstall { old.values().installs() } else { before };
+            let look = SpaceFacts { first_segment, installs, slack: 1 << 40, removed: true, tight: false };
+            run(&*old, look, &mut |_| Ok(()), &|| false)
+        };
+        let mut rows = Batch::default();
+        for row in old.first_rows(keys::ALL.0, keys::ALL.1, usize::MAX)? {
+            let value = old.get(&row)?.unwrap();
+            rows.put(row.clone(), old.values().whole(&row, &value)?.into_owned());
+        }
+        let mut built = generations.begin()?;
+        built.write(&rows).and(sweep())?;
+        built.finish().and(sweep())?;
+        let generation = Some(built.keep());
+        sweep()?;
+        log.write(LogWrite { generation, ..LogWrite::default() }).and(sweep())?;
+        Ok(generations.switch(built))
+    }
+
     /// Writes, overwrites and removes values through the log, gives space back, and dies now and then, on a disk that loses what was
     /// not synced. Returns how many values were written anew. Errors: a value is wrong or gone.
     fn live(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
         let mut random = Random::new(seed);
         let mut rows = Batch::default();
         rows.put(keys::COUNTERS_ROW.to_vec(), vec![0; 16]);
+        planted::SAME_SALT.set(bug == Bug::FormerLife);
         let disk = Simulated::new(seed, ConfState::default(), &rows);
         disk.ignore_syncs_of(if bug == Bug::UnsyncedValues { ".values" } else { "-" });
         disk.ignore_equal_writes(bug == Bug::TrustedPages);
         let (mut model, mut moved): (Model<u8, Vec<u8>>, u64) = (Model::new(), 0);
         for life in 0..8 {
-            let (mut log, generations) = disk.try_open().map_err(|error| format!("life {life}: {error}"))?;
+            let (mut log, mut generations) =
+                disk.try_open().map_err(|error| format!("life {life}: {error}"))?;
             let state = generations.live();
             let applied = keys::applied_of(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap().0;
             if applied > log.last_index() {
@@ -535,6 +586,10 @@ mod tests {
                     return Err(format!("life {life}: key {key} has another value"));
                 }
             }
+            let state = match random.up_to(3) {
+                0 => install(&mut log, &mut generations, bug).map_err(|error| error.to_string())?,
+                _ => state,
+            };
             match random.up_to(3) {
                 0 => disk.fail_at(20 + random.up_to(200) as u64),
                 _ => disk.crash_at(20 + random.up_to(200) as u64),
@@ -559,6 +614,7 @@ mod tests {
                 log.cut(log.last_index())?;
                 let look = SpaceFacts {
                     first_segment: log.first_segment(),
+                    installs: state.values().installs(),
                     slack: 1000,
                     removed: random.up_to(1) == 0,
                     tight: random.up_to(3) == 0,
@@ -588,10 +644,48 @@ mod tests {
             (Bug::TrustedPages, "pages of a failed sync"),
             (Bug::GoneBeforeFlush, "files that go too early"),
             (Bug::OverwritesNewer, "newer values that are overwritten"),
+            (Bug::SweepBesideInstall, "a sweep beside an install"),
+            (Bug::FormerLife, "frames of a former life"),
         ] {
             let found = (0..1000).find_map(|seed| Some((seed, live(seed, bug).err()?)));
             println!("{name}: {:?}", found.unwrap_or_else(|| panic!("{name}: not found in 1000 seeds")));
         }
+    }
+
+    /// A disk on which something happens just before its files are listed.
+    struct Racing(Arc<dyn Disk>, Mutex<Option<ValueWriter>>);
+
+    impl Disk for Racing {
+        fn list(&self) -> io::Result<Vec<String>> {
+            lock(&self.1).as_mut().map_or(Ok(()), ValueWriter::begin).and(self.0.list())
+        }
+        fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+            self.0.create(name)
+        }
+        fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+            self.0.open(name)
+        }
+        fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+            self.0.rename(from, to)
+        }
+        fn remove(&self, name: &str) -> io::Result<()> {
+            self.0.remove(name)
+        }
+        fn sync(&self) -> io::Result<()> {
+            self.0.sync()
+        }
+        fn path(&self, name: &str) -> std::path::PathBuf {
+            self.0.path(name)
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_begun_while_a_sweep_looks_is_not_dead() {
+        let (_, generations) = Simulated::new(2, ConfState::default(), &Batch::default()).open();
+        let disk = Arc::new(Racing(generations.live().values().disk.clone(), Mutex::default()));
+        let values = Arc::new(Values::new(disk.clone(), 4096, 0).unwrap());
+        *lock(&disk.1) = Some(values.writer());
+        assert_eq!(values.settled(0, 0).unwrap(), Model::new());
     }
 
     #[test]
@@ -604,7 +698,13 @@ mod tests {
         let changes = vec![(keys::record(b"A"), Some(record(&[7; 3000])))];
         building.write(&Batch { changes }).unwrap();
         let before = count();
-        let look = SpaceFacts { first_segment: log.first_segment(), slack: 0, removed: true, tight: false };
+        let look = SpaceFacts {
+            first_segment: log.first_segment(),
+            installs: 0,
+            slack: 0,
+            removed: true,
+            tight: false,
+        };
         run(&*state, look, &mut |_| Ok(()), &|| false).unwrap();
         assert_eq!(count(), before);
         drop(building);

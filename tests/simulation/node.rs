@@ -474,6 +474,7 @@ impl<M: Subject> Node<M> {
         let rows = up.member.state();
         let look = reclaim::SpaceFacts {
             first_segment: up.member.core().log().first_segment(),
+            installs: rows.values().installs(),
             slack: sys.between(0, 4000),
             removed: sys.one_in(2),
             tight: sys.one_in(3),

@@ -162,7 +162,9 @@ where
         *rests = Some(Instant::now() + FOREVER);
         drop(rests);
         let slack = if tight { reclaim::SLACK / 16 } else { reclaim::SLACK };
-        let (state, look) = (member.state(), reclaim::SpaceFacts { first_segment, slack, removed, tight });
+        let state = member.state();
+        let installs = state.values().installs();
+        let look = reclaim::SpaceFacts { first_segment, installs, slack, removed, tight };
         let (shared, rests_until) = (self.inbox.shared.clone(), self.reclaiming.rests_until.clone());
         let mut relocate = self.relocate();
         spawn("reclaim", move || {

@@ -108,6 +108,8 @@ impl Head {
 
 /// What the first checksum of a frame begins with.
 pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> u32 {
+    #[cfg(test)]
+    let segment = if super::planted::SAME_SALT.get() { 0 } else { segment };
     let place = [&secret.to_le_bytes()[..], &segment.to_le_bytes(), &offset.to_le_bytes()].concat();
     crc32c::crc32c(&place)
 }

@@ -92,3 +92,16 @@ pub trait RaftLog: Send {
     /// entries cannot pass for a torn end then.
     fn seal(&mut self) -> Result<()>;
 }
+
+/// Bugs that a test plants for its own thread, to show that it would find them.
+#[cfg(test)]
+pub(super) mod planted {
+    use std::cell::Cell;
+
+    thread_local! {
+        /// All segments have the same salt.
+        pub static SAME_SALT: Cell<bool> = const { Cell::new(false) };
+        /// A frame that is not whole is the end, whatever follows it.
+        pub static ALWAYS_TORN: Cell<bool> = const { Cell::new(false) };
+    }
+}

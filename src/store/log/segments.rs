@@ -334,6 +334,8 @@ impl SegmentLog {
         end: u32,
         length: u32,
     ) -> io::Result<Option<u32>> {
+        #[cfg(test)]
+        let length = if super::planted::ALWAYS_TORN.get() { 0 } else { length };
         let (mut offset, mut bytes) = (end.saturating_add(BLOCK as u32), Vec::new());
         while offset < length {
             bytes.resize(SCANNED, 0);
@@ -422,12 +424,14 @@ impl SegmentLog {
         };
         let result = self.write_frame(&facts, entries);
         self.settle(result)?;
-        (self.busy, self.sealed) = (true, entries.is_empty());
+        self.busy = true;
         self.syncs += 1;
         Ok(())
     }
 
     fn write_frame(&mut self, facts: &Facts, entries: &[Entry]) -> io::Result<()> {
+        // Also a frame without entries says what would be missed: a vote, a cut, the live index.
+        self.sealed = false;
         let mut buffer = std::mem::take(&mut self.buffer);
         let Some(segment) = self.segments.back_mut() else { return Err(io::ErrorKind::NotFound.into()) };
         let (number, offset) = (segment.number, segment.end);

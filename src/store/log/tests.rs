@@ -411,3 +411,23 @@ fn what_was_written_survives_crashes_at_every_step_also_of_a_start() {
     let found = (0..300).filter(|seed| !survives(*seed, true)).count();
     assert!(found > 100, "only {found} seeds see a disk that ignores syncs");
 }
+
+/// True if a log loses synced entries without a word, after a bit of its newest segment has rotted.
+fn loses_to_rot(seed: u64) -> bool {
+    let (mut random, mut model) = (Random::new(seed), Model::default());
+    let disk = Disk::new(seed, ConfState::default(), &Batch::default());
+    let (mut log, _) = disk.open();
+    (0..20).for_each(|_| step(&mut log, &mut model, &mut random).unwrap());
+    log.close().unwrap();
+    disk.crash(random.draw());
+    disk.rot_newest(".log", &mut random);
+    let found = disk.try_open().and_then(|(log, _)| Model::of(&log));
+    found.is_ok_and(|found| found != model)
+}
+
+#[test]
+fn rot_is_not_taken_for_a_torn_end_and_the_planted_bug_is_found() {
+    assert_eq!((0..2000).find(|seed| loses_to_rot(*seed)), None);
+    super::planted::ALWAYS_TORN.set(true);
+    assert!((0..2000).any(loses_to_rot));
+}

@@ -93,6 +93,18 @@ impl Files {
     }
 }
 
+impl Disk {
+    /// Flips a synced bit near the beginning of a sector, where frames begin, in the last file whose name ends like this.
+    pub fn rot_newest(&self, end: &str, random: &mut Random) {
+        let Files { files, names, .. } = &mut self.lock().files;
+        let (_, number) = names.iter().rfind(|(name, _)| name.ends_with(end)).expect("such a file");
+        let file = files.get_mut(number).expect("its bytes");
+        let at = random.up_to(file.durable.len() / SECTOR - 1) * SECTOR + random.up_to(63);
+        file.durable[at] ^= 1 << random.up_to(7);
+        file.cached[at] = file.durable[at];
+    }
+}
+
 /// The files as a process sees them until the next crash.
 pub(super) struct MemoryFiles {
     pub(super) disk: Disk,

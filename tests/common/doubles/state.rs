@@ -140,7 +140,7 @@ impl Building for MemoryBuilding {
     }
 
     fn keep(&mut self) -> u32 {
-        self.values.settle();
+        self.values.install();
         self.kept = true;
         self.state.number
     }
