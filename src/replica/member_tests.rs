@@ -5,6 +5,7 @@ use super::*;
 use crate::cluster::slots::SlotTable;
 use crate::replica::command::{Command, Condition, Put, Reply, Request};
 use crate::replica::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS};
+use crate::replica::golden;
 use crate::replica::keyspace::{Keyspace, initial_rows};
 use crate::replica::snapshot::{self, Offer};
 use crate::store::doubles::{Disk, MemoryGenerations};
@@ -32,10 +33,12 @@ struct Group {
     members: BTreeMap<u64, Subject>,
     /// Who is cut off from everybody.
     cut: BTreeSet<u64>,
-    /// Who asks for the rows of a snapshot and gets none.
+
     /// Which messages are lost.
     lose: fn(&BTreeMap<u64, Subject>, &Message) -> bool,
     mail: Vec<Message>,
+    /// What was delivered, but for heartbeats.
+    script: Vec<String>,
     offers: BTreeMap<u64, Offer>,
     replies: Vec<(Ticket, Result<Reply>)>,
     reads: Vec<(Ticket, Result<()>)>,
@@ -50,6 +53,7 @@ impl Group {
             cut: BTreeSet::new(),
             lose: |_, _| false,
             mail: Vec::new(),
+            script: Vec::new(),
             offers: BTreeMap::new(),
             replies: Vec::new(),
             reads: Vec::new(),
@@ -115,6 +119,7 @@ impl Group {
                     && !(self.lose)(&self.members, &message)
                     && let Some(member) = self.members.get_mut(&message.to)
                 {
+                    self.script.extend(line_of(&message));
                     member.step(self.now, message);
                 }
             }
@@ -362,4 +367,67 @@ fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
     group.ticks_until(|group| group.leads(2) && group.lease(2) > group.now);
     group.put(2, 9);
     assert!(matches!(group.answered(9), Some(Ok(_))));
+}
+
+fn line_of(message: &Message) -> Option<String> {
+    let Message { from, to, term, index, commit, msg_type, reject, .. } = message;
+    let entries: String =
+        message.entries.iter().map(|it| format!(" entry {}@{}", it.index, it.term)).collect();
+    let kind = format!("{msg_type:?}").replace("Msg", "");
+    let more = match &kind[..] {
+        "Heartbeat" | "HeartbeatResponse" => return None,
+        _ if *reject => " rejected".into(),
+        "Append" => format!("{entries} commit {commit}"),
+        "AppendResponse" if *index > 0 => format!(" synced {index}"),
+        _ => String::new(),
+    };
+    Some(format!("{from} -> {to}  term {term}  {kind}{more}"))
+}
+
+impl Group {
+    /// One paragraph of a golden script: what happens, the messages, and where everybody stands then.
+    fn tell(&mut self, what: &str, happen: impl FnOnce(&mut Group)) -> String {
+        self.script = vec![format!("# {what}")];
+        happen(self);
+        for (ticket, reply) in self.replies.drain(..) {
+            self.script.push(format!("client {ticket} hears {:?}", reply.map_err(|error| error.kind())));
+        }
+        for (id, member) in &self.members {
+            let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());
+            let applied = member.machine().position().index;
+            self.script
+                .push(format!("    member {id}: {role:?}, term {term}, log to {last}, applied {applied}"));
+        }
+        self.script.join("\n") + "\n\n"
+    }
+}
+
+#[test]
+fn golden_election_and_recovery() {
+    let mut group = Group::grown(3);
+    let mut text = group
+        .tell("A put is answered when a majority has synced it. An entry is INDEX@TERM.", |it| it.put(1, 1));
+    group.cut.insert(1);
+    text +=
+        &group.tell("The leader is cut off. It logs another put, and cannot answer it.", |it| it.put(1, 2));
+    text += &group.tell(
+        "Followers campaign, anew after a split vote. The winner commits an empty entry.",
+        |it| {
+            it.ticks_until(|it| it.leads(2) || it.leads(3));
+        },
+    );
+    golden("election", &text);
+    let leader = if group.leads(2) { 2 } else { 3 };
+    let mut text =
+        group.tell("After election.txt: the group goes on without member 1.", |it| it.put(leader, 3));
+    group.cut.clear();
+    text += &group.tell(
+        "Member 1 is back. Its last entry is replaced; that client hears that nothing was written.",
+        |it| {
+            it.ticks_until(|it| {
+                it.members[&1].machine().position() == it.members[&leader].machine().position()
+            });
+        },
+    );
+    golden("recovery", &text);
 }

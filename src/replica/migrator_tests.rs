@@ -19,6 +19,8 @@ struct Group {
     rows: Rows,
     machine: Keyspace,
     clock: u64,
+    /// The steps of migrations that it applied.
+    steps: Vec<MigrationStep>,
 }
 
 impl Group {
@@ -26,7 +28,7 @@ impl Group {
         let rows = Rows::default();
         rows.write(&keyspace::initial_rows(slots).unwrap()).unwrap();
         let machine = Keyspace::load(&rows).unwrap();
-        Group { rows, machine, clock }
+        Group { rows, machine, clock, steps: Vec::new() }
     }
 
     fn apply(&mut self, request: Request) -> Reply {
@@ -52,6 +54,7 @@ impl Group {
     }
 
     fn step(&mut self, step: MigrationStep) -> Reply {
+        self.steps.push(step.clone());
         self.apply(Request { id: None, command: Command::Migration(step) })
     }
 
@@ -579,3 +582,32 @@ mod promoted;
 
 #[path = "migrator_late_tests.rs"]
 mod late;
+
+#[test]
+fn golden_migration() {
+    let mut pair = Pair { lossy: false, ..Pair::new(1) };
+    (0..8).for_each(|_| pair.write());
+    pair.order(1, SlotSet::all());
+    let mut text = String::from(
+        "# All slots move while a client writes. Each line is an entry in the log of one group. Never do both serve.\n",
+    );
+    while pair.source.published().migrations.done() != 1 || pair.source.published().migrations.has_leftovers()
+    {
+        pair.act();
+        let steps = [("source", pair.source.steps.pop()), ("target", pair.target.steps.pop())];
+        for (group, step) in steps.into_iter().filter_map(|(group, step)| Some((group, step?))) {
+            let step = match step {
+                MigrationStep::Import(it) => {
+                    let of = if matches!(it.at, TransferPosition::Copy(_)) { "the copy" } else { "changes" };
+                    format!("Import {} rows of {of}{}", it.rows.len(), it.last.map_or("", |_| ", the last"))
+                }
+                step => format!("{step:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
+            };
+            let [source, target] = [&pair.source, &pair.target]
+                .map(|it| it.published().serves(0).map_or_else(|error| error.kind().word(), |()| "serves"));
+            text += &format!("{group}: {step:<38} source {source:<7} target {target}\n");
+            pair.write();
+        }
+    }
+    crate::replica::golden("migration", &text);
+}

@@ -125,3 +125,13 @@ pub use crate::store::identity::{Identity, Role};
 pub use crate::store::inspect;
 pub use crate::store::keys::database_prefix;
 pub use crate::store::record::{Meta, PART, Parts, Record, checksum};
+
+/// Compares what a test saw with `tests/golden/NAME.txt`; `GOLDEN=write cargo test --lib golden` writes the files anew.
+#[cfg(test)]
+fn golden(name: &str, text: &str) {
+    let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var("GOLDEN").is_ok_and(|what| what == "write") {
+        std::fs::write(&path, text).unwrap();
+    }
+    assert!(std::fs::read_to_string(&path).unwrap() == text, "{path} would be:\n{text}");
+}
