@@ -7,7 +7,7 @@ SECONDS ?= 600
 TORTURE_MINUTES ?= 15
 DATA = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
 
-.PHONY: help demo test check fix build trained install uninstall simulate fuzz bench torture million setup deny redis-tests clients
+.PHONY: help demo test check fix build trained install uninstall simulate fuzz bench torture million setup deny redis-tests clients deb page openapi upgrade machines
 
 help:
 	@echo 'make demo             a master and a worker to play with, until Ctrl-C'
@@ -17,12 +17,17 @@ help:
 	@echo 'make build            the release binary, target/release/catstore'
 	@echo 'make trained          the faster one, built by what a load shows about it; a quarter of an hour'
 	@echo 'make install          into PREFIX=$(PREFIX)/bin; with TRAINED=1 the faster one'
+	@echo 'make deb              a Debian package of the faster one, in target/'
 	@echo 'make uninstall        takes it out again; leaves the data and says where it is'
 	@echo 'make simulate         the simulation with SEEDS=$(SEEDS) new seeds; SEED=N replays one'
 	@echo 'make torture          kills, stops and cuts by chance for TORTURE_MINUTES=$(TORTURE_MINUTES), on processes'
 	@echo 'make million          leaders die while half of a million keys move'
 	@echo 'make redis-tests      Redis'\'' own tests of what catstore speaks of its protocol'
 	@echo 'make clients          real Redis clients and caches, each doing its main job'
+	@echo 'make openapi          holds /openapi.json against a running node'
+	@echo 'make page             the page in Chromium; PICTURES=docs renews its screenshot'
+	@echo 'make upgrade          from the release before to this build, node by node under load'
+	@echo 'make machines         the recipe for three machines in network namespaces; as root'
 	@echo 'make fuzz             each fuzz target for SECONDS=$(SECONDS)'
 	@echo 'make bench            measures the trained one against Redis and etcd, draws curves, writes docs/benchmarks.md; 20 minutes'
 
@@ -72,14 +77,19 @@ trained: setup
 	@echo 'built target/trained/catstore'
 
 install: $(if $(filter 1,$(TRAINED)),trained,build)
-	@mkdir -p '$(DESTDIR)$(PREFIX)/bin'
 	@target="$$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"; \
-	install -s -m 755 $(if $(filter 1,$(TRAINED)),target/trained/catstore,"$$target/release/catstore") '$(DESTDIR)$(PREFIX)/bin/catstore'
+	packaging/install $(if $(filter 1,$(TRAINED)),target/trained/catstore,"$$target/release/catstore") '$(DESTDIR)$(PREFIX)'
 	@echo 'installed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@case ":$$PATH:" in *:'$(PREFIX)/bin':*) ;; *) echo 'note: $(PREFIX)/bin is not on your PATH' ;; esac
 
+deb: trained
+	@scripts/setup deb
+	@packaging/deb target/trained/catstore
+
 uninstall:
 	@rm -f '$(DESTDIR)$(PREFIX)/bin/catstore'
+	@share='$(DESTDIR)$(PREFIX)/share'; rm -f "$$share"/man/man1/catstore.1 "$$share"/man/man1/catstore-*.1 \
+	    "$$share/bash-completion/completions/catstore" "$$share/zsh/site-functions/_catstore" "$$share/fish/vendor_completions.d/catstore.fish"
 	@echo 'removed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@if [ -d "$(DATA)" ]; then \
 	    echo "left: your data in $(DATA):"; ls "$(DATA)"; echo "to remove it too: rm -r '$(DATA)'"; \
@@ -104,6 +114,26 @@ redis-tests: setup
 
 clients: setup
 	@scripts/clients
+
+# The binary as the tests build it: `cargo build` would choose other features of some libraries, and build these again.
+TESTED = $(CURDIR)/target/debug/catstore
+.PHONY: tested
+tested: setup
+	@$(CARGO) test --locked --quiet --no-run --test processes
+
+openapi: tested
+	@CATSTORE='$(TESTED)' scripts/openapi
+
+page: tested
+	@scripts/setup page
+	@"$$(scripts/python-tool playwright==1.66.1)/python" tests/page/page.py '$(TESTED)' $(PICTURES)
+
+machines: tested
+	@scripts/setup machines
+	@tests/machines.sh '$(TESTED)'
+
+upgrade: setup
+	@scripts/upgrade $(BEFORE)
 
 fuzz: setup
 	@scripts/fuzz '$(SECONDS)'

@@ -9,6 +9,7 @@
 //! | [`store`] | LevelDB and the Raft log on disk; keys, records, generations |
 //! | [`cluster`] | slots, the topology, the documents that describe a cluster; no I/O |
 //! | [`error`] | one error type that says what the caller does next |
+//! | [`tls`], [`reload`] | the calling side of TLS; files that may be replaced while a process runs |
 //! | [`stderr`] | standard error of a node, which never waits for its reader |
 //! | [`system`] | what the system gives a process: memory and threads |
 //!
@@ -25,6 +26,7 @@ pub mod cluster;
 #[cfg(feature = "server")]
 pub mod cmd;
 pub mod error;
+pub mod reload;
 #[cfg(feature = "server")]
 pub mod replica;
 #[cfg(feature = "server")]
@@ -34,3 +36,4 @@ pub mod stderr;
 #[cfg(feature = "server")]
 pub mod store;
 pub mod system;
+pub mod tls;

@@ -12,13 +12,15 @@ use std::path::Path;
 /// Room, and the other rooms that it may name.
 const ARROWS: &[(&str, &[&str])] = &[
     ("main", &["cmd", "error", "stderr"]),
-    ("cmd", &["client", "server", "cluster", "error", "stderr", "system"]),
-    ("client", &["cluster", "error", "system"]),
-    ("server", &["replica", "cluster", "error", "stderr", "system"]),
+    ("cmd", &["client", "server", "cluster", "error", "reload", "stderr", "system"]),
+    ("client", &["cluster", "error", "system", "tls"]),
+    ("server", &["replica", "cluster", "error", "stderr", "system", "reload", "tls"]),
     ("replica", &["store", "cluster", "error", "system"]),
     ("store", &["cluster", "error", "system"]),
     ("cluster", &["error"]),
     ("system", &["error"]),
+    ("tls", &["error", "reload"]),
+    ("reload", &["error"]),
     ("error", &[]),
     ("stderr", &[]),
 ];
@@ -35,7 +37,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("actix_http", &["server"]),
     ("actix_service", &["server"]),
     ("awc", &["server"]),
-    ("ureq", &["client", "server"]),
+    ("ureq", &["client", "server", "tls"]),
     ("clap", &["cmd", "main"]),
 ];
 

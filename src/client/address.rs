@@ -16,7 +16,7 @@ pub fn parse_address(text: &str) -> Result<String> {
     match digits.parse::<u16>() {
         Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
         _ => Err(Error::new(Kind::Usage, format!("{text:?} is not an address"))
-            .hint("write 3000, host:3000, [::1]:3000 or http://host:3000; catstore speaks plain HTTP")),
+            .hint("write 3000, host:3000, [::1]:3000 or http://host:3000; for TLS add --ca FILE")),
     }
 }
 

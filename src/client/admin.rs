@@ -151,6 +151,11 @@ impl Client {
         }
     }
 
+    /// Tells the node that a backup is read; one that does not hear it lets go of the rows after a minute.
+    pub fn end_backup(&self, backup: &BackupView) {
+        let _ = self.ask_node(&backup.node, Method::DELETE, &format!("/internal/backup/{}", backup.id));
+    }
+
     /// The address of worker `index`.
     fn worker(&self, index: u32) -> Result<String> {
         let address = self.view().worker(index).map(|(_, member)| member.address.clone());

@@ -11,8 +11,8 @@ use std::sync::mpsc::{channel, sync_channel};
 use std::thread;
 use ureq::http::Method;
 
-/// So many bytes are read and written at once: as many as `ureq` has at a time.
-const PIECE: usize = 128 << 10;
+/// So many bytes are read and written at once. Whole pieces cost a file system less than those that the network brings.
+const PIECE: usize = 512 << 10;
 /// So many pieces wait for the writer.
 const PIECES: usize = 4;
 /// A value may break off so often, and once more for each of its MiB that came.
@@ -179,13 +179,14 @@ impl Download<'_> {
             let read = loop {
                 let mut piece = to_fill.try_recv().unwrap_or_default();
                 piece.resize(PIECE, 0);
-                match self.next(&mut piece) {
-                    Ok(length) => piece.truncate(length),
-                    Err(error) => break Err(error),
+                let (mut length, mut read) = (0, Ok(PIECE));
+                while length < PIECE && matches!(read, Ok(1..)) {
+                    read = self.next(&mut piece[length..]).inspect(|count| length += count);
                 }
+                piece.truncate(length);
                 // A writer that has failed takes no more, and says why.
-                if piece.is_empty() || filled.send(piece).is_err() {
-                    break Ok(());
+                if filled.send(piece).is_err() || length < PIECE {
+                    break read.map(drop);
                 }
             };
             drop(filled);

@@ -3,11 +3,14 @@
 use super::{Client, MAX_HELD};
 use crate::cluster::view::Problem;
 use crate::error::{Error, Kind, Result};
+use crate::tls::{Authorities, connector};
 use std::io::{self, Read};
 use std::net::ToSocketAddrs;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::{Method, Request as HttpRequest, Response, StatusCode};
+use ureq::unversioned::resolver::DefaultResolver;
 use ureq::{Agent, AsSendBody, Body, Timeout};
 
 /// Which cluster a request is for, and which one answered it.
@@ -83,7 +86,7 @@ impl From<Error> for AttemptError {
 }
 
 /// The connections of a client.
-pub(super) fn agent() -> Agent {
+pub(super) fn agent(authorities: Option<&Arc<Authorities>>) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -95,7 +98,7 @@ pub(super) fn agent() -> Agent {
         .timeout_per_write(Some(PROGRESS))
         .max_idle_connections(8 * IDLE)
         .max_idle_connections_per_host(IDLE);
-    config.build().into()
+    Agent::with_parts(config.build(), connector(authorities), DefaultResolver::default())
 }
 
 impl Client {
@@ -270,6 +273,8 @@ fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duratio
         | ureq::Error::Timeout(Timeout::Connect) => {
             return unreachable(address, error);
         }
+        // A refused handshake: the node lives, and was sent nothing.
+        ureq::Error::Other(why) => return Error::new(Kind::Unreachable, format!("{address}: {why}")).into(),
         ureq::Error::Io(cause) if CONNECTING.contains(&cause.kind()) => return unreachable(address, error),
         ureq::Error::Timeout(Timeout::RecvResponse | Timeout::PerRead) => {
             format!("{address} did not answer within {} s", waited.as_secs_f64().ceil())

@@ -28,8 +28,10 @@ pub use upload::ReadSeek;
 pub use values::{Condition, PutOptions, Scan, Stored, Value};
 
 use crate::error::{Error, Kind, Result};
+use crate::tls::Authorities;
 use retry::{Notice, SessionPool};
 use routes::Routes;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use ureq::Agent;
@@ -58,6 +60,7 @@ pub struct Client {
 /// How to make a [`Client`].
 pub struct Builder {
     nodes: String,
+    ca: Option<PathBuf>,
     client: Client,
 }
 
@@ -65,6 +68,12 @@ impl Builder {
     /// The token that every request carries.
     pub fn token(mut self, token: Option<String>) -> Builder {
         self.client.token = token;
+        self
+    }
+
+    /// Speaks TLS, and only to nodes that an authority in this PEM file vouches for. The file may be replaced while the client lives.
+    pub fn ca(mut self, file: Option<PathBuf>) -> Builder {
+        self.ca = file;
         self
     }
 
@@ -83,10 +92,14 @@ impl Builder {
 
     /// Finds the cluster, within the time of a read.
     ///
-    /// Errors: [`Kind::Usage`] for an address or a token that is none; [`Kind::Unreachable`] if no node answers.
+    /// Errors: [`Kind::Usage`] for an address, a token or a file of authorities that is none; [`Kind::Unreachable`] if no node answers.
     pub fn connect(self) -> Result<Client> {
-        let mut client = self.client;
-        client.seeds = self.nodes.split(',').map(parse_address).collect::<Result<_>>()?;
+        let Builder { mut nodes, ca, mut client } = self;
+        if let Some(file) = ca {
+            client.agent = http::agent(Some(&Authorities::open(&file)?));
+            nodes = nodes.replace("https://", "");
+        }
+        client.seeds = nodes.split(',').map(parse_address).collect::<Result<_>>()?;
         let visible = |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
         if !client.token.as_ref().is_none_or(visible) {
             return Err(Error::new(Kind::Usage, "the token is empty or not of visible ASCII characters"));
@@ -114,7 +127,7 @@ impl Client {
     /// The same with options.
     pub fn builder(nodes: &str) -> Builder {
         let client = Client {
-            agent: http::agent(),
+            agent: http::agent(None),
             token: None,
             seeds: Vec::new(),
             deadline: Duration::from_secs(30),
@@ -122,6 +135,6 @@ impl Client {
             routes: Mutex::default(),
             sessions: SessionPool::default(),
         };
-        Builder { nodes: nodes.to_owned(), client }
+        Builder { nodes: nodes.to_owned(), ca: None, client }
     }
 }

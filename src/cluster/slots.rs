@@ -2,13 +2,13 @@
 //! Redis Cluster specification ("Key distribution model", "Hash tags"), so that its clients can route here.
 
 use super::migrations::{SlotSet, Span};
-use crc::{CRC_16_XMODEM, Crc};
+use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
 
 /// The number of slots of a cluster.
 pub const SLOTS: u16 = 16384;
 
-const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 /// The slot of `key`, in `0..SLOTS`.
 pub fn slot(key: &[u8]) -> u16 {

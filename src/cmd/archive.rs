@@ -3,8 +3,9 @@
 //! last member is [`INDEX`]: an archive without it is not whole.
 
 use crate::error::{Error, Kind, Result};
-use crate::server::params::UNKNOWN;
-use serde::{Deserialize, Serialize};
+use crate::server::params::{UNKNOWN, decode};
+use serde::Serialize;
+use std::cell::Cell;
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use tar::{Builder, EntryType, Header};
@@ -24,7 +25,7 @@ const ENCODING: &str = "SCHILY.xattr.user.encoding";
 
 /// What an archive says of a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct ArchiveMember {
     /// The key.
     pub key: Vec<u8>,
     /// The content type, and in a second line the content encoding; empty if there is none.
@@ -38,15 +39,17 @@ pub struct Member {
 }
 
 /// What the last member says: how much there is.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Index {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct ArchiveIndex {
     /// The number of keys.
     pub keys: u64,
     /// The bytes of their values.
     pub bytes: u64,
+    /// The CRC-32 of all bytes of the archive before this document.
+    pub crc32: u32,
 }
 
-impl Member {
+impl ArchiveMember {
     /// A checksum of all that matters; `value` is the CRC-32 of the value.
     fn check(&self, value: u32) -> String {
         let mut sum = crc32fast::Hasher::new();
@@ -60,25 +63,54 @@ impl Member {
 
 /// An archive that is being written.
 pub struct ArchiveWriter<W: Write> {
-    tar: Builder<W>,
+    /// Where it is written to.
+    pub writer: W,
     /// What is in it.
-    pub index: Index,
+    pub index: ArchiveIndex,
+}
+
+impl<W: Write> Write for ArchiveWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.index.crc32 = extend(self.index.crc32, bytes);
+        self.writer.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.writer.flush()
+    }
+}
+
+/// Keeps the CRC-32 of all that was read.
+struct SummingReader<'a, R>(R, &'a Cell<u32>);
+
+impl<R: Read> Read for SummingReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|count| self.1.set(extend(self.1.get(), &buffer[..*count])))
+    }
+}
+
+fn extend(sum: u32, bytes: &[u8]) -> u32 {
+    let mut sum = crc32fast::Hasher::new_with_initial(sum);
+    sum.update(bytes);
+    sum.finalize()
+}
+
+impl ArchiveIndex {
+    /// What stands behind the header of the last member: one block of JSON, and the two empty ones that end a tar.
+    fn tail(&self) -> Vec<u8> {
+        [format!("{:511}\n", serde_json::json!(self).to_string()).as_bytes(), &[0; 1024]].concat()
+    }
 }
 
 impl<W: Write> ArchiveWriter<W> {
     /// An archive without members.
     pub fn new(writer: W) -> ArchiveWriter<W> {
-        ArchiveWriter { tar: Builder::new(writer), index: Index::default() }
+        ArchiveWriter { writer, index: ArchiveIndex::default() }
     }
 
-    /// Where it is written to.
-    pub fn writer(&mut self) -> &mut W {
-        self.tar.get_mut()
-    }
-
-    /// Begins a member, whose value has the CRC-32 `checksum`. All its bytes go to [`ArchiveWriter::writer`], then comes
+    /// Begins a member, whose value has the CRC-32 `checksum`. All its bytes are written, then comes
     /// [`ArchiveWriter::end`].
-    pub fn begin(&mut self, member: &Member, checksum: u32) -> io::Result<()> {
+    pub fn begin(&mut self, member: &ArchiveMember, checksum: u32) -> io::Result<()> {
         let name = file_name(&member.key);
         let (content_type, encoding) =
             member.content_type.split_once('\n').unwrap_or((&member.content_type, ""));
@@ -95,7 +127,9 @@ impl<W: Write> ArchiveWriter<W> {
             (CHECK, &check),
         ];
         let said = records.iter().filter(|(_, text)| !text.is_empty());
-        self.tar.append_pax_extensions(said.map(|(name, text)| (*name, text.as_bytes())))?;
+        let mut pax = Builder::new(Vec::new());
+        pax.append_pax_extensions(said.map(|(name, text)| (*name, text.as_bytes())))?;
+        self.write_all(pax.get_ref())?;
         self.head(&name, member.size, member.modified)
     }
 
@@ -109,54 +143,42 @@ impl<W: Write> ArchiveWriter<W> {
         header.set_size(size);
         header.set_mtime(modified);
         header.set_cksum();
-        self.tar.append(&header, io::empty())
+        self.write_all(header.as_bytes())
     }
 
     /// Ends a member of `size` bytes.
     pub fn end(&mut self, size: u64) -> io::Result<()> {
-        self.index = Index { keys: self.index.keys + 1, bytes: self.index.bytes + size };
-        self.pad(size)
-    }
-
-    /// Members are as long as whole blocks of 512 bytes.
-    fn pad(&mut self, size: u64) -> io::Result<()> {
-        self.writer().write_all(&[0; 512][..(size.next_multiple_of(512) - size) as usize])
+        self.index.keys += 1;
+        self.index.bytes += size;
+        // Members are as long as whole blocks.
+        self.write_all(&[0; 512][..(size.next_multiple_of(512) - size) as usize])
     }
 
     /// Ends the archive.
     pub fn finish(mut self, modified: u64) -> io::Result<W> {
-        let index = serde_json::to_vec(&self.index)?;
-        self.head(INDEX, index.len() as u64, modified)?;
-        self.writer().write_all(&index)?;
-        self.pad(index.len() as u64)?;
-        self.tar.into_inner()
+        self.head(INDEX, 512, modified)?;
+        self.writer.write_all(&self.index.tail()).map(|()| self.writer)
     }
 }
 
 /// Reads all members of an archive. `take` gets each with its value, which it has to read to its end; then it is given the checksum of
-/// what it read, and answers whether that is right by [`Checked`].
+/// what it read, and answers whether that is right by [`MemberReader`].
 ///
 /// Errors: `Damaged` if the archive is cut, changed, or none of ours; those of `take`.
 pub fn read(
     reader: impl Read,
-    mut take: impl FnMut(&Member, &mut Checked<'_>) -> Result<()>,
-) -> Result<Index> {
+    mut take: impl FnMut(&ArchiveMember, &mut MemberReader<'_>) -> Result<()>,
+) -> Result<ArchiveIndex> {
     let broken = |error: io::Error| damaged(&format!("it breaks off, or is no tar: {error}"));
-    let (mut archive, mut found) = (tar::Archive::new(reader), Index::default());
+    let sum = Cell::new(0);
+    let (mut archive, mut found) = (tar::Archive::new(SummingReader(reader, &sum)), ArchiveIndex::default());
     for entry in archive.entries().map_err(broken)? {
         let mut entry = entry.map_err(broken)?;
         let (name, size) = (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), entry.size());
         if name == INDEX {
-            let index = serde_json::from_reader::<_, Index>(entry);
-            return match index.is_ok_and(|index| index == found) {
-                true => Ok(found),
-                false => Err(damaged(&format!(
-                    "{} keys are in it, and its last member says otherwise",
-                    found.keys
-                ))),
-            };
+            break;
         }
-        let (mut member, mut check) = (Member { size, ..Member::default() }, String::new());
+        let (mut member, mut check) = (ArchiveMember { size, ..ArchiveMember::default() }, String::new());
         let wrong = || damaged(&format!("what it says of {name} is not readable"));
         let (mut key, mut encoding) = (name.clone(), String::new());
         for record in entry.pax_extensions().map_err(broken)?.into_iter().flatten() {
@@ -176,17 +198,20 @@ pub fn read(
         if check.is_empty() {
             return Err(damaged(&format!("{name} has no checksum: this is no backup of catstore")));
         }
-        member.key = decode(&key).ok_or_else(wrong)?;
+        member.key = decode(key.as_bytes()).map_err(|_| wrong())?;
         member.content_type += &encoding;
-        let mut value = Checked { reader: &mut entry, sum: crc32fast::Hasher::new(), check, name, size };
+        let mut value = MemberReader { reader: &mut entry, sum: crc32fast::Hasher::new(), check, name, size };
         take(&member, &mut value)?;
-        found = Index { keys: found.keys + 1, bytes: found.bytes + size };
+        found = ArchiveIndex { keys: found.keys + 1, bytes: found.bytes + size, ..found };
     }
-    Err(damaged("it is cut off: its last member is missing"))
+    found.crc32 = sum.get();
+    let mut tail = found.tail();
+    archive.into_inner().read_exact(&mut tail).map_err(|_| damaged("it is cut off: its end is missing"))?;
+    if tail == found.tail() { Ok(found) } else { Err(damaged("it does not match the checksum at its end")) }
 }
 
 /// The value of a member.
-pub struct Checked<'a> {
+pub struct MemberReader<'a> {
     reader: &'a mut dyn Read,
     sum: crc32fast::Hasher,
     check: String,
@@ -195,9 +220,9 @@ pub struct Checked<'a> {
     size: u64,
 }
 
-impl Checked<'_> {
+impl MemberReader<'_> {
     /// Errors: `Damaged` unless all was read, and is what was written with `member`.
-    pub fn check(&self, member: &Member) -> Result<()> {
+    pub fn check(&self, member: &ArchiveMember) -> Result<()> {
         if self.size > 0 {
             return Err(damaged(&format!("it breaks off within {}", self.name)));
         }
@@ -208,7 +233,7 @@ impl Checked<'_> {
     }
 }
 
-impl Read for Checked<'_> {
+impl Read for MemberReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.reader.read(buffer)?;
         self.sum.update(&buffer[..count]);
@@ -222,7 +247,7 @@ fn damaged(why: &str) -> Error {
 }
 
 /// The content type of a member, as a put takes it.
-pub fn content_type(member: &Member) -> String {
+pub fn content_type(member: &ArchiveMember) -> String {
     match member.content_type.strip_prefix('\n') {
         None if !member.content_type.is_empty() => member.content_type.clone(),
         encoding => format!("{UNKNOWN}{}", encoding.map(|it| format!("\n{it}")).unwrap_or_default()),
@@ -264,33 +289,22 @@ fn encode(key: &[u8]) -> String {
     name
 }
 
-fn decode(name: &str) -> Option<Vec<u8>> {
-    let mut parts = name.split('%');
-    let mut key = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        key.push(u8::from_str_radix(digits, 16).ok()?);
-        key.extend_from_slice(rest.as_bytes());
-    }
-    Some(key)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn archive(members: &[(Member, Vec<u8>)]) -> Vec<u8> {
+    fn archive(members: &[(ArchiveMember, Vec<u8>)]) -> Vec<u8> {
         let mut archive = ArchiveWriter::new(Vec::new());
         for (member, value) in members {
             archive.begin(member, crc32fast::hash(value)).unwrap();
-            archive.writer().extend_from_slice(value);
+            archive.write_all(value).unwrap();
             archive.end(member.size).unwrap();
         }
         archive.finish(0).unwrap()
     }
 
-    fn read_all(archive: &[u8]) -> Result<Vec<(Member, Vec<u8>)>> {
+    fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveMember, Vec<u8>)>> {
         let mut members = Vec::new();
         read(archive, |member, value| {
             let mut bytes = Vec::new();
@@ -302,7 +316,7 @@ mod tests {
         Ok(members)
     }
 
-    fn some() -> Vec<(Member, Vec<u8>)> {
+    fn some() -> Vec<(ArchiveMember, Vec<u8>)> {
         let long = [b"long/".repeat(700), vec![0xff]].concat();
         [&b"A"[..], b"user/1 %", b"..", b"\xff\xdb\x01\n", &long, "é".repeat(90).as_bytes()]
             .iter()
@@ -312,7 +326,7 @@ mod tests {
                 let content_type = ["", "a/b", "a/b\ngzip", "\ngzip"][number % 4].to_owned();
                 let expires = (number % 2 == 0).then_some(1 << 40);
                 let size = value.len() as u64;
-                (Member { key: key.to_vec(), content_type, expires, size, modified: 0 }, value)
+                (ArchiveMember { key: key.to_vec(), content_type, expires, size, modified: 0 }, value)
             })
             .collect()
     }
@@ -332,7 +346,7 @@ mod tests {
             (b"5%", "5%25"),
             (b"\xff\n", "%FF%0A"),
         ] {
-            assert_eq!((file_name(key), decode(name)), (name.to_owned(), Some(key.to_vec())));
+            assert_eq!((file_name(key), decode(name.as_bytes()).ok()), (name.to_owned(), Some(key.to_vec())));
         }
         let [one, two] = [b'a', b'b'].map(|end| file_name(&[b"x".repeat(300), vec![end]].concat()));
         assert!(one.len() == LONGEST && two.len() == LONGEST && one != two, "{one}");
@@ -341,28 +355,26 @@ mod tests {
     #[test]
     fn a_cut_is_seen_everywhere() {
         let whole = archive(&some());
-        // Behind the last member come two empty blocks.
-        for length in (0..whole.len() - 1024 - 512).step_by(97) {
+
+        for length in (0..whole.len()).step_by(97) {
             assert_eq!(read_all(&whole[..length]).unwrap_err().kind(), Kind::Damaged, "{length}");
         }
     }
 
     #[test]
-    fn a_flipped_bit_changes_nothing_or_is_seen() {
+    fn a_flipped_bit_is_seen_everywhere() {
         let whole = archive(&some());
         for bit in (0..8 * whole.len()).step_by(13) {
             let mut rotten = whole.clone();
             rotten[bit / 8] ^= 1 << (bit % 8);
-            if let Ok(members) = read_all(&rotten) {
-                assert_eq!(members, some(), "bit {bit}");
-            }
+            assert_eq!(read_all(&rotten).unwrap_err().kind(), Kind::Damaged, "bit {bit}");
         }
     }
 
     proptest! {
         #[test]
         fn keys_come_back(key in prop::collection::vec(any::<u8>(), 1..200)) {
-            prop_assert_eq!(decode(&encode(&key)), Some(key));
+            prop_assert_eq!(decode(encode(&key).as_bytes()).ok(), Some(key));
         }
 
         #[test]

@@ -1,7 +1,7 @@
 //! `catstore backup FILE`: all keys as an archive, while everybody reads and writes; each group as of one moment. `catstore restore FILE`
 //! puts them into any cluster.
 
-use super::archive::{self, ArchiveWriter, Checked, Index, Member};
+use super::archive::{self, ArchiveIndex, ArchiveMember, ArchiveWriter, MemberReader};
 use super::options::{ClientArgs, bytes};
 use super::{get, output, progress, signals, text};
 use crate::client::{Client, MAX_KEY, PutOptions};
@@ -11,16 +11,18 @@ use crate::cluster::view::BackupView;
 use crate::error::{Advice, Error, Kind, Result};
 use crate::server::backup::{BackupRow, before_keys, before_parts, read_chunk};
 use crate::server::database_prefix;
-use crate::system::at_once_while;
+use crate::server::params::LONGEST_TTL;
+use crate::system::{at_once_while, yield_to_others};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
 
 /// So often a group is read anew, because its leader went away.
 const BREAKS: usize = 5;
@@ -61,7 +63,32 @@ pub struct RestoreArgs {
 }
 
 /// An archive on its way to a file.
-type Archive = ArchiveWriter<BufWriter<File>>;
+type Archive = ArchiveWriter<BufWriter<PacedFile>>;
+
+/// Leaves processors and disk to the cluster: each piece is synced at once, because one sync of gigabytes at the end stalls the log of a
+/// worker on the same disk for seconds; and then it rests for as long as the piece took.
+struct PacedFile {
+    file: File,
+    since: Instant,
+}
+
+impl Write for PacedFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write_all(bytes)?;
+        match self.file.sync_data() {
+            // A pipe.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            synced => synced?,
+        }
+        std::thread::sleep(self.since.elapsed().min(Duration::from_millis(50)));
+        self.since = Instant::now();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 impl Args {
     /// Writes the archive.
@@ -80,7 +107,7 @@ impl Args {
             _ => Ok(target),
         });
         let target = target.map_err(unwritable(&name))?;
-        let (file, beside) = get::beside(&target).map_err(unwritable(&name))?;
+        let (file, beside) = get::beside(&target, 0o600).map_err(unwritable(&name))?;
         signals::remove_when_ended(&beside)?;
         let file = self.write(file, true, &name)?;
         file.sync_all().map_err(unwritable(&name))?;
@@ -92,13 +119,19 @@ impl Args {
     /// Writes all groups to `file`. What came of one whose leader went away is taken back, if the file `is_ours`.
     fn write(&self, file: File, is_ours: bool, name: &str) -> Result<File> {
         let client = self.client.client()?;
+        yield_to_others();
+        let file = PacedFile { file, since: Instant::now() };
         let (mut archive, mut breaks) = (ArchiveWriter::new(BufWriter::with_capacity(1 << 20, file)), 0);
         let mut missing = SlotSet::all();
         while !missing.is_empty() {
             let before = archive.index;
-            archive.writer().flush().map_err(unwritable(name))?;
-            let place =
-                if is_ours { archive.writer().stream_position().map_err(unwritable(name))? } else { 0 };
+
+            archive.flush().map_err(unwritable(name))?;
+            let place = if is_ours {
+                archive.writer.get_mut().file.stream_position().map_err(unwritable(name))?
+            } else {
+                0
+            };
             match self.write_group(&client, &mut archive, &missing, name) {
                 Ok(slots) => missing = missing.minus(&slots),
                 Err(error) => {
@@ -110,9 +143,9 @@ impl Args {
                     }
                     log::info!("a group is read anew: {error}");
                     if is_ours {
-                        let writer = archive.writer();
-                        let back =
-                            writer.seek(SeekFrom::Start(place)).and_then(|_| writer.get_ref().set_len(place));
+                        archive.flush().map_err(unwritable(name))?;
+                        let file = &mut archive.writer.get_mut().file;
+                        let back = file.seek(SeekFrom::Start(place)).and(file.set_len(place));
                         back.map_err(unwritable(name))?;
                         archive.index = before;
                     }
@@ -121,8 +154,8 @@ impl Args {
                 }
             }
         }
-        let Index { keys, bytes } = archive.index;
-        let file = archive.finish(now_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?));
+        let ArchiveIndex { keys, bytes, .. } = archive.index;
+        let file = archive.finish(now_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.file));
         let file = file.map_err(unwritable(name))?;
         output::remark(format!("{name}: {}, {}", text::plural(keys, "key"), text::bytes(bytes)));
         Ok(file)
@@ -139,40 +172,49 @@ impl Args {
         let (prefix, view) = (bytes(&self.prefix), client.view());
         let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
         let group = owner.ok_or_else(|| Error::new(Kind::NoWorker, "no worker stores keys yet"))?;
-        let backup = client.begin_backup(group)?;
+        let (backup, now) = (client.begin_backup(group)?, now_ms());
+
+        let mut rows = BackupRows { client, backup: &backup, rows: VecDeque::new(), next: None };
         let slots = missing.minus(&missing.minus(&backup.slots));
         if slots.is_empty() {
             return Err(Error::new(Kind::Moved, "slots changed hands").hint("try again in a moment"));
         }
         let bar = progress::bar(&format!("group {group}"), backup.bytes);
-        let next = Some(before_keys(prefix));
-        let mut rows = BackupRows { client, backup: &backup, rows: VecDeque::new(), next };
+
         let mut long = BTreeMap::new();
-        while let Some(BackupRow::Key(key, record)) = rows.next_if(|row| matches!(row, BackupRow::Key(..)))? {
-            let (meta, slot) = (&record.meta, slot(&key));
-            if !key.starts_with(prefix) && key.as_slice() > prefix {
-                break;
+        // A prefix holds in each database of the Redis protocol; without one a single pass finds all keys.
+        for database in 0..if prefix.is_empty() { 1 } else { 16 } {
+            let prefix = &[&database_prefix(database), prefix].concat()[..];
+            (rows.rows, rows.next) = (VecDeque::new(), Some(before_keys(prefix)));
+            while let Some(BackupRow::Key(key, record)) =
+                rows.next_if(|row| matches!(row, BackupRow::Key(..)))?
+            {
+                let (meta, slot) = (&record.meta, slot(&key));
+                if !key.starts_with(prefix) && key.as_slice() > prefix {
+                    break;
+                }
+                let is_gone = meta.expires.is_some_and(|at| at <= backup.clock);
+                if is_gone || !slots.contains(slot) || !key.starts_with(prefix) {
+                    continue;
+                }
+                let (size, modified) = (meta.size, meta.modified / 1000);
+                let member = ArchiveMember {
+                    key,
+                    content_type: meta.content_type.clone(),
+                    modified,
+                    // The group's clock need not be the time of day.
+                    expires: meta.expires.map(|at| now + (at - backup.clock)),
+                    size,
+                };
+                if let Some(parts) = meta.parts {
+                    long.insert((slot, parts.upload), (member, meta.checksum));
+                    continue;
+                }
+                let written = archive.begin(&member, meta.checksum);
+                let written = written.and_then(|()| archive.write_all(record.value()));
+                written.and_then(|()| archive.end(size)).map_err(unwritable(name))?;
+                bar.inc(size);
             }
-            let is_gone = meta.expires.is_some_and(|at| at <= backup.clock);
-            if is_gone || !slots.contains(slot) || !key.starts_with(prefix) {
-                continue;
-            }
-            let (size, modified) = (meta.size, meta.modified / 1000);
-            let member = Member {
-                key,
-                content_type: meta.content_type.clone(),
-                modified,
-                expires: meta.expires,
-                size,
-            };
-            if let Some(parts) = meta.parts {
-                long.insert((slot, parts.upload), (member, meta.checksum));
-                continue;
-            }
-            let written = archive.begin(&member, meta.checksum);
-            let written = written.and_then(|()| archive.writer().write_all(record.value()));
-            written.and_then(|()| archive.end(size)).map_err(unwritable(name))?;
-            bar.inc(size);
         }
         for (id, (member, checksum)) in long {
             rows.seek(id);
@@ -182,7 +224,7 @@ impl Args {
             while let Some(BackupRow::Part(_, part)) = rows.next_if(is_next)? {
                 sum.update(&part);
                 size += part.len() as u64;
-                archive.writer().write_all(&part).map_err(unwritable(name))?;
+                archive.write_all(&part).map_err(unwritable(name))?;
                 bar.inc(part.len() as u64);
             }
             if (size, sum.finalize()) != (member.size, checksum) {
@@ -202,6 +244,12 @@ struct BackupRows<'a> {
     rows: VecDeque<BackupRow>,
     /// Behind which row more are to be asked for.
     next: Option<Vec<u8>>,
+}
+
+impl Drop for BackupRows<'_> {
+    fn drop(&mut self) {
+        self.client.end_backup(self.backup);
+    }
 }
 
 impl BackupRows<'_> {
@@ -228,7 +276,7 @@ impl BackupRows<'_> {
 }
 
 /// A value that is to be put.
-struct Put {
+struct PendingPut {
     key: Vec<u8>,
     value: Vec<u8>,
     content_type: String,
@@ -252,7 +300,7 @@ impl RestoreArgs {
             false => self.restore(reader)?,
         };
         bar.finish_and_clear();
-        let Index { keys, bytes } = index;
+        let ArchiveIndex { keys, bytes, .. } = index;
         let done = if self.dry_run { "is whole:" } else { "restored" };
         let gone = if expired > 0 { format!("; {expired} have expired since") } else { String::new() };
         output::remark(format!("{name}: {done} {}, {}{gone}", text::plural(keys, "key"), text::bytes(bytes)));
@@ -260,33 +308,33 @@ impl RestoreArgs {
     }
 
     /// Puts what `reader` has while it is read. How much there was, and how many keys of it have expired.
-    fn restore(&self, reader: impl Read) -> Result<(Index, u64)> {
+    fn restore(&self, reader: impl Read) -> Result<(ArchiveIndex, u64)> {
         let client = self.client.client()?;
-        let (puts, taken) = sync_channel::<Put>(AT_ONCE);
-        let (taken, failed) = (Mutex::new(taken), Mutex::new(None));
+        let (puts, taken) = sync_channel::<PendingPut>(AT_ONCE);
+        let (taken, failed, done) = (Mutex::new(taken), OnceLock::new(), AtomicU64::new(0));
         let put = |_: &()| {
             loop {
                 let next = taken.lock().unwrap_or_else(PoisonError::into_inner).recv();
-                let Ok(Put { key, value, content_type, ttl }) = next else { return Ok(()) };
-                let mut failed_before = failed.lock().unwrap_or_else(PoisonError::into_inner);
-                if failed_before.is_some() {
+                let Ok(PendingPut { key, value, content_type, ttl }) = next else { return Ok(()) };
+                if failed.get().is_some() {
                     continue;
                 }
-                drop(failed_before);
                 let options = PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
-                if let Err(error) = client.put_with(&key, value, options) {
-                    failed_before = failed.lock().unwrap_or_else(PoisonError::into_inner);
-                    failed_before.get_or_insert(error.within(&text::escape(&key)));
+                match client.put_with(&key, value, options) {
+                    Ok(_) => _ = done.fetch_add(1, Relaxed),
+                    Err(error) => _ = failed.set(error.within(&text::escape(&key))),
                 }
             }
         };
-        let (mut read, mut sent, mut last, mut expired) = (Ok(Index::default()), 0, Vec::new(), 0);
+        let (mut read, mut sent, mut last, mut expired) = (Ok(ArchiveIndex::default()), 0, Vec::new(), 0);
         at_once_while(&[(); AT_ONCE], put, || {
             read = archive::read(reader, |member, value| {
-                if let Some(error) = failed.lock().unwrap_or_else(PoisonError::into_inner).clone() {
+                if let Some(error) = failed.get().cloned() {
                     return Err(error);
                 }
-                let ttl = member.expires.map(|at| Duration::from_millis(at.saturating_sub(now_ms())));
+                let ttl = member
+                    .expires
+                    .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(LONGEST_TTL)));
                 let key = self.target(&member.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
                     expired += 1;
@@ -300,24 +348,25 @@ impl RestoreArgs {
                     let options =
                         PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
                     client.put_file(&key, &mut file, options)?;
+                    done.fetch_add(1, Relaxed);
                 } else {
                     let mut bytes = Vec::with_capacity(member.size as usize);
                     value.read_to_end(&mut bytes).map_err(unreadable)?;
                     value.check(member)?;
                     // They are taken until this end is dropped.
-                    let _ = puts.send(Put { key, value: bytes, content_type, ttl });
+                    let _ = puts.send(PendingPut { key, value: bytes, content_type, ttl });
                 }
                 (sent, last) = (sent + 1, member.key.clone());
                 Ok(())
             });
             drop(puts);
         });
-        let failed = failed.into_inner().unwrap_or_else(PoisonError::into_inner);
-        match failed.map_or(read, Err) {
+        match failed.into_inner().map_or(read, Err) {
             Ok(index) => Ok((index, expired)),
             Err(error) => {
-                let detail = match sent {
-                    0 => "nothing was restored".to_owned(),
+                let detail = match done.into_inner() {
+                    done if done < sent => format!("at least {done} of the first {sent} keys were restored"),
+                    0 => "nothing was restored before".to_owned(),
                     1 => format!("1 key was restored before: {}", text::escape(&last)),
                     _ => format!("{sent} keys were restored before, up to {}", text::escape(&last)),
                 };
@@ -340,7 +389,7 @@ impl RestoreArgs {
 }
 
 /// Reads a value to its end and looks whether it is whole.
-fn check(member: &Member, value: &mut Checked<'_>) -> Result<()> {
+fn check(member: &ArchiveMember, value: &mut MemberReader<'_>) -> Result<()> {
     io::copy(value, &mut io::sink()).map_err(unreadable)?;
     value.check(member)
 }

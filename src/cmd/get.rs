@@ -140,7 +140,7 @@ impl Args {
             let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
             return Ok((file, TempPath::try_from_path(path)?));
         }
-        beside(target)
+        beside(target, 0o666)
     }
 
     /// Writes to `file` what is missing of the value. What is there counts as its beginning: if it is of another value, the checksum
@@ -159,6 +159,8 @@ impl Args {
             file.set_len(download.position()).map_err(wrong)?;
         }
         file.seek(SeekFrom::End(0)).map_err(wrong)?;
+        // Preallocated blocks are written faster. Where that fails, the writes say what is wrong, if anything is.
+        let _ = rustix::fs::fallocate(&*file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, info.length);
         let bar = progress::bar(&text::escape(bytes(&self.key)), info.length);
         bar.set_position(download.position());
         download.copy_to(&mut bar.wrap_write(file))?;
@@ -166,10 +168,9 @@ impl Args {
     }
 }
 
-/// A new file beside `target`, to be renamed once it is whole.
-pub fn beside(target: &Path) -> io::Result<(File, TempPath)> {
-    // It gets the mode of an ordinary file, to which the user's mask applies.
-    let mode = Permissions::from_mode(0o666);
+/// A new file beside `target`, to be renamed once it is whole. The user's mask applies to `mode`.
+pub fn beside(target: &Path, mode: u32) -> io::Result<(File, TempPath)> {
+    let mode = Permissions::from_mode(mode);
     let folder = target.parent().unwrap_or(target);
     let file = tempfile::Builder::new().prefix(".catstore-").permissions(mode).tempfile_in(folder)?;
     Ok(file.into_parts())

@@ -89,13 +89,19 @@ pub enum CliCommand {
     Bench(bench::Args),
     /// Runs a cluster in a temporary folder until Ctrl-C, with a value and a picture in it
     Demo(demo::Args),
-    /// Makes a token file for nodes that listen beyond this machine
+    /// Makes tokens and certificates for nodes that listen beyond this machine
     Token(token::Args),
     /// Prints completions for a shell
     Completions {
         /// The shell
         #[arg(value_name = "SHELL")]
         shell: clap_complete::Shell,
+    },
+    /// Writes the man pages into a folder
+    #[command(hide = true)]
+    Manual {
+        /// The folder
+        folder: std::path::PathBuf,
     },
 }
 
@@ -124,6 +130,9 @@ impl Cli {
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),
+            CliCommand::Manual { folder } => {
+                clap_mangen::generate_to(Cli::command(), &folder).map_err(get::unwritable(&folder))
+            }
             CliCommand::Completions { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Cli::command(), "catstore", &mut script);

@@ -4,7 +4,8 @@
 use super::{output, text};
 use crate::client::{Client, parse_address};
 use crate::error::{Error, Kind, Result};
-use crate::server::{NodeOptions, params};
+use crate::reload::Reloadable;
+use crate::server::{NodeOptions, NodeTls, Tokens, params};
 use crate::system::memory_for_rows;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -16,12 +17,15 @@ pub const DEFAULT_MASTER: &str = "127.0.0.1:3000";
 /// So much of a value is looked at to guess its content type.
 pub const GLANCE: usize = 4096;
 
-/// The token file, on every subcommand that talks or listens.
+/// The token file and the certificate authority, on every subcommand that talks or listens.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct TokenArgs {
-    /// The file that holds the cluster's token
+    /// The file of tokens; the first one of the highest role is sent
     #[arg(long, value_name = "FILE", env = "CATSTORE_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
+    /// Speaks TLS, and believes the certificate authorities in this PEM file
+    #[arg(long, value_name = "FILE", env = "CATSTORE_CA")]
+    pub ca: Option<PathBuf>,
 }
 
 /// What every client command takes.
@@ -54,6 +58,12 @@ pub struct NodeArgs {
     /// The token.
     #[command(flatten)]
     pub token: TokenArgs,
+    /// This node's certificate as PEM: then it speaks nothing but TLS. A new one is taken without a restart
+    #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_CERT")]
+    pub tls_cert: Option<PathBuf>,
+    /// The key of the certificate, as PEM
+    #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_KEY")]
+    pub tls_key: Option<PathBuf>,
     /// Listens beyond this machine without a token
     #[arg(long, conflicts_with = "token_file")]
     pub insecure: bool,
@@ -68,19 +78,13 @@ pub struct NodeArgs {
 impl TokenArgs {
     /// Reads the token, if a file is named.
     pub fn read(&self) -> Result<Option<String>> {
-        // An empty variable names no file.
-        let path = self.token_file.as_deref().filter(|path| !path.as_os_str().is_empty());
-        let Some(path) = path else { return Ok(None) };
-        let wrong = |why: &str| {
-            Error::new(Kind::Usage, format!("the token file {} {why}", path.display()))
-                .hint("`catstore token FILE` makes one")
-        };
-        let text = std::fs::read_to_string(path).map_err(|error| wrong("cannot be read").cause(error))?;
-        let is_token = |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        match Some(text.trim()).filter(is_token) {
-            Some(token) => Ok(Some(token.to_owned())),
-            None => Err(wrong("does not hold one word of visible ASCII characters")),
-        }
+        let read = |path: &Path| Ok(Reloadable::open(vec![path.into()], Tokens::parse)?.get().own.clone());
+        self.file().map(read).transpose()
+    }
+
+    /// An empty variable names no file.
+    fn file(&self) -> Option<&Path> {
+        self.token_file.as_deref().filter(|path| !path.as_os_str().is_empty())
     }
 }
 
@@ -93,7 +97,8 @@ impl ClientArgs {
 
 /// A client of the cluster at `addresses`; empty ones are skipped, and no address means the default one.
 pub fn client(addresses: &[String], token: &TokenArgs) -> Result<Client> {
-    Client::builder(&masters(addresses).join(",")).token(token.read()?).notice(output::waiting).connect()
+    let builder = Client::builder(&masters(addresses).join(","));
+    builder.token(token.read()?).ca(token.ca.clone()).notice(output::waiting).connect()
 }
 
 /// The addresses that were named, or the default one.
@@ -113,13 +118,19 @@ impl NodeArgs {
         let data = std::path::absolute(&data).map_err(|error| {
             Error::new(Kind::Usage, format!("{} is not a folder", data.display())).cause(error)
         })?;
+        let tls = match (&self.tls_cert, &self.tls_key, &self.token.ca) {
+            (Some(certificate), Some(key), Some(ca)) => Some(NodeTls::open(certificate, key, ca)?),
+            (None, None, None) => None,
+            _ => return Err(Error::new(Kind::Usage, "for TLS a node needs --tls-cert, --tls-key and --ca")),
+        };
         Ok(NodeOptions {
             host: self.host.clone(),
             port,
             data,
             advertise: self.advertise.as_deref().map(advertised).transpose()?,
             allow_hosts: self.allow_host.clone(),
-            token: self.token.read()?,
+            tokens: self.token.file().map(Tokens::of_node).transpose()?,
+            tls,
             insecure: self.insecure,
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(memory_for_rows),
@@ -192,7 +203,7 @@ mod tests {
     fn token_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
-        let args = TokenArgs { token_file: Some(path.clone()) };
+        let args = TokenArgs { ca: None, token_file: Some(path.clone()) };
         assert_eq!(args.read().map_err(|error| error.kind()), Err(Kind::Usage));
         std::fs::write(&path, "secret\n").unwrap();
         assert_eq!(args.read().unwrap(), Some("secret".to_owned()));
@@ -200,8 +211,8 @@ mod tests {
             std::fs::write(&path, wrong).unwrap();
             assert_eq!(args.read().map_err(|error| error.kind()), Err(Kind::Usage));
         }
-        assert_eq!(TokenArgs { token_file: Some(PathBuf::new()) }.read().unwrap(), None);
-        assert_eq!(TokenArgs { token_file: None }.read().unwrap(), None);
+        assert_eq!(TokenArgs { ca: None, token_file: Some(PathBuf::new()) }.read().unwrap(), None);
+        assert_eq!(TokenArgs { ca: None, token_file: None }.read().unwrap(), None);
     }
 
     #[test]

@@ -18,11 +18,17 @@ use bytes::Bytes;
 const MOST: usize = 8;
 
 impl Replica<Keyspace> {
+    /// Lets go of the rows of backup `id`.
+    pub fn end_backup(&self, id: u64) {
+        lock(&self.shared.snapshots).remove(&id);
+    }
+
     /// Holds all rows as they are now, under the number `id`, for as long as somebody asks for them. Errors: as [`Reader::list`];
     /// `Overloaded`.
     pub fn begin_backup(&self, reader: &Reader, id: u64) -> Result<BackupView> {
         let (view, published) = (reader.view()?, &reader.published);
         let (counters, name) = (&published.counters, SnapshotName { id, index: 0, term: 0 });
+        let clock = self.clock()?;
         let mut held = lock(&self.shared.snapshots);
         if held.len() >= MOST {
             return Err(Error::new(Kind::Overloaded, "too many backups are being made")
@@ -31,13 +37,7 @@ impl Replica<Keyspace> {
         held.insert(id, Offer { name, view, state: reader.state.clone(), bytes: counters.bytes });
         drop(held);
         self.inbox.post(Job::SnapshotUsed { id, peer: 0 });
-        Ok(BackupView {
-            node: String::new(),
-            id,
-            slots: reader.slots(),
-            clock: counters.clock,
-            bytes: counters.bytes,
-        })
+        Ok(BackupView { node: String::new(), id, slots: reader.slots(), clock, bytes: counters.bytes })
     }
 }
 

@@ -205,10 +205,9 @@ where
     /// there were writers before. A lone writer never waits.
     fn gather(&mut self) -> Result<Option<Sender<(L, G)>>> {
         let until = Instant::now() + GATHER;
-        // Where nobody else has a copy, half of them will do: while those are synced, the handlers are at work for the other half.
-        let writers = if self.member.core().is_only_member() { self.writers / 2 } else { self.writers };
-        let enough = writers.min(MOST_GATHERED);
-        let gathers = self.member.uncommitted() == 0;
+        let enough = self.writers.min(MOST_GATHERED);
+        // Without a round to other members an entry is too cheap to wait for more: what comes during its sync is the next one.
+        let gathers = self.member.uncommitted() == 0 && !self.member.core().is_only_member();
         while gathers && (1..enough).contains(&self.queue.len()) && Instant::now() < until {
             std::thread::sleep(LOOK);
             let close = self.take_jobs(Instant::now())?;

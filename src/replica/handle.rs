@@ -185,7 +185,9 @@ impl<M: Machine> Replica<M> {
         let offer = lock(&self.shared.snapshots).get(&id).cloned();
         let missing = || Error::new(Kind::NotFound, format!("snapshot {id:016x} is not held here"));
         let offer = offer.ok_or_else(missing)?;
-        super::snapshot::encode(&offer, after, super::snapshot::CHUNK_BYTES).inspect_err(|error| {
+        // A backup is no member, and in no hurry: short chunks hold nobody up.
+        let bytes = if peer == 0 { 64 << 10 } else { super::snapshot::CHUNK_BYTES };
+        super::snapshot::encode(&offer, after, bytes).inspect_err(|error| {
             if matches!(error.kind(), Kind::Damaged | Kind::Failed) {
                 self.shared.suffer(&offer.state, error);
             }

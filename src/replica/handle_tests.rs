@@ -57,7 +57,7 @@ fn read(handle: &KeyspaceHandle) -> Result<Vec<u8>> {
     }
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn a_damaged_value_comes_from_another_member() {
     for learners in [vec![2], Vec::new()] {
         let folder = tempfile::tempdir().unwrap();

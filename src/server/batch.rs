@@ -37,6 +37,7 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
     let body::Body { bytes, lease: _lease } = body::read(it.context, BYTES).await?;
     // A long one takes milliseconds: reads of single keys do not wait behind it.
     let commands = blocking(move || parse(&bytes)).await?;
+    commands.iter().try_for_each(|command| it.context.grant.check_key(key(command)))?;
     let slot = commands.first().map(|command| slots::slot(key(command))).unwrap_or_default();
     match values::write(it.context, Target::Slot(slot), id, Command::Batch(commands)).await? {
         Reply::Batch(versions) => Ok(respond::json(&BatchReply { versions }, false)),
@@ -53,6 +54,7 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
 
 /// Removes every key of a group.
 pub(crate) async fn clear(it: Call<'_>) -> Result<HttpResponse> {
+    it.context.grant.check_key(b"")?;
     let index = it.index()?;
     let id = unconditional(&it, "a group is cleared as it is; leave them out")?;
     check_group(it.context.node, index)?;

@@ -63,6 +63,13 @@ pub fn stated(word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
     Some(if let Some(hint) = problem.hint { error.hint(hint) } else { error })
 }
 
+/// The bytes of an answer on a connection that is not served.
+pub fn raw(error: &Error) -> String {
+    let (status, body) = (status(error.kind()), serde_json::to_string(&problem(error)).unwrap_or_default());
+    let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: {PROBLEM}");
+    format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
 /// The answer to a request that failed.
 pub fn respond(error: &Error) -> HttpResponse {
     let mut response = HttpResponse::build(status(error.kind()));

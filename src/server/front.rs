@@ -7,7 +7,9 @@
 use super::handler::Handler;
 use super::metrics::UnderWay;
 use super::node::Node;
-use super::redis;
+use super::socket::{Duplex, Socket};
+use super::{error, redis};
+use crate::error::{Error, Kind};
 use actix_http::error::DispatchError;
 use actix_http::{HttpService, KeepAlive};
 use actix_service::map_config;
@@ -17,11 +19,14 @@ use actix_web::rt::net::TcpStream;
 use actix_web::rt::task::spawn_blocking;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
 /// How long a client may take to hang up once it was told to.
@@ -31,6 +36,8 @@ const GRACE: Duration = Duration::from_millis(100);
 /// A client that takes nothing of its answer for so many milliseconds is cut off by the system (TCP_USER_TIMEOUT counts
 /// bytes that are not acknowledged, also while the client's window is closed).
 const UNREAD_MS: u32 = 30_000;
+/// The first byte of a TLS client (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
 
 /// How long a client may take.
 #[derive(Debug, Clone, Copy)]
@@ -77,8 +84,8 @@ pub fn service(
                 .keep_alive(KeepAlive::Os)
                 .client_request_timeout(limits.head)
                 .client_disconnect_timeout(LAST_WORD)
-                .on_connect_ext(move |socket: &TcpStream, data| {
-                    known.borrow().get(&socket.as_raw_fd()).map(|it| data.insert(Rc::clone(it)));
+                .on_connect_ext(move |socket: &Socket, data| {
+                    known.borrow().get(&socket.number).map(|it| data.insert(Rc::clone(it)));
                 })
                 .h1(map_config(app, |()| AppConfig::default()));
             let http = Rc::new(http.new_service(()).await?);
@@ -89,7 +96,7 @@ pub fn service(
                     (Rc::clone(&http), Rc::clone(&handler), Rc::clone(&connections));
                 async move {
                     let _open = UnderWay::begin(&handler.node.metrics.connections);
-                    converse(&*http, &handler, &connections, socket).await;
+                    converse(&*http, &handler, &connections, socket, limits).await;
                     Ok::<_, ()>(())
                 }
             }))
@@ -98,30 +105,60 @@ pub fn service(
 }
 
 /// Serves one connection to its end.
-async fn converse<H>(http: &H, handler: &Rc<Handler>, connections: &Connections, socket: TcpStream)
-where
-    H: Service<(TcpStream, Option<SocketAddr>), Response = (), Error = DispatchError>,
+async fn converse<H>(
+    http: &H,
+    handler: &Rc<Handler>,
+    connections: &Connections,
+    socket: TcpStream,
+    limits: Limits,
+) where
+    H: Service<(Socket, Option<SocketAddr>), Response = (), Error = DispatchError>,
 {
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&socket, UNREAD_MS) {
         log::debug!("a connection keeps the system's own patience: {error}");
     }
-    let (peer, number) = (socket.peer_addr().ok(), socket.as_raw_fd());
+    let _ = socket.set_nodelay(true);
     let Ok(second) = socket.as_fd().try_clone_to_owned() else { return };
+    // No other connection gets this number before the second handle is closed.
+    let (peer, number) = (socket.peer_addr().ok(), second.as_raw_fd());
     let connection = HttpConnection { socket: second, busy: Cell::new(false), used: Cell::new(true) };
     connections.borrow_mut().insert(number, Rc::new(connection));
-    let mut first = [0; 32];
-    // The bytes are left there.
-    let speaks_http = socket.peek(&mut first).await.map(|count| is_http(first[..count].trim_ascii_start()));
-    if let Ok(false) = speaks_http {
-        connections.borrow_mut().remove(&number);
-        return Box::pin(redis::converse(Rc::clone(handler), socket)).await;
-    }
-    if speaks_http.is_ok()
-        && let Err(error) = http.call((socket, peer)).await
-    {
+    let served = match Box::pin(open(&handler.node, socket, limits)).await {
+        Ok((stream, true)) => http.call((Socket { stream, number }, peer)).await,
+        Ok((stream, false)) => {
+            connections.borrow_mut().remove(&number);
+            return Box::pin(redis::converse(Rc::clone(handler), Socket { stream, number })).await;
+        }
+        Err(error) => Err(error.into()),
+    };
+    if let Err(error) = served {
         log::debug!("a connection ended: {error}");
     }
     connections.borrow_mut().remove(&number);
+}
+
+/// Shakes hands where the node speaks TLS, and looks at the first bytes, which are left there: true if they are HTTP.
+async fn open(node: &Node, mut tcp: TcpStream, limits: Limits) -> io::Result<(Pin<Box<dyn Duplex>>, bool)> {
+    let mut first = [0; 32];
+    let count = tcp.peek(&mut first).await?;
+    let why = match (&node.tls, first[0] == TLS_HANDSHAKE) {
+        (None, false) => return Ok((Box::pin(tcp), is_http(&first[..count]))),
+        (Some(tls), true) => {
+            let mut stream = timeout(limits.head, tls.accept(tcp)).await??;
+            let speaks_http = is_http(stream.fill_buf().await?);
+            return Ok((Box::pin(stream), speaks_http));
+        }
+        (Some(_), false) => "this node speaks only TLS; use --ca FILE, https:// or redis-cli --tls",
+        (None, true) => "this node does not speak TLS",
+    };
+    let answer = match is_http(&first[..count]) {
+        true => error::raw(&Error::new(Kind::Forbidden, why)),
+        false => format!("-ERR {why}\r\n"),
+    };
+    tcp.write_all(answer.as_bytes()).await.and(tcp.shutdown().await)?;
+    // To close with unread bytes could take the answer back.
+    timeout(LAST_WORD, tokio::io::copy(&mut tcp, &mut tokio::io::sink())).await??;
+    Err(io::Error::other(why))
 }
 
 /// Ends connections that had no request for `idle`, and when the node stops all that have none under way. Only their reading
@@ -162,6 +199,7 @@ impl HttpConnection {
 
 /// True if these first bytes of a connection may be those of an HTTP request: a method, a blank, a path.
 fn is_http(first: &[u8]) -> bool {
+    let first = first.trim_ascii_start();
     let method = first.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
     let rest = &first[method..];
     let begins = |target: &&[u8]| rest.starts_with(target) || target.starts_with(rest);

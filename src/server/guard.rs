@@ -5,6 +5,7 @@
 //! ours (a rebound name), or if it is a prefetch that nobody asked for.
 
 use super::options::split;
+use super::tokens::{Grant, TokenFile};
 use crate::error::{Error, Kind, Result};
 use actix_web::http::header::{HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use base64::Engine as _;
@@ -14,7 +15,7 @@ use std::net::IpAddr;
 /// What the guard knows of this node.
 #[derive(Debug, Clone, Default)]
 pub struct Guard {
-    token: Option<String>,
+    pub tokens: Option<TokenFile>,
     names: Vec<String>,
 }
 
@@ -26,20 +27,22 @@ const PURPOSES: [HeaderName; 3] = [
 ];
 
 impl Guard {
-    /// A guard that asks for `token`, and takes `names` (host names or `host:port`) as this node's own.
-    pub fn new(token: Option<String>, names: impl IntoIterator<Item = String>) -> Guard {
+    /// A guard that asks for one of `tokens`, and takes `names` (host names or `host:port`) as this node's own.
+    pub fn new(tokens: Option<TokenFile>, names: impl IntoIterator<Item = String>) -> Guard {
         let names = names.into_iter().map(|name| host_of(&name).to_ascii_lowercase()).collect();
-        Guard { token, names }
+        Guard { tokens, names }
     }
 
-    /// The token that nodes of this cluster send each other.
-    pub fn token(&self) -> Option<&str> {
-        self.token.as_deref()
+    /// What `token` allows now; none if it is not known.
+    pub fn grant(&self, token: &[u8]) -> Option<Grant> {
+        self.tokens.as_ref().map_or(Some(Grant::all()), |tokens| tokens.get().grant(token))
     }
 
-    /// Refuses a request without the token. Errors with [`Kind::Unauthorized`].
-    pub fn check_token(&self, authorization: Option<&[u8]>) -> Result<()> {
-        let Some(token) = &self.token else { return Ok(()) };
+    /// What a request with this `Authorization` may do. Errors with [`Kind::Unauthorized`].
+    pub fn check_token(&self, authorization: Option<&[u8]>) -> Result<Grant> {
+        if self.tokens.is_none() {
+            return Ok(Grant::all());
+        }
         let Some(header) = authorization else {
             return Err(Error::new(Kind::Unauthorized, "this node asks for a token")
                 .hint("send Authorization: Bearer TOKEN, or give --token-file FILE"));
@@ -52,18 +55,16 @@ impl Guard {
         let basic = || BASE64.decode(scheme(b"Basic ")?).ok();
         let password = || basic()?.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec);
         let given = scheme(b"Bearer ").map(<[u8]>::to_vec).or_else(password).unwrap_or_default();
-        // Hashes compare in a time that does not depend on where the two differ.
-        if blake3::hash(&given) == blake3::hash(token.as_bytes()) {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Unauthorized, "the token is not the one of this cluster")
-            .hint("use the token file that the master was started with"))
+        self.grant(&given).ok_or_else(|| {
+            Error::new(Kind::Unauthorized, "the token is not one of this cluster")
+                .hint("use one of the token file that the node has")
+        })
     }
 
     /// Refuses to show values under a name that is not this node's: a page whose name was rebound to this address could read
     /// them. Who asks for a token needs no name. Errors with [`Kind::Forbidden`].
     pub fn check_reader(&self, host: Option<&[u8]>) -> Result<()> {
-        if self.token.is_some() { Ok(()) } else { self.check_host(host).map(drop) }
+        if self.tokens.is_some() { Ok(()) } else { self.check_host(host).map(drop) }
     }
 
     fn check_host<'a>(&self, host: Option<&'a [u8]>) -> Result<Option<&'a str>> {
@@ -113,7 +114,7 @@ impl Guard {
 }
 
 /// The host of `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn host_of(authority: &str) -> &str {
+pub fn host_of(authority: &str) -> &str {
     split(authority).0.trim_matches(['[', ']'])
 }
 
@@ -136,7 +137,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn guard() -> Guard {
-        Guard::new(Some("secret".into()), ["cats.example:3000".into(), "Other.example".into()])
+        Guard::new(
+            Some(crate::server::tokens::tests::file("secret")),
+            ["cats.example:3000".into(), "Other.example".into()],
+        )
     }
 
     #[test]

@@ -5,9 +5,11 @@ use super::error;
 use super::front::HttpConnection;
 use super::metrics::UnderWay;
 use super::node::Node;
+use super::peers::{PROTOCOL, check_protocol};
 use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER};
 use super::respond;
 use super::route::{self, Access, Call, Endpoint};
+use super::tokens::Grant;
 use crate::error::{Error, Kind, Result};
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::ConnectionType;
@@ -34,15 +36,22 @@ pub struct Context<'a> {
     pub node: &'a Arc<Node>,
     /// The head of the request.
     pub request: &'a HttpRequest,
+    /// What its token allows.
+    pub grant: Grant,
     payload: Cell<Payload>,
     /// What the answer says of who owns the slot ([`OWNER`]).
     pub owner: Cell<Option<HeaderValue>>,
 }
 
 impl<'a> Context<'a> {
-    pub fn new(handler: &'a Handler, request: &'a HttpRequest, payload: Payload) -> Context<'a> {
+    pub fn new(
+        handler: &'a Handler,
+        request: &'a HttpRequest,
+        payload: Payload,
+        grant: Grant,
+    ) -> Context<'a> {
         let (node, payload, owner) = (&handler.node, Cell::new(payload), Cell::default());
-        Context { handler, node, request, payload, owner }
+        Context { handler, node, request, grant, payload, owner }
     }
 
     /// The body, as it comes; empty the second time.
@@ -88,7 +97,7 @@ impl<'a> Context<'a> {
 
 impl Handler {
     pub fn new(node: Arc<Node>) -> Handler {
-        Handler { node, client: proxy::client() }
+        Handler { client: proxy::client(&node), node }
     }
 
     /// Answers a request. Never fails: errors are answers.
@@ -98,13 +107,15 @@ impl Handler {
         let under_way = UnderWay::begin(&node.metrics.in_flight);
         let connection = request.conn_data::<Rc<HttpConnection>>().cloned();
         connection.iter().for_each(|connection| connection.set_busy(true));
-        let context = Context::new(&self, &request, payload);
-        let (endpoint, response) = match self.admit(&request) {
-            Ok((endpoint, rest)) => match self.at_once(&request, endpoint, rest) {
-                Some(response) => (endpoint, Ok(response)),
-                None => (endpoint, context.answer(endpoint, rest).await),
+        let (endpoint, response, owner) = match self.admit(&request) {
+            Ok((endpoint, rest, grant)) => match self.at_once(&request, endpoint, rest, &grant) {
+                Some(response) => (endpoint, Ok(response), None),
+                None => {
+                    let context = Context::new(&self, &request, payload, grant);
+                    (endpoint, context.answer(endpoint, rest).await, context.owner.take())
+                }
             },
-            Err(refused) => (&route::OTHER, Err(refused)),
+            Err(refused) => (&route::OTHER, Err(refused), None),
         };
         let response = response.unwrap_or_else(|error| error::respond(&error));
         let mut response = respond::hold(response, &node.answers, endpoint.changes());
@@ -116,7 +127,7 @@ impl Handler {
             headers.insert(CLUSTER, own);
             headers.insert(EPOCH, HeaderValue::from(node.view().epoch));
         }
-        if let Some(owner) = context.owner.take() {
+        if let Some(owner) = owner {
             headers.insert(OWNER, owner);
         }
         // A client that offers to speak another protocol hears that the connection ends behind the answer.
@@ -127,15 +138,16 @@ impl Handler {
         let label = if request.headers().contains_key(FORWARDED) { "internal" } else { endpoint.label };
         node.metrics.finish(1, label, response.status().as_u16(), began.elapsed());
         connection.iter().for_each(|connection| connection.set_busy(false));
-        drop((under_way, context));
+        drop(under_way);
         Ok(ServiceResponse::new(request, response))
     }
 
     /// Asks for the token, compares the cluster, finds the endpoint, and guards what shows values or changes something.
-    fn admit<'a>(&self, request: &'a HttpRequest) -> Result<(&'static Endpoint, &'a str)> {
+    fn admit<'a>(&self, request: &'a HttpRequest) -> Result<(&'static Endpoint, &'a str, Grant)> {
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        self.node.guard.check_token(bytes(AUTHORIZATION))?;
+        let grant = self.node.guard.check_token(bytes(AUTHORIZATION))?;
+        bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {
             // While it starts, what it will serve may be of another cluster.
             let own = self.node.cluster().ok_or_else(proxy::starting)?;
@@ -148,21 +160,29 @@ impl Handler {
         }
         let uri = request.uri();
         let (endpoint, rest) = route::find(request.method().as_str(), uri.path())?;
+        grant.check_role(endpoint.role)?;
         let host = uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| bytes(HOST));
         if endpoint.access == Access::Read {
             self.node.guard.check_reader(host)?;
         } else if endpoint.changes() {
             self.node.guard.check_site(headers, host)?;
         }
-        Ok((endpoint, rest))
+        Ok((endpoint, rest, grant))
     }
 
     /// Answers a plain read of our own key, which needs no waiting. Whatever is in the way of that is looked at by who waits.
-    fn at_once(&self, request: &HttpRequest, endpoint: &Endpoint, rest: &str) -> Option<HttpResponse> {
+    fn at_once(
+        &self,
+        request: &HttpRequest,
+        endpoint: &Endpoint,
+        rest: &str,
+        grant: &Grant,
+    ) -> Option<HttpResponse> {
         if endpoint.label != "get" || request.uri().query().is_some() {
             return None;
         }
         let key = route::key(rest, endpoint.style()).ok()?;
+        grant.check_key(&key).ok()?;
         let replica = self.node.as_worker()?.store.replica().ok()?;
         let record = replica.reader().ok()??.get(&key).ok()?;
         let whole = record.as_ref().is_none_or(|record| record.meta.parts.is_none());

@@ -1,6 +1,6 @@
 //! HTTP: endpoints, guards, errors, forwarding. No decisions about data.
 //!
-//! The way of a request: `front` looks after its connection while actix reads its head. `handler` asks for the token (`guard`), finds
+//! The way of a request: `front` looks after its connection (`socket`: plain or TLS) while actix reads its head. `handler` asks for the token (`guard`, `tokens`), finds
 //! its endpoint (`route`) and refuses what another web site sent. A read of our own key is answered on the spot. A write is read whole
 //! (`body`), handed to the replica (`values`), and answered when that has replied. What only the leader of a group can answer is a
 //! `proxy::Proxy`: one loop that looks who answers for the slot, forwards the request with the time that is left, and looks
@@ -35,6 +35,7 @@ mod migration;
 #[cfg(test)]
 mod moved_tests;
 mod node;
+mod openapi;
 mod operate;
 mod options;
 pub mod params;
@@ -47,8 +48,11 @@ mod respond;
 #[cfg(test)]
 mod respond_tests;
 mod route;
+mod routing;
 mod run;
+mod socket;
 mod status;
+mod tokens;
 mod upload;
 mod values;
 mod verify;
@@ -60,6 +64,8 @@ pub use crate::replica::{backup, database_prefix, inspect};
 pub use master::survey;
 pub use options::{MasterOptions, NodeOptions, WorkerOptions, quote};
 pub use run::raise_open_files;
+pub use socket::NodeTls;
+pub use tokens::Tokens;
 pub use upload::MOST_BYTES;
 
 use crate::error::{Error, Kind, Result};
@@ -100,7 +106,7 @@ pub fn run_worker(options: WorkerOptions) -> Result<()> {
 
 /// A master that has not started.
 fn new_master(options: &NodeOptions, events: Sender<Event>) -> Arc<Node> {
-    let wire = Arc::new(HttpWire::new(options.token.clone()));
+    let wire = Arc::new(HttpWire::new(options));
     let (cache, reserve) = (options.cache, MASTERS_RESERVE);
     let replica = Options { cache, wire: wire.clone(), quorum_reads: false, reserve };
     let master = NodeRole::Master(Box::new(Master::new(Store::new("master", replica))));
@@ -109,7 +115,7 @@ fn new_master(options: &NodeOptions, events: Sender<Event>) -> Arc<Node> {
 
 /// A worker that has not started. Errors: `Usage` (its folder of files).
 fn new_worker(options: &WorkerOptions, events: Sender<Event>) -> Result<Arc<Node>> {
-    let wire = Arc::new(HttpWire::new(options.node.token.clone()));
+    let wire = Arc::new(HttpWire::new(&options.node));
     let WorkerOptions { quorum_reads, reserve, .. } = *options;
     let replica = Options { cache: options.node.cache, wire: wire.clone(), quorum_reads, reserve };
     let worker = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica))?));

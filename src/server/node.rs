@@ -5,12 +5,13 @@
 //! closed store keeps its folder, and with it the folder's lock, so that nobody else opens it.
 
 use super::body::Budget;
-use super::guard::Guard;
+use super::guard::{Guard, host_of};
 use super::master::Master;
 use super::metrics::Metrics;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
 use super::redis::keyspace::Cursors;
+use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
 use crate::error::{Error, Kind, Result};
@@ -68,6 +69,7 @@ pub enum NodeRole {
 pub struct Node {
     pub member: NodeRole,
     pub guard: Guard,
+    pub tls: Option<Arc<NodeTls>>,
     /// Where this node is, once it is known.
     pub place: OnceLock<NodeInfo>,
     /// How it reaches other nodes, on threads that may block.
@@ -129,7 +131,8 @@ impl Node {
             member,
             place: OnceLock::new(),
             wire,
-            guard: Guard::new(options.token.clone(), options.names()),
+            guard: Guard::new(options.tokens.clone(), options.names()),
+            tls: options.tls.clone(),
             metrics: Metrics::default(),
             budget: Arc::default(),
             answers: Arc::default(),
@@ -187,6 +190,17 @@ impl Node {
     /// The address of this node; empty before it is known.
     pub fn address(&self) -> &str {
         self.place.get().map_or("", |place| &place.address)
+    }
+
+    /// The URL of the node of this cluster at `address`.
+    pub fn url(&self, address: &str) -> String {
+        format!("{}://{address}", if self.tls.is_some() { "https" } else { "http" })
+    }
+
+    /// Errors: why others would refuse this node's certificate at `address`, so many `days` from now.
+    pub fn check_certificate(&self, address: &str, days: u64) -> Result<()> {
+        let checked = self.tls.as_ref().map_or(Ok(()), |tls| tls.check(host_of(address), days));
+        checked.map_err(|error| error.within(&format!("others would refuse this node at {address}")))
     }
 
     /// The data folder of this node; empty before it is known.

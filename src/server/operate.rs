@@ -349,7 +349,7 @@ async fn get_long(context: &Context<'_>, operation: &Operation) -> Result<Outcom
         return Ok(Outcome::Refused(Refusal::InParts));
     }
     let head = TestRequest::with_uri(&format!("/kv/{}", encode(&operation.key))).to_http_request();
-    let context = Context::new(context.handler, &head, Payload::None);
+    let context = Context::new(context.handler, &head, Payload::None, context.grant.clone());
     match values::read(&context, &operation.key, Style::Resource, false).await {
         Ok(answer) => body_of(answer, LONGEST_VALUE).await.map(|value| Outcome::Value(value.into())),
         Err(error) if error.kind() == Kind::NotFound => Ok(Outcome::Absent),

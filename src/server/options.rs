@@ -1,12 +1,14 @@
-//! What a node is told when it starts, where it serves, and by which address others reach it. The command line fills the options in; a
-//! token is already read from its file.
+//! What a node is told when it starts, where it serves, and by which address others reach it. The command line fills the options in.
 //!
 //! A worker that only its own machine can reach is no use to a master elsewhere, nor the reverse: such pairs are refused.
 
+use super::socket::NodeTls;
+use super::tokens::TokenFile;
 use crate::cluster::topology::Recovered;
 use crate::error::{Error, Kind, Result};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The options that masters and workers have in common.
@@ -22,8 +24,10 @@ pub struct NodeOptions {
     pub advertise: Option<String>,
     /// Further names in `Host` headers that are this node's own.
     pub allow_hosts: Vec<String>,
-    /// The token that every request must carry.
-    pub token: Option<String>,
+    /// Every request must carry one of these tokens.
+    pub tokens: Option<TokenFile>,
+    /// With this the node speaks nothing but TLS.
+    pub tls: Option<Arc<NodeTls>>,
     /// Listen beyond loopback without a token.
     pub insecure: bool,
     /// Threads that serve HTTP; one per core if none.
@@ -81,7 +85,7 @@ pub struct WorkerOptions {
 impl NodeOptions {
     /// Refuses to listen beyond loopback without a token. Errors with [`Kind::Usage`].
     pub fn check(&self) -> Result<()> {
-        if self.token.is_some() || self.insecure || is_loopback(&self.host) {
+        if self.tokens.is_some() || self.insecure || is_loopback(&self.host) {
             return Ok(());
         }
         Err(Error::new(
@@ -193,7 +197,8 @@ mod tests {
             data: "/my data".into(),
             advertise: advertise.map(str::to_owned),
             allow_hosts: Vec::new(),
-            token: None,
+            tokens: None,
+            tls: None,
             insecure: true,
             threads: None,
             cache: 0,
@@ -241,7 +246,7 @@ mod tests {
     }
 
     fn options(host: &str, token: Option<&str>, insecure: bool) -> NodeOptions {
-        NodeOptions { token: token.map(str::to_owned), insecure, ..node(host, None) }
+        NodeOptions { tokens: token.map(crate::server::tokens::tests::file), insecure, ..node(host, None) }
     }
 
     #[test]

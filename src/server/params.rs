@@ -12,7 +12,7 @@ pub const TEXT: &str = "text/plain; charset=utf-8";
 /// The longest content type that is kept.
 const LONGEST_TYPE: usize = 255;
 /// The longest time to live: 100 years of 365 days, in milliseconds.
-const LONGEST_TTL: u64 = 100 * 365 * 24 * 3600 * 1000;
+pub const LONGEST_TTL: u64 = 100 * 365 * 24 * 3600 * 1000;
 
 fn bad(detail: impl Into<String>) -> Error {
     Error::new(Kind::BadRequest, detail)
@@ -29,6 +29,9 @@ pub fn check_content_type(text: &str) -> Result<String> {
     if text.len() > LONGEST_TYPE || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return Err(bad("the content type is not one that can be sent back")
             .hint(format!("use at most {LONGEST_TYPE} visible ASCII characters")));
+    }
+    if text.to_ascii_lowercase().starts_with("multipart/form-data") {
+        return Err(bad("the body is a form, not a value").hint("send the file alone: curl -T FILE URL"));
     }
     Ok(text.to_owned())
 }

@@ -6,9 +6,12 @@
 
 use super::handler::Context;
 use super::node::{NodeRole, lock};
+use super::options::NodeOptions;
 use super::params::number;
 use super::proxy::{Proxy, ProxyAnswer, Target};
 use super::route::Call;
+use super::status::SOFTWARE;
+use super::tokens::TokenFile;
 use super::values::{judge, reader, submit, unexpected};
 use super::{blocking, body, error, respond};
 use crate::cluster::membership::index_of;
@@ -18,7 +21,9 @@ use crate::replica::command::{Command, Reply, Request as Ordered};
 use crate::replica::envelope;
 use crate::replica::snapshot::SnapshotName;
 use crate::replica::transport::Wire;
+use crate::tls::connector;
 use actix_web::HttpResponse;
+use actix_web::http::header::HeaderName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{HashMap, HashSet};
@@ -27,7 +32,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use ureq::http::{self, Request};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
+use ureq::unversioned::transport::NextTimeout;
 
 /// The longest answer that is read: a chunk of a snapshot with one large row.
 const LARGEST: u64 = 24 << 20;
@@ -47,10 +52,27 @@ const DOCUMENT: usize = 1 << 20;
 /// `Catstore-Member`: the Raft id of the member that sends an envelope, and its address.
 const MEMBER: &str = "catstore-member";
 
+/// `Catstore-Protocol`: the version of what nodes say to each other, in each request between them.
+pub const PROTOCOL: HeaderName = HeaderName::from_static("catstore-protocol");
+/// Raised by a release whose nodes cannot work beside those of the one before: they would read an entry or a document differently.
+pub const PROTOCOL_VERSION: &str = "1";
+
+/// Errors: `Conflict` for a node that speaks another version.
+pub fn check_protocol(theirs: &[u8]) -> Result<()> {
+    if theirs == PROTOCOL_VERSION.as_bytes() {
+        return Ok(());
+    }
+    let theirs = respond::shown(theirs);
+    let detail =
+        format!("catstore {SOFTWARE} speaks protocol {PROTOCOL_VERSION} with other nodes, not {theirs}");
+    Err(Error::new(Kind::Conflict, detail)
+        .hint("the changelog says how to get from one release to the other"))
+}
+
 /// How this node reaches others.
 pub struct HttpWire {
     agent: ureq::Agent,
-    token: Option<String>,
+    tokens: Option<TokenFile>,
     /// The Raft id of this member and its address, which it sends along once they are known.
     own: OnceLock<(u64, String)>,
     places: Mutex<MemberAddresses>,
@@ -67,16 +89,22 @@ struct MemberAddresses {
 }
 
 impl HttpWire {
-    /// A wire that knows nobody yet, and sends `token`.
-    pub fn new(token: Option<String>) -> HttpWire {
+    /// A wire that knows nobody yet.
+    pub fn new(options: &NodeOptions) -> HttpWire {
         let config = ureq::Agent::config_builder()
             .proxy(None)
             .http_status_as_error(false)
             .max_redirects(0)
             .user_agent(concat!("catstore/", env!("CARGO_PKG_VERSION")))
             .build();
-        let agent = ureq::Agent::with_parts(config, DefaultConnector::default(), Names::default());
-        HttpWire { agent, token, own: OnceLock::new(), places: Mutex::default() }
+        let connector = connector(options.tls.as_ref().map(|tls| &tls.authorities));
+        let agent = ureq::Agent::with_parts(config, connector, Names::default());
+        HttpWire { agent, tokens: options.tokens.clone(), own: OnceLock::new(), places: Mutex::default() }
+    }
+
+    /// The `Authorization` with which this node calls others.
+    pub fn authorization(&self) -> Option<String> {
+        self.tokens.as_ref().map(|tokens| format!("Bearer {}", tokens.get().own))
     }
 
     /// Sends a document and reads the answer's.
@@ -118,12 +146,14 @@ impl HttpWire {
         body: impl ureq::AsSendBody,
         timeout: Duration,
     ) -> Result<Vec<u8>> {
-        let unreachable = |error: ureq::Error| {
-            Error::new(Kind::Unreachable, format!("{address} does not answer")).cause(error)
+        let unreachable = |error: ureq::Error| match error {
+            ureq::Error::Other(why) => Error::new(Kind::Unreachable, format!("{address}: {why}")),
+            error => Error::new(Kind::Unreachable, format!("{address} does not answer")).cause(error),
         };
         let mut request = Request::builder().method(method).uri(format!("http://{address}{path}"));
-        if let Some(token) = &self.token {
-            request = request.header("Authorization", format!("Bearer {token}"));
+        request = request.header(PROTOCOL.as_str(), PROTOCOL_VERSION);
+        if let Some(authorization) = self.authorization() {
+            request = request.header("Authorization", authorization);
         }
         if let Some((own, address)) = self.own.get() {
             request = request.header(MEMBER, format!("{own} {address}"));
@@ -291,14 +321,28 @@ pub async fn chunk(mut it: Call<'_>) -> Result<HttpResponse> {
 pub async fn begin_backup(mut it: Call<'_>) -> Result<HttpResponse> {
     let (group, id) = (it.required("group")?, super::random()?);
     let proxy = Proxy::read(it.context, Target::Group(group), false)?;
-    let begun =
-        proxy.run(async |replica| replica.begin_backup(&reader(replica, false, proxy.deadline).await?.0, id));
+    let begun = proxy.run(async |replica| {
+        let ((reader, _), replica) = (reader(replica, false, proxy.deadline).await?, replica.clone());
+        blocking(move || replica.begin_backup(&reader, id)).await
+    });
     Ok(match begun.await? {
         ProxyAnswer::There(answer) => answer,
         ProxyAnswer::Here(view) => {
             respond::json(&BackupView { node: it.context.node.address().to_owned(), ..view }, false)
         }
     })
+}
+
+/// `DELETE /internal/backup/ID`.
+pub async fn end_backup(it: Call<'_>) -> Result<HttpResponse> {
+    let (replica, id) = (it.context.node.worker()?.store.replica()?, number(it.rest)?);
+    // Files that only the backup has kept are removed by that.
+    blocking(move || {
+        replica.end_backup(id);
+        Ok(())
+    })
+    .await?;
+    Ok(HttpResponse::NoContent().finish())
 }
 
 /// `POST /internal/row`: another member, whose own copy is damaged, asks for a row.

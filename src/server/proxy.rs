@@ -8,20 +8,17 @@
 //! failure to connect means that nothing was written, and any failure after that means that nobody knows. A write whose outcome is
 //! unknown is never tried again, unless it carries a request id: then every repeat is exact, but the last word must not be "not
 //! written" any more. What waits here waits without a thread, in bounded number, and ends within its deadline.
-//!
-//! Who leads a group, a member knows from its replica. Any other node goes by the routes, and tries the other members where they are
-//! wrong: that costs one more step and nothing else.
 
 use super::body;
 use super::error::{self, ERROR};
 use super::handler::Context;
 use super::metrics::UnderWay;
-use super::node::{Node, NodeRole, lock};
+use super::node::Node;
+use super::peers::{PROTOCOL, PROTOCOL_VERSION};
 use super::respond;
-use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use super::routing::{PeerAddress, Route};
 use crate::error::{Error, Kind, Result};
-use crate::replica::handle::{KeyspaceHandle, Lead};
-use crate::replica::keyspace::Published;
+use crate::replica::handle::KeyspaceHandle;
 use actix_web::HttpResponse;
 use actix_web::body::{BoxBody, SizedStream, to_bytes_limited};
 use actix_web::error::PayloadError;
@@ -33,7 +30,6 @@ use actix_web::http::{Method, StatusCode};
 use awc::error::{ConnectError, SendRequestError};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -400,7 +396,8 @@ impl<'a> Proxy<'a> {
             // The node that sent it here asks another one.
             false => Duration::MAX,
         };
-        let answer = self.forward(peer, patience).await;
+        let authorization = node.wire.authorization().and_then(|text| text.try_into().ok());
+        let answer = self.forward(peer, patience, authorization).await;
         if answer.as_ref().is_err_and(|it| is_dead(&it.error) || it.error.kind() == Kind::UnknownOutcome) {
             node.avoid(peer.index);
         }
@@ -408,13 +405,18 @@ impl<'a> Proxy<'a> {
     }
 
     /// Sends the request to `peer`, once. The answer may take `patience` to begin.
-    async fn forward(&self, peer: &PeerAddress, patience: Duration) -> Result<HttpResponse, Refused> {
+    async fn forward(
+        &self,
+        peer: &PeerAddress,
+        patience: Duration,
+        authorization: Option<HeaderValue>,
+    ) -> Result<HttpResponse, Refused> {
         let (context, message) = (self.context, (self.message)());
         let undone = || Refused { error: starting(), given_to: None };
         let cluster = context.node.cluster().ok_or_else(undone)?;
         let left = self.deadline.saturating_duration_since(Instant::now());
         context.node.metrics.forwards.fetch_add(1, Ordering::Relaxed);
-        let uri = format!("http://{}{}", peer.address, message.path);
+        let uri = context.node.url(&peer.address) + &message.path;
         let mut request = context.handler.client.request(message.method.clone(), uri);
         let headers = request.headers_mut();
         for name in PASSED_ON {
@@ -422,11 +424,10 @@ impl<'a> Proxy<'a> {
                 headers.insert(name, value.clone());
             }
         }
-        if let Some(token) = context.node.guard.token()
-            && let Ok(value) = HeaderValue::try_from(format!("Bearer {token}"))
-        {
-            headers.insert(AUTHORIZATION, value);
+        if let Some(authorization) = authorization {
+            headers.insert(AUTHORIZATION, authorization);
         }
+        headers.insert(PROTOCOL, HeaderValue::from_static(PROTOCOL_VERSION));
         headers.insert(CLUSTER, cluster.clone());
         headers.insert(FORWARDED, HeaderValue::from(context.hops() + 1));
         headers.insert(DEADLINE, HeaderValue::from(left.saturating_sub(MARGIN).as_millis() as u64));
@@ -587,12 +588,16 @@ pub async fn body_of(answer: HttpResponse, limit: usize) -> Result<Bytes> {
 }
 
 /// The client of one thread.
-pub fn client() -> awc::Client {
-    let connector = awc::Connector::new()
+pub fn client(node: &Node) -> awc::Client {
+    let mut connector = awc::Connector::new()
         .limit(0)
         .timeout(CONNECT)
+        .handshake_timeout(CONNECT)
         .conn_keep_alive(Duration::from_secs(15))
         .conn_lifetime(Duration::from_secs(3600));
+    if let Some(tls) = &node.tls {
+        connector = connector.rustls_0_23(tls.authorities.client_config());
+    }
     awc::Client::builder()
         .connector(connector)
         .disable_timeout()
@@ -629,155 +634,13 @@ pub async fn relay(context: &Context<'_>, address: String, writes: bool) -> Resu
     let proxy = Proxy { context, target: Target::Group(0), intent, deadline: context.deadline()?, message };
     let peer = PeerAddress { index: 0, address };
     let _waiting = wait(context.node)?;
-    proxy.forward(&peer, Duration::MAX).await.map_err(|refused| refused.error)
+    // With the client's own token: the other node decides by its role what is done.
+    let authorization = context.request.headers().get(AUTHORIZATION).cloned();
+    proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)
 }
-
-/// How long a member that did not answer is asked last, whoever says that it leads: others may reach it where this node does not.
-const AVOID: Duration = Duration::from_secs(3);
 
 /// What to do about workers that do not answer.
 pub const WAY_OUT: &str = "catstore status says who is down and how to start it; if a majority is lost for good: catstore promote IDX";
-
-/// A worker to send a request to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerAddress {
-    pub index: u32,
-    pub address: String,
-}
-
-impl From<&MemberView> for PeerAddress {
-    fn from(member: &MemberView) -> PeerAddress {
-        PeerAddress { index: member.index, address: member.address.clone() }
-    }
-}
-
-/// Who answers a request.
-pub enum Route {
-    /// This member.
-    Here(KeyspaceHandle),
-    /// Another one may answer.
-    There(PeerAddress),
-    /// Nobody that is known, now.
-    Nobody,
-}
-
-impl Node {
-    /// Finds the group that most likely owns a slot. What this member's own copy says is newer than the routes. Errors: as
-    /// [`Node::own_group`], if no owner is known.
-    pub fn owners(&self) -> impl Fn(u16) -> Result<u32> {
-        let (published, view) = (self.published(), self.view());
-        move |slot| {
-            let exists = |group: &u32| view.group(*group).is_some_and(|group| !group.members.is_empty());
-            let given = match &published {
-                Some(published) if published.slots.owner(slot).is_some() => return self.own_group(),
-                Some(published) => published.migrations.given_to(slot).filter(exists),
-                None => None,
-            };
-            given.or(view.slots.owner(slot).filter(exists)).map_or_else(|| self.own_group(), Ok)
-        }
-    }
-
-    /// The groups that own slots; one at least. Errors: as [`Node::own_group`], if none is known.
-    pub fn groups_with_slots(&self) -> Result<BTreeSet<u32>> {
-        let mut groups: BTreeSet<u32> = self.view().slots.ranges().iter().map(|range| range.group).collect();
-        if self.published().is_some_and(|published| !published.slots.ranges().is_empty()) {
-            groups.extend(self.group());
-        }
-        if groups.is_empty() {
-            groups.insert(self.own_group()?);
-        }
-        Ok(groups)
-    }
-
-    /// What this worker's replica has published. What a promoted copy says of slots is no authority.
-    fn published(&self) -> Option<Published> {
-        let replica = self.as_worker()?.store.replica().ok()?;
-        if replica.awaits().ok()? { None } else { Some(replica.applied().ok()?.published) }
-    }
-
-    /// The index of this worker; none on a master.
-    pub fn index(&self) -> Option<u32> {
-        self.as_worker()?.index()
-    }
-
-    /// The group of this worker; none on a master.
-    pub fn group(&self) -> Option<u32> {
-        self.as_worker()?.group()
-    }
-
-    /// The group of this worker. Errors: `NoWorker` if no slot has an owner, `Moved` on a node that is in no group.
-    pub fn own_group(&self) -> Result<u32> {
-        match (self.group(), &self.member) {
-            (Some(group), _) => Ok(group),
-            (None, NodeRole::Worker(worker)) => Err(worker.store.replica().err().unwrap_or_else(moved)),
-            (None, NodeRole::Master(_)) if self.view().slots.ranges().is_empty() => Err(self.no_worker()),
-            (None, NodeRole::Master(_)) => Err(moved()),
-        }
-    }
-
-    /// The routes, with who leads and who votes as far as this node knows.
-    pub fn view_for_others(&self) -> ClusterView {
-        let heard = match &self.member {
-            NodeRole::Master(master) => Some(master.view()).filter(|view| !view.cluster.is_empty()),
-            NodeRole::Worker(_) => None,
-        };
-        let mut view = heard.unwrap_or_else(|| ClusterView::clone(&self.view()));
-        if let Some(worker) = self.as_worker()
-            && let Ok(replica) = worker.store.replica()
-            && let Some(own) = view.groups.iter_mut().find(|group| worker.group() == Some(group.group))
-        {
-            let numbers = replica.numbers();
-            numbers.leader.map(|leader| own.set_leader(leader));
-            for member in own.members.iter_mut().filter(|_| !numbers.voters.is_empty()) {
-                member.voter = numbers.voters.contains(&member.index);
-            }
-        }
-        view
-    }
-
-    /// Who answers for the group of this worker, if the request came through `hops` other nodes. Errors: `Moved` where it must not
-    /// go on, and those of [`super::node::Store::replica`].
-    pub fn route_of_member(&self, hops: u32) -> Result<Route> {
-        let replica = self.worker()?.store.replica()?;
-        match replica.lead() {
-            Lead::Here => Ok(Route::Here(replica)),
-            Lead::Nobody => Ok(Route::Nobody),
-            Lead::There(_) if hops >= MOST_HOPS => Err(does_not_lead()),
-            Lead::There(leader) => {
-                let view = self.view();
-                // One that was drained may lead until its group has let go of it.
-                let known = |group: &GroupView| {
-                    let mut members = group.members.iter().chain(&group.former);
-                    members.find(|member| member.index == leader).map(PeerAddress::from)
-                };
-                let leader = self.group().and_then(|group| view.group(group)).and_then(known);
-                // A member whose address has not come round yet will be known in a moment.
-                Ok(leader.map_or(Route::Nobody, Route::There))
-            }
-        }
-    }
-
-    /// The member of `group` to ask next, of those that were not `tried`: who leads, as far as is known, then voters,
-    /// then learners, then who did not answer lately. Not this node.
-    pub fn next_member(&self, group: u32, tried: &[u32]) -> Option<PeerAddress> {
-        let (view, own) = (self.view(), self.index());
-        let group = view.group(group)?;
-        let silent = lock(&self.silent);
-        let is_silent = |index| silent.get(&index).is_some_and(|since| since.elapsed() < AVOID);
-        let left =
-            group.members.iter().filter(|member| Some(member.index) != own && !tried.contains(&member.index));
-        let next = left.min_by_key(|member| {
-            let leads = Some(member.index) == group.leader;
-            (is_silent(member.index), !leads, !member.voter, !member.fit, member.index)
-        });
-        next.map(PeerAddress::from)
-    }
-
-    /// Worker `index` did not answer, or cannot.
-    pub fn avoid(&self, index: u32) {
-        lock(&self.silent).insert(index, Instant::now());
-    }
-}
 
 /// The error of a group that nobody leads.
 pub fn no_leader(group: u32) -> Error {

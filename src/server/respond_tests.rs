@@ -42,7 +42,7 @@ async fn body(response: HttpResponse) -> Bytes {
     to_bytes(response.into_body()).await.unwrap()
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn every_answer_with_bytes_says_the_same_of_the_value() {
     let sum = format!("crc32={:08X}", checksum(b"0123456789"));
     for (range, status) in [("cats", 200), ("bytes=0-1", 206), ("bytes=0-1,5-6", 200), ("bytes=10-", 416)] {
@@ -59,7 +59,7 @@ async fn every_answer_with_bytes_says_the_same_of_the_value() {
     }
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn one_part_and_none() {
     let response = answer(b"0123456789", Method::GET, &[("range", "bytes=3-5"), ("if-range", DATE)]);
     assert_eq!(response.status(), StatusCode::PARTIAL_CONTENT);
@@ -74,7 +74,7 @@ async fn one_part_and_none() {
     assert_eq!((response.status(), body(response).await.len()), (StatusCode::OK, 0));
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn ranges_and_what_is_none() {
     for (range, part) in [
         ("bytes=0-4", "01234"),
@@ -118,7 +118,7 @@ fn long(size: usize) -> HttpResponse {
     HttpResponse::with_body(StatusCode::OK, BoxBody::new(Bytes::from(vec![7; size])))
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn a_large_answer_comes_in_pieces_and_gives_its_share_back() {
     let budget = Arc::new(Budget::default());
     let size = (64 << 10) * 3 + 1;
@@ -155,7 +155,7 @@ fn what_does_not_fit_is_refused_and_small_answers_are_free() {
     assert_eq!(budget.held(), 0);
 }
 
-#[actix_web::test]
+#[tokio::test]
 async fn conditions_come_before_ranges() {
     for range in ["bytes=0-1", "bytes=0-1,5-6", "bytes=10-"] {
         let unchanged = [("range", range), ("if-none-match", "\"7\"")];

@@ -4,7 +4,10 @@
 
 use super::handler::Context;
 use super::master::requests;
+use super::openapi::Shape::{Any, Empty, Json};
+use super::openapi::{self, Shape};
 use super::params::{Query, decode, number};
+use super::tokens::TokenRole;
 use super::upload::{self, UploadRequest};
 use super::{batch, error, lists, metrics, migration, operate, peers, redis, status, values, verify};
 use crate::error::{Error, Kind, Result};
@@ -46,11 +49,22 @@ pub enum Access {
 
 /// A path with some of its methods.
 pub struct Endpoint {
-    methods: &'static str,
-    /// A path that ends with a slash goes on with what the request is about.
+    /// With blanks between them.
+    pub methods: &'static str,
+    /// As OpenAPI writes it: `/kv/{key}`.
+    pub template: &'static str,
+    /// What stands before the first brace. If it ends with a slash, it goes on with what the request is about.
     path: &'static str,
-    parameters: &'static [&'static str],
+    pub parameters: &'static [&'static str],
     pub access: Access,
+    /// The role that a token needs.
+    pub role: TokenRole,
+    /// What it does; empty for what only nodes and commands ask.
+    pub summary: &'static str,
+    /// Its statuses, besides those that every request may get.
+    pub statuses: &'static [u16],
+    /// The bodies of the request and of a success.
+    pub bodies: (Shape, Shape),
     /// By which name it is counted.
     pub label: &'static str,
     /// What answers.
@@ -71,38 +85,121 @@ pub struct Call<'a> {
 }
 
 const LIST: &[&str] = &["prefix", "after", "limit", "values", "consistency"];
+const FINISH: &[&str] = &["upload", "size", "checksum", "ttl"];
+const FOUND: &[u16] = &[200, 206, 304, 404, 412, 416];
+const TEXT: (Shape, Shape) = (Empty, Shape::Text);
+const OBJECT: (Shape, Shape) = (Empty, Json("Object"));
 const INTERNAL: &[&str] = &["prefix", "after", "limit", "values", "consistency", "group"];
 
-static ENDPOINTS: &[Endpoint] = &[
+/// Every endpoint. `GET /openapi.json` is made of this table.
+pub static ENDPOINTS: &[Endpoint] = &[
     // With a slash, as each path may have one behind it.
-    on("GET HEAD", "", &[], Look, "page", |it| Box::pin(status::front(it))),
-    on("GET HEAD", "/kv/", &["consistency", "upload"], Read, "get", |it| Box::pin(values::get(it))),
-    on("PUT", "/kv/", &["ttl", "upload", "part"], Write, "put", |it| Box::pin(values::put(it))),
-    on("DELETE", "/kv/", &["upload"], Write, "delete", |it| Box::pin(values::delete(it))),
-    on("POST", "/kv/", &["upload", "size", "checksum", "ttl"], Write, "put", |it| {
-        Box::pin(upload::finish(it))
-    }),
-    on("GET HEAD", "/kv", LIST, Read, "list", |it| Box::pin(list(it))),
-    on("POST", "/batch", &[], Write, "batch", |it| Box::pin(batch::batch(it))),
-    on("GET HEAD", "/get/", &["consistency"], Read, "get", |it| Box::pin(values::get(it))),
-    on("GET PUT POST", "/put/", &["ttl"], Write, "put", |it| Box::pin(values::put_typed(it))),
-    on("GET PUT POST", "/put_file/", &[], Write, "put_file", |it| Box::pin(upload::put_file(it))),
-    on("GET DELETE POST", "/delete/", &[], Write, "delete", |it| Box::pin(values::delete(it))),
-    on("GET DELETE POST", "/clear/", &[], Write, "clear", |it| Box::pin(batch::clear(it))),
-    on("GET POST", "/close", &[], Control, "close", |it| Box::pin(status::close(it))),
-    on("GET POST", "/close/", &[], Control, "close", |it| Box::pin(status::close(it))),
-    on("GET POST", "/worker", &[], Control, "open", |it| Box::pin(status::worker(it))),
-    on("GET POST", "/worker/", &[], Control, "open", |it| Box::pin(status::worker(it))),
-    on("GET POST", "/master", &[], Control, "open", |it| Box::pin(status::master(it))),
-    on("POST", "/verify/", &[], Control, "other", |it| Box::pin(verify::verify(it))),
-    on("GET", "/verify/", &[], Look, "other", |it| Box::pin(verify::verification(it))),
-    on("GET HEAD", "/cluster", &[], Look, "cluster", |it| Box::pin(status::cluster(it))),
-    on("GET HEAD", "/health", &[], Look, "health", |it| Box::pin(status::health(it))),
-    on("GET HEAD", "/metrics", &[], Look, "metrics", |it| Box::pin(metrics::metrics(it))),
+    on("GET HEAD", "", &[], Look, "page", |it| Box::pin(status::front(it))).does(
+        "The page for browsers; /cluster for others",
+        &[200],
+        (Empty, Any),
+    ),
+    on("GET HEAD", "/kv/{key}", &["consistency", "upload"], Read, "get", |it| Box::pin(values::get(it)))
+        .does("Reads a value, or which part of an upload comes next", FOUND, (Empty, Any)),
+    on("PUT", "/kv/{key}", &["ttl", "upload", "part"], Write, "put", |it| Box::pin(values::put(it))).does(
+        "Stores a value, or a part of an upload",
+        &[200, 201, 204, 404, 411, 412],
+        (Any, Empty),
+    ),
+    on("DELETE", "/kv/{key}", &["upload"], Write, "delete", |it| Box::pin(values::delete(it))).does(
+        "Removes a key, or gives an upload up",
+        &[204, 404, 412],
+        (Empty, Empty),
+    ),
+    on("POST", "/kv/{key}", FINISH, Write, "put", |it| Box::pin(upload::finish(it))).does(
+        "Makes the parts of an upload the value",
+        &[200, 201, 404, 405, 412],
+        (Empty, Empty),
+    ),
+    on("GET HEAD", "/kv", LIST, Read, "list", |it| Box::pin(list(it))).does(
+        "Lists keys in byte order, in pages",
+        &[200],
+        (Empty, Json("ListPage")),
+    ),
+    on("POST", "/batch", &[], Write, "batch", |it| Box::pin(batch::batch(it))).does(
+        "Changes keys of one slot, all or none",
+        &[200, 412],
+        (Json("Batch"), Json("BatchReply")),
+    ),
+    on("GET HEAD", "/get/{key}", &["consistency"], Read, "get", |it| Box::pin(values::get(it))).does(
+        "Reads a value",
+        FOUND,
+        (Empty, Any),
+    ),
+    on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", |it| Box::pin(values::put_typed(it)))
+        .does("Stores the rest of the path", &[200, 412], TEXT),
+    // The files of a worker are not those of everybody who may write: its tokens may be among them.
+    on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", |it| Box::pin(upload::put_file(it)))
+        .does("Stores a file of the worker's own disk", &[200, 404, 412], TEXT)
+        .needs(TokenRole::Admin),
+    on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", |it| Box::pin(values::delete(it))).does(
+        "Removes a key",
+        &[200, 404, 412],
+        TEXT,
+    ),
+    on("GET DELETE POST", "/clear/{index}", &[], Write, "clear", |it| Box::pin(batch::clear(it))).does(
+        "Removes every key of a group",
+        &[200, 404],
+        OBJECT,
+    ),
+    on("GET POST", "/close", &[], Control, "close", |it| Box::pin(status::close(it))).does(
+        "Closes the store of this master",
+        &[200],
+        TEXT,
+    ),
+    on("GET POST", "/close/{index}", &[], Control, "close", |it| Box::pin(status::close(it))).does(
+        "Closes the store of this worker",
+        &[200],
+        TEXT,
+    ),
+    on("GET POST", "/worker", &[], Control, "open", |it| Box::pin(status::worker(it)))
+        .does("Describes this worker; for an admin it opens if it was closed", &[200, 404], OBJECT)
+        .needs(TokenRole::Read),
+    on("GET POST", "/worker/{index}", &[], Control, "open", |it| Box::pin(status::worker(it)))
+        .does("As /worker, if this is that worker", &[200, 404], OBJECT)
+        .needs(TokenRole::Read),
+    on("GET POST", "/master", &[], Control, "open", |it| Box::pin(status::master(it)))
+        .does("Describes the cluster; for an admin this master opens if it was closed", &[200, 404], OBJECT)
+        .needs(TokenRole::Read),
+    on("POST", "/verify/{index}", &[], Control, "other", |it| Box::pin(verify::verify(it))).does(
+        "Begins to read and mend all that this worker holds",
+        &[200],
+        OBJECT,
+    ),
+    // It names keys.
+    on("GET", "/verify/{index}", &[], Look, "other", |it| Box::pin(verify::verification(it)))
+        .does("Says how far the verification is", &[200, 404], OBJECT)
+        .needs(TokenRole::Admin),
+    on("GET HEAD", "/cluster", &[], Look, "cluster", |it| Box::pin(status::cluster(it))).does(
+        "Masters, groups, leaders and slots",
+        &[200],
+        OBJECT,
+    ),
+    on("GET HEAD", "/health", &[], Look, "health", |it| Box::pin(status::health(it))).does(
+        "Whether this node can serve",
+        &[200],
+        OBJECT,
+    ),
+    on("GET HEAD", "/metrics", &[], Look, "metrics", |it| Box::pin(metrics::metrics(it))).does(
+        "Counters for Prometheus",
+        &[200],
+        TEXT,
+    ),
+    on("GET HEAD", "/openapi.json", &[], Look, "other", |_| Box::pin(openapi::document())).does(
+        "This document",
+        &[200],
+        OBJECT,
+    ),
     // For nodes and commands.
     internal("POST", "/internal/raft", Control, |it| Box::pin(peers::receive(it))),
     internal("GET", "/internal/snapshot/", Look, |it| Box::pin(peers::chunk(it))),
     internal("GET", "/internal/backup", Read, |it| Box::pin(peers::begin_backup(it))),
+    internal("DELETE", "/internal/backup/", Control, |it| Box::pin(peers::end_backup(it))),
     internal("POST", "/internal/row", Control, |it| Box::pin(peers::give_row(it))),
     internal("GET", "/internal/digest/", Look, |it| Box::pin(peers::digest(it))),
     internal("POST", "/internal/digest", Control, |it| Box::pin(peers::order_digest(it))),
@@ -124,17 +221,39 @@ pub static OTHER: Endpoint = on("", "", &[], Look, "other", |it| Box::pin(other_
 
 const fn on(
     methods: &'static str,
-    path: &'static str,
+    template: &'static str,
     parameters: &'static [&'static str],
     access: Access,
     label: &'static str,
     run: Answerer,
 ) -> Endpoint {
-    Endpoint { methods, path, parameters, access, label, run }
+    let mut length = 0;
+    while length < template.len() && template.as_bytes()[length] != b'{' {
+        length += 1;
+    }
+    let role = match access {
+        Read | Look => TokenRole::Read,
+        Write => TokenRole::Write,
+        Control => TokenRole::Admin,
+    };
+    let (path, bodies) = (template.split_at(length).0, (Any, Any));
+    Endpoint {
+        methods,
+        template,
+        path,
+        parameters,
+        access,
+        role,
+        summary: "",
+        statuses: &[],
+        bodies,
+        label,
+        run,
+    }
 }
 
 const fn internal(methods: &'static str, path: &'static str, access: Access, run: Answerer) -> Endpoint {
-    on(methods, path, INTERNAL, access, "internal", run)
+    on(methods, path, INTERNAL, access, "internal", run).needs(TokenRole::Admin)
 }
 
 /// The endpoint of a request, and what its path says beyond that. `path` is the raw path. Errors: `NotFound`.
@@ -160,6 +279,15 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
 }
 
 impl Endpoint {
+    const fn does(self, summary: &'static str, statuses: &'static [u16], bodies: (Shape, Shape)) -> Endpoint {
+        Endpoint { summary, statuses, bodies, ..self }
+    }
+
+    /// With another role than its access suggests.
+    const fn needs(self, role: TokenRole) -> Endpoint {
+        Endpoint { role, ..self }
+    }
+
     fn rest<'a>(&self, path: &'a str) -> Option<&'a str> {
         match path.strip_prefix(self.path)? {
             "" | "/" if !self.path.ends_with('/') => Some(""),
@@ -215,7 +343,7 @@ async fn list(mut it: Call<'_>) -> Result<HttpResponse> {
         return Err(Error::new(Kind::BadRequest, format!("limit is 1 to {LONGEST_PAGE}")));
     }
     let values = it.query.is_second("values", ["false", "true"])?;
-    let prefix = it.query.bytes("prefix").unwrap_or_default();
+    let prefix = it.context.grant.narrow(&it.query.bytes("prefix").unwrap_or_default())?.to_vec();
     let after = it.query.bytes("after");
     for key in [Some(&prefix), after.as_ref()].into_iter().flatten().filter(|key| !key.is_empty()) {
         check_key(key)?;
@@ -240,9 +368,10 @@ impl<'a> Call<'a> {
         if self.rest.is_empty() { Ok(None) } else { self.index().map(Some) }
     }
 
-    /// The key that ends the path.
+    /// The key that ends the path. Errors: also `Forbidden`, if the token is not for it.
     pub fn key(&self) -> Result<Vec<u8>> {
-        key(self.rest, self.style)
+        let key = key(self.rest, self.style)?;
+        self.context.grant.check_key(&key).map(|()| key)
     }
 
     /// A number that has to be given.
@@ -265,6 +394,7 @@ impl<'a> Call<'a> {
     pub fn key_and_rest(&self, form: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         let (first, rest) = self.rest.split_once('/').unwrap_or((self.rest, ""));
         let key = key(first, self.style)?;
+        self.context.grant.check_key(&key)?;
         if first.len() == self.rest.len() {
             return Err(Error::new(Kind::BadRequest, "something is missing behind the key")
                 .hint(format!("the form is {form}; to send a body use PUT /kv/KEY")));

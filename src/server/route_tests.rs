@@ -31,8 +31,16 @@ fn a_path_has_its_row() {
     ] {
         assert_eq!(found(method, path), expected, "{method} {path}");
     }
-    for path in ["/", "/nothing", "/master/x", "/kvx", "", "*"] {
+    for path in ["/nothing", "/master/x", "/kvx", "*"] {
         assert_eq!(find("GET", path).map(drop).unwrap_err().kind(), Kind::NotFound, "{path}");
+    }
+}
+
+#[test]
+fn an_endpoint_is_documented_or_for_admins_alone() {
+    for Endpoint { path, summary, role, .. } in ENDPOINTS {
+        assert_eq!(path.starts_with("/internal/"), summary.is_empty(), "{path}");
+        assert!(!summary.is_empty() || *role == TokenRole::Admin, "{path}");
     }
 }
 

@@ -42,7 +42,7 @@ const CLOSE: Duration = Duration::from_millis(1200);
 const PAUSE: Duration = Duration::from_millis(10);
 /// How often in a row no connection must have been seen before the store is closed.
 const QUIET: u32 = 10;
-/// How often the main thread looks after the replica.
+/// How often the main thread looks after the replica, and whether tokens or the certificate were replaced.
 const LOOK: Duration = Duration::from_millis(100);
 /// So many connections a node holds at most.
 const CONNECTIONS: usize = 50_000;
@@ -88,6 +88,7 @@ pub fn run(
 
 /// Waits for the event that ends the process.
 fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
+    let mut next_warning = Instant::now();
     loop {
         match events.recv_timeout(LOOK) {
             Ok(Event::Fatal(error)) => return Err(error),
@@ -101,6 +102,14 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
             Err(RecvTimeoutError::Timeout) => {}
         }
         system::catch_up();
+        node.guard.tokens.iter().for_each(|tokens| tokens.reload());
+        node.tls.iter().for_each(|tls| tls.certificate.reload());
+        if Instant::now() > next_warning && !node.address().is_empty() {
+            next_warning += Duration::from_secs(3600);
+            if let Err(error) = node.check_certificate(node.address(), 30) {
+                log::warn!("30 days from now {error}");
+            }
+        }
         if let Some(failure) = node.store().check() {
             log::error!("the store stopped: {failure}");
             if failure.kind() == Kind::Damaged {
@@ -154,12 +163,7 @@ fn turn_away(listeners: &[TcpListener]) -> Vec<TcpStream> {
     }
     let stopping =
         Error::new(Kind::Closed, "this node is stopping; nothing was done").hint("ask another node");
-    let body = serde_json::to_string(&error::problem(&stopping)).unwrap_or_default();
-    let answer = format!(
-        "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: {}\r\ncontent-length: {}\r\n\r\n{body}",
-        error::PROBLEM,
-        body.len(),
-    );
+    let answer = error::raw(&stopping);
     for stream in &mut late {
         // A new socket has room for it; a client that went away needs no answer.
         let _ = stream.write_all(answer.as_bytes()).and_then(|()| stream.shutdown(Shutdown::Write));

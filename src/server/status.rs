@@ -2,11 +2,13 @@
 //! `/metrics`.
 
 use super::blocking;
+use super::handler::Context;
 use super::master::requests;
 use super::node::{Node, NodeInfo, NodeRole};
 use super::proxy;
 use super::respond;
 use super::route::Call;
+use super::tokens::TokenRole;
 use super::worker::Worker;
 use crate::cluster::migrations::Phase;
 use crate::cluster::view::{ClusterView, FactsReply, WorkerFacts};
@@ -29,7 +31,11 @@ const PAGE: &str = include_str!("page.html");
 pub const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
 /// Opens this node if it was closed; one that failed or starts still says who it is. Errors: `Closed`.
-async fn open(node: &Arc<Node>) -> Result<()> {
+async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
+    // Other roles only look.
+    if grant.role < TokenRole::Admin {
+        return Ok(());
+    }
     let own = Arc::clone(node);
     match blocking(move || own.store().open()).await {
         Ok(true) => {
@@ -63,7 +69,7 @@ struct Described<'a> {
 pub async fn worker(it: Call<'_>) -> Result<HttpResponse> {
     let node = it.context.node;
     let worker = this_worker(node, it.optional_index()?)?;
-    open(node).await?;
+    open(it.context).await?;
     let document = Described {
         facts: worker_facts(node, worker),
         failure: node.store().check_health().err().map(|error| error.to_string()),
@@ -87,7 +93,7 @@ pub async fn facts(it: Call<'_>) -> Result<HttpResponse> {
 pub async fn master(it: Call<'_>) -> Result<HttpResponse> {
     let node = it.context.node;
     let master = requests::this_master(node)?;
-    open(node).await?;
+    open(it.context).await?;
     if let Err(starting) = master.store.replica()
         && starting.kind() == Kind::NoMajority
     {
@@ -250,7 +256,7 @@ pub fn this_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
     let index = index.unwrap_or_default();
     let error = Error::new(Kind::Conflict, format!("{who}, not worker {index}"));
     Err(match node.view().worker(index) {
-        Some((_, member)) => error.hint(format!("worker {index} is at http://{}", member.address)),
+        Some((_, member)) => error.hint(format!("worker {index} is at {}", node.url(&member.address))),
         None => error.hint(format!("no worker {index} is known; /cluster lists those that are")),
     })
 }

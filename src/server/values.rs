@@ -130,10 +130,7 @@ pub fn content_type_of(context: &Context<'_>) -> Result<String> {
         Some(text) => check_content_type(text.unwrap_or("\u{fffd}")),
     };
     let (content_type, encoding) = (header(CONTENT_TYPE)?, header(CONTENT_ENCODING)?);
-    if content_type.to_ascii_lowercase().starts_with("multipart/form-data") {
-        return Err(Error::new(Kind::BadRequest, "the body is a form, not a value")
-            .hint("send the file alone: curl -T FILE URL"));
-    }
+
     Ok(if encoding.is_empty() { content_type } else { format!("{content_type}\n{encoding}") })
 }
 

@@ -29,7 +29,8 @@ pub(super) fn node_options() -> NodeOptions {
         data: "/none".into(),
         advertise: None,
         allow_hosts: Vec::new(),
-        token: None,
+        tokens: None,
+        tls: None,
         insecure: false,
         threads: Some(1),
         cache: 0,
@@ -44,7 +45,8 @@ pub(super) fn master(token: Option<&str>) -> Running {
 pub(super) fn patient_master(token: Option<&str>, limits: Limits) -> Running {
     let (events, ear) = channel();
     let options = node_options();
-    let node = new_master(&NodeOptions { token: token.map(str::to_owned), ..options.clone() }, events);
+    let node =
+        new_master(&NodeOptions { tokens: token.map(super::tokens::tests::file), ..options.clone() }, events);
     let serving = serve(&options, &node, limits).unwrap();
     let port = serving.port;
     let address = format!("127.0.0.1:{port}");

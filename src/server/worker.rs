@@ -169,6 +169,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let worker = node.worker()?;
     let own = advertised(&options.node, port, options.masters.first().map(String::as_str));
     options.masters.iter().try_for_each(|master| check_pair(&own, master))?;
+    node.check_certificate(&own, 0)?;
     let mut folder = Folder::open(&options.node.data, Role::Worker)?;
     let fresh = random()?;
     node.settle(&own, &folder, fresh);
@@ -241,7 +242,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     if worker.store.replica().is_ok_and(|replica| replica.numbers().voters.is_empty()) {
         wait_for_copy(node)?;
     }
-    Ok(format!("ready worker {index} at http://{own} data {}", node.data()))
+    Ok(format!("ready worker {index} at {} data {}", node.url(&own), node.data()))
 }
 
 /// What a node says when it registers; its start is counted on disk already.

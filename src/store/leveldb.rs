@@ -5,12 +5,12 @@
 //! append may be unreadable later.
 
 use super::filter::Filter;
-use super::state::{Batch, State, View, Visit};
+use super::state::{Batch, InlineKey, State, View, Visit};
 use super::values::{Pin, Values};
 use super::{files, keys};
 use crate::error::{Error, Kind, Result};
 use crate::store::clock::now_ms;
-use crate::system::{budget, spawn, yield_to_others};
+use crate::system::{budget, spawn, yield_to_others, yielding};
 use ::leveldb::batch::{Batch as _, Writebatch};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
@@ -115,8 +115,8 @@ unsafe extern "C" fn extend_checksum(sum: u32, start: *const c_char, length: usi
 #[derive(Clone)]
 struct RowWeight;
 
-impl Weighter<Vec<u8>, Vec<u8>> for RowWeight {
-    fn weight(&self, row: &Vec<u8>, value: &Vec<u8>) -> u64 {
+impl Weighter<InlineKey, Vec<u8>> for RowWeight {
+    fn weight(&self, row: &InlineKey, value: &Vec<u8>) -> u64 {
         (row.len() + value.len()) as u64 + 96
     }
 }
@@ -136,7 +136,7 @@ pub struct LevelContext {
 pub struct LevelState {
     database: Database<Row>,
     /// Rows that were read or written lately, as LevelDB has them: a read of one spares the search of a block and its checksum.
-    cache: RowCache<Vec<u8>, Vec<u8>, RowWeight, RandomState>,
+    cache: RowCache<InlineKey, Vec<u8>, RowWeight, RandomState>,
     /// Rows that LevelDB may have.
     filter: Filter,
     folder: PathBuf,
@@ -157,7 +157,7 @@ impl LevelState {
             clean(folder)?;
         }
         map_no_tables();
-        let options = Options {
+        let options = || Options {
             create_if_missing: new,
             error_if_exists: new,
             paranoid_checks: true,
@@ -168,7 +168,11 @@ impl LevelState {
             cache: Some(Cache::new(0)),
             ..Options::new()
         };
-        let database = call(|| Database::open(folder, options)).map_err(|message| {
+        // LevelDB makes its one thread when it has something to compact, with the priority of whoever asked, and ends the process if
+        // there is none to be had. So it is asked now, and its compactions yield to requests.
+        let compact = |database: &Database<Row>| database.compact(&nowhere(), &nowhere());
+        let database = yielding(|| call(|| Database::open(folder, options())).inspect(compact));
+        let database = database.map_err(|message| {
             if is_damage(&message) || message.starts_with("Invalid argument") {
                 return damaged(folder, &message);
             }
@@ -176,8 +180,7 @@ impl LevelState {
         })?;
         // LevelDB renames its CURRENT at every open, and does not sync the folder afterwards.
         files::sync_folder(folder)?;
-        // LevelDB makes its thread when it has something to compact, and ends the process if there is none to be had.
-        database.compact(&nowhere(), &nowhere());
+
         let state = Arc::new_cyclic(|itself| LevelState {
             database,
             cache: RowCache::with(
@@ -403,7 +406,7 @@ impl State for LevelState {
         if self.filter.lacks(row) {
             return Ok(None);
         }
-        match self.cache.get_value_or_guard(row, None) {
+        match self.cache.get_value_or_guard(&InlineKey::from_slice(row), None) {
             GuardResult::Value(value) => Ok(Some(value)),
             GuardResult::Timeout => self.read(row),
             GuardResult::Guard(place) => {
@@ -423,18 +426,23 @@ impl State for LevelState {
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        self.put(batch, false)?;
-        for (row, value) in &batch.changes {
+        self.apply(batch.clone())
+    }
+
+    fn apply(&self, batch: Batch) -> Result<()> {
+        self.put(&batch, false)?;
+        for (row, value) in batch.changes {
+            let row = InlineKey::from_slice(&row);
             match value {
                 // Whoever writes a row again, or reads it, does so soon, mostly.
                 Some(value) => {
                     // A read that began before must not leave what it found: `insert` lets it, where the new row is too long.
-                    if !self.cache.contains_key(row) {
-                        self.cache.remove(row);
+                    if !self.cache.contains_key(&row) {
+                        self.cache.remove(&row);
                     }
-                    self.cache.insert(row.clone(), value.clone());
+                    self.cache.insert(row, value);
                 }
-                None => drop(self.cache.remove(row)),
+                None => drop(self.cache.remove(&row)),
             }
         }
         Ok(())
@@ -721,7 +729,9 @@ mod tests {
         let context = LevelContext { cache: 64 << 10, ..shared() };
         let state = LevelState::open(&folder.path().join("db"), true, &context).unwrap();
         for length in [1, 1 << 20] {
-            let GuardResult::Guard(place) = state.cache.get_value_or_guard(&b"a"[..], None) else {
+            let GuardResult::Guard(place) =
+                state.cache.get_value_or_guard(&InlineKey::from_slice(&b"a"[..]), None)
+            else {
                 panic!("the row is in memory already")
             };
             state.write(&Batch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();

@@ -2,16 +2,35 @@
 //! values of many rows at once, in order, on another thread; after a crash it is where one of these batches left it, and the log
 //! replays the rest.
 
-use super::state::{Batch, State, View, Visit};
+use super::state::{Batch, InlineKey, State, View, Visit};
 use super::values::Values;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 /// How work is done in the background.
 pub type Spawn = fn(Box<dyn FnOnce() + Send>);
 
-type Rows = HashMap<Vec<u8>, Option<Vec<u8>>>;
+/// Rows by their keys. Values lie one behind the other, so that no thread frees thousands of small blocks of another one.
+#[derive(Default)]
+struct RowMap {
+    /// None for a row that was removed.
+    places: HashMap<InlineKey, Option<Range<usize>>>,
+    values: Vec<u8>,
+}
+
+impl RowMap {
+    fn insert(&mut self, row: &[u8], value: Option<&[u8]>) {
+        let start = self.values.len();
+        self.values.extend_from_slice(value.unwrap_or_default());
+        self.places.insert(InlineKey::from_slice(row), value.map(|value| start..start + value.len()));
+    }
+
+    fn value(&self, place: &Option<Range<usize>>) -> Option<Vec<u8>> {
+        place.clone().map(|place| self.values[place].to_vec())
+    }
+}
 
 /// A state whose last writes are in memory.
 pub struct Memtable {
@@ -28,11 +47,11 @@ pub struct Memtable {
 #[derive(Default)]
 struct Tables {
     /// Rows that were written last.
-    active: Rows,
+    active: RowMap,
     /// About how many bytes these have.
     bytes: usize,
     /// Rows on their way to the state.
-    leaving: Arc<Rows>,
+    leaving: Arc<RowMap>,
     /// True from when a thread is asked to hand rows on until it begins.
     asked: bool,
 }
@@ -64,21 +83,23 @@ impl Memtable {
         let leaving = {
             let mut rows = self.change();
             rows.asked = false;
-            if rows.leaving.is_empty() {
+            if rows.leaving.places.is_empty() {
                 // The next ones will be as many.
-                let next = Rows::with_capacity_and_hasher(rows.active.len(), Default::default());
+                let places = HashMap::with_capacity_and_hasher(rows.active.places.len(), Default::default());
+                let next = RowMap { places, values: Vec::with_capacity(rows.bytes) };
                 rows.leaving = Arc::new(std::mem::replace(&mut rows.active, next));
                 rows.bytes = 0;
             }
             rows.leaving.clone()
         };
-        if leaving.is_empty() {
+        if leaving.places.is_empty() {
             return Ok(());
         }
-        let mut changes: Vec<_> = leaving.iter().map(|(row, value)| (row.clone(), value.clone())).collect();
-        changes.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let mut sorted: Vec<_> = leaving.places.iter().map(|(row, place)| (&row[..], place)).collect();
+        sorted.sort_unstable_by_key(|(row, _)| *row);
+        let changes = sorted.into_iter().map(|(row, place)| (row.to_vec(), leaving.value(place))).collect();
         // After an error they stay where they are read.
-        self.state.write(&Batch { changes })?;
+        self.state.apply(Batch { changes })?;
         self.change().leaving = Arc::default();
         Ok(())
     }
@@ -86,16 +107,18 @@ impl Memtable {
     /// True if rows from `from` up to `to` may be in memory.
     fn has(&self, from: &[u8], to: &[u8]) -> bool {
         let rows = self.read();
-        let within = |row: &Vec<u8>| (from..to).contains(&&row[..]);
-        rows.active.keys().any(within) || rows.leaving.keys().any(within)
+        let within = |row: &InlineKey| (from..to).contains(&&row[..]);
+        rows.active.places.keys().any(within) || rows.leaving.places.keys().any(within)
     }
 }
 
 impl State for Memtable {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         let rows = self.read();
-        if let Some(value) = rows.active.get(row).or_else(|| rows.leaving.get(row)) {
-            return Ok(value.clone());
+        for map in [&rows.active, &rows.leaving] {
+            if let Some(place) = map.places.get(row) {
+                return Ok(map.value(place));
+            }
         }
         drop(rows);
         self.state.get(row)
@@ -109,17 +132,13 @@ impl State for Memtable {
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        self.apply(batch.clone())
-    }
-
-    fn apply(&self, batch: Batch) -> Result<()> {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
         let mut rows = self.change();
-        for (row, value) in batch.changes {
+        for (row, value) in &batch.changes {
             rows.bytes += row.len() + value.as_ref().map_or(0, Vec::len);
-            rows.active.insert(row, value);
+            rows.active.insert(row, value.as_deref());
         }
         let (asks, is_late) = (rows.bytes >= self.limit && !rows.asked, rows.bytes >= 4 * self.limit);
         rows.asked |= asks;

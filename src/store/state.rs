@@ -27,6 +27,9 @@ impl Batch {
     }
 }
 
+/// The key of a row in a table in memory. A short one stands in the table itself, which spares each lookup a cache miss.
+pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
+
 /// What a scan calls for each row; `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 

@@ -152,7 +152,16 @@ impl Home {
                 Some((key.to_string_lossy().into_owned(), value?.to_string_lossy().into_owned()))
             })
             .collect();
-        Launch { port, data, words, environment, here: self.path("here"), patience: PATIENCE, group: None }
+        Launch {
+            program: PROGRAM.into(),
+            port,
+            data,
+            words,
+            environment,
+            here: self.path("here"),
+            patience: PATIENCE,
+            group: None,
+        }
     }
 
     /// A new master.

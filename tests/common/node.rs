@@ -21,6 +21,7 @@ pub fn started_on(port: u16) -> Option<u32> {
 /// How a node starts; the same launch starts it again.
 #[derive(Debug, Clone)]
 pub struct Launch {
+    pub program: String,
     pub port: u16,
     pub data: PathBuf,
     pub words: Vec<String>,
@@ -63,9 +64,9 @@ impl Launch {
 
     /// The command that this launch is.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(if self.group.is_some() { "/bin/sh" } else { PROGRAM });
+        let mut command = Command::new(if self.group.is_some() { "/bin/sh" } else { &self.program });
         if let Some(group) = &self.group {
-            command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]).arg(group).arg(PROGRAM);
+            command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]).arg(group).arg(&self.program);
         }
         command.env_clear().envs(self.environment.iter().map(|(key, value)| (key, value)));
         command.args(&self.words).current_dir(&self.here).stdin(Stdio::null());

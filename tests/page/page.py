@@ -6,6 +6,7 @@ Takes the binary to test; with a second argument, a folder, it leaves screenshot
 import json
 import os
 import pathlib
+import shutil
 import signal
 import socket
 import subprocess
@@ -72,7 +73,7 @@ def load(cluster, stop):
     while not stop.is_set():
         number += 1
         try:
-            cluster.request("PUT", f"/kv/load/{number % 500}", b"x" * 200)
+            cluster.request("PUT", f"/kv/load/{number % 500}", b"x" * 200, **{"Content-Type": "text/plain"})
             cluster.request("GET", f"/kv/load/{number % 500}")
         except OSError:
             time.sleep(0.1)
@@ -86,18 +87,11 @@ def until(page, expression):
         time.sleep(0.05)
 
 
-def picture(page, name):
-    if PICTURES:
-        page.screenshot(path=PICTURES / f"{name}.png", full_page=True)
-
-
 def check(cluster, browser):
     cluster.request("PUT", "/kv/cat.jpg", CAT.read_bytes(), **{"Content-Type": "image/jpeg"})
-    evil = b"<script>document.title='taken'; fetch('http://example.com/')</script><img src=x onerror=alert(1)>"
-    cluster.request("PUT", "/kv/evil", evil, **{"Content-Type": "text/html"})
-    cluster.request("PUT", "/kv/%3Cimg%20src=x%20onerror=alert(2)%3E", evil)
     origin = f"http://127.0.0.1:{cluster.master}"
-    context = browser.new_context(viewport={"width": 1280, "height": 900})
+    credentials = {"username": "", "password": TOKEN} if cluster.words else None
+    context = browser.new_context(viewport={"width": 1280, "height": 900}, http_credentials=credentials)
     page = context.new_page()
     elsewhere, dialogs, errors = [], [], []
     page.on("request", lambda it: it.url.startswith((origin, "data:", "blob:")) or elsewhere.append(it.url))
@@ -105,7 +99,7 @@ def check(cluster, browser):
     page.on("pageerror", lambda it: errors.append(str(it)))
     began = time.monotonic()
     page.goto(origin)
-    page.get_by_role("heading", name="Group 0").wait_for()
+    until(page, "document.body.innerText.includes('Group 0')")
     print(f"loaded and drawn after {1000 * (time.monotonic() - began):.0f} ms")
 
     # It shows what `status` shows.
@@ -157,11 +151,19 @@ def check(cluster, browser):
     page.get_by_text("dropped.jpg is stored.").wait_for()
     until(page, "document.querySelector('#value img')?.naturalWidth > 100")
     assert cluster.request("GET", "/kv/dropped.jpg") == CAT.read_bytes()
-    if PICTURES:
-        time.sleep(100)
-    picture(page, "page")
+    if PICTURES and not cluster.words:
+        page.get_by_role("button", name="cat.jpg").click()
+        time.sleep(100)  # The curves get something to show.
+        page.screenshot(path=PICTURES / "page.png", full_page=True)
 
     # What is stored is shown and does nothing, here and by itself.
+    evil = b"<script>document.title='taken'; fetch('http://example.com/')</script><img src=x onerror=alert(1)>"
+    cluster.request("PUT", "/kv/evil", evil, **{"Content-Type": "text/html"})
+    cluster.request("PUT", "/kv/%3Cimg%20src=x%20onerror=alert(2)%3E", evil)
+    cluster.request("PUT", "/kv/id", b'{"id":9007199254740993}', **{"Content-Type": "application/json"})
+    page.reload()
+    page.get_by_role("button", name="id ").click()
+    until(page, "document.querySelector('#value textarea')?.value.includes('9007199254740993')")
     page.get_by_role("button", name="evil").click()
     until(page, "document.querySelector('#value textarea')?.value.startsWith('<script>')")
     alone = context.new_page()
@@ -181,7 +183,6 @@ def check(cluster, browser):
     page.get_by_label("Keys that begin with").fill("after")
     page.get_by_role("button", name="after").click()
     until(page, "document.querySelector('#value textarea')?.value === 'it'")
-    picture(page, "leader-down")
 
     # On a phone, in the dark.
     page.emulate_media(color_scheme="dark")
@@ -190,7 +191,6 @@ def check(cluster, browser):
     ink, paper = page.evaluate("(style => [style.color, style.backgroundColor])(getComputedStyle(document.body))")
     light = lambda colour: sum(int(part) for part in colour[4:-1].split(","))
     assert light(ink) > light(paper) + 300, (ink, paper)
-    picture(page, "phone")
     assert not elsewhere and not errors, (elsewhere, errors)
     context.close()
 
@@ -201,19 +201,25 @@ def check_token(cluster, browser):
     context = browser.new_context()
     assert context.request.get(origin).status == 401
     context.close()
-    context = browser.new_context(http_credentials={"username": "", "password": TOKEN})
+    context = browser.new_context(http_credentials={"username": "", "password": "reader"})
     page = context.new_page()
     page.goto(origin)
     page.get_by_role("heading", name="Group 0").wait_for()
     page.get_by_text("All workers are up").wait_for()
+    # A token that may only read sees its own keys, and is told why it cannot change them.
+    page.get_by_role("button", name="load/1").first.click()
+    assert page.get_by_role("button", name="load/2").count() == 0
+    page.get_by_role("button", name="Save").click()
+    page.get_by_text("this needs the role write").wait_for()
     context.close()
+    check(cluster, browser)
 
 
 def main():
     with sync_playwright() as playwright, tempfile.TemporaryDirectory() as folder:
-        browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", "/usr/bin/chromium"), args=["--no-sandbox"])
+        browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")))
         token = pathlib.Path(folder, "token")
-        token.write_text(TOKEN)
+        token.write_text(f"{TOKEN}\nread reader load/1\n")
         token.chmod(0o600)
         for words, story in [((), check), (("--token-file", str(token)), check_token)]:
             home = tempfile.mkdtemp(dir=folder)

@@ -3,7 +3,7 @@
 
 use crate::common::clients::keys_below;
 use crate::common::node::kv;
-use crate::common::redis::Redis;
+use crate::common::redis::{Redis, Value};
 use crate::common::{Dice, Group, Home, Node, PROGRAM, Session, fill, finish, pause, shares, until};
 use serde_json::json;
 use std::process::Stdio;
@@ -75,12 +75,10 @@ fn what_was_there_is_there_again_in_another_cluster() {
         let of = |name| style.header(name).expect("a header");
         assert_eq!((of("content-type"), of("content-encoding")), ("text/css", "gzip"));
         let mut redis = Redis::connect(worker.port).expect("a connection");
-        let left = format!("{:?}", redis.ask("PTTL style").expect("a reply"));
-        let left: u64 =
-            left.chars().filter(char::is_ascii_digit).collect::<String>().parse().expect("a number");
+        let Ok(Value::Integer(left)) = redis.ask("PTTL style") else { panic!("no time to live") };
         assert!((3_000_000..=3_600_000).contains(&left), "{left} ms are left");
         let hidden = redis.ask("SELECT 3").and_then(|_| redis.ask("GET hidden")).expect("a reply");
-        assert!(format!("{hidden:?}").contains("cat") || format!("{hidden:?}").contains("99, 97, 116"));
+        assert_eq!(hidden, Value::Bulk("cat".into()));
     });
     // Whoever has no catstore has tar.
     let mut tar = home.command("tar");
@@ -132,6 +130,8 @@ fn an_archive_that_is_not_whole_is_refused_and_what_came_before_is_named() {
     let worker = home.worker(&master);
     ["a", "b", "c"].iter().for_each(|key| drop(worker.put(key, format!("value of {key}"))));
     let whole = home.run_at(&master, &["backup"]).exits(0).out;
+    // More than a node holds at once: one that is done takes no place.
+    (0..10).for_each(|_| drop(home.run_at(&master, &["backup"]).exits(0)));
     let at = whole.windows(10).position(|bytes| bytes == b"value of b").expect("the value");
     let mut rotten = whole.clone();
     rotten[at + 9] ^= 1;
@@ -142,10 +142,14 @@ fn an_archive_that_is_not_whole_is_refused_and_what_came_before_is_named() {
     assert!(refused.contains("not whole"), "{refused}");
     home.run_with_input(&master, &["restore", "--into", "copy/"], &whole).exits(0);
     assert_eq!(worker.get(&kv("copy/c")).must_be(200).text(), "value of c");
+    // In another database, and with a longer life than HTTP would give it.
+    let mut redis = Redis::connect(worker.port).expect("a connection");
+    redis.ask("SELECT 3").and_then(|_| redis.ask("SET copy/b cat EX 9999999999")).expect("a reply");
     let some = home.run_at(&master, &["backup", "--prefix", "copy/b"]).exits(0).out;
     let dry = home.run_with_input(&master, &["restore", "--dry-run"], &some).exits(0);
     assert_eq!(dry.text(), "");
     home.run_at(&master, &["clear", "0", "--yes"]).exits(0);
     home.run_with_input(&master, &["restore"], &some).exits(0);
     assert_eq!(keys_below("", worker.port).into_iter().collect::<Vec<_>>(), ["copy/b"]);
+    assert_eq!(redis.ask("GET copy/b").expect("a reply"), Value::Bulk("cat".into()));
 }

@@ -45,7 +45,7 @@ impl<'a> Leader<'a> {
             Lead::There(leader) => {
                 let error = Error::new(Kind::Moved, format!("master {leader} leads, this one does not"));
                 Err(match master.topology().master_nodes.get(&leader) {
-                    Some(entry) => error.hint(format!("ask http://{}", entry.address)),
+                    Some(entry) => error.hint(format!("ask {}", node.url(&entry.address))),
                     None => error,
                 })
             }

@@ -38,6 +38,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<String> {
     let NodeRole::Master(master) = &node.member else { return Err(node.no_worker()) };
     let own = advertised(&options.node, port, options.join.first().map(String::as_str));
+    node.check_certificate(&own, 0)?;
     let mut folder = Folder::open(&options.node.data, Role::Master)?;
     let fresh = random()?;
     node.settle(&own, &folder, fresh);
@@ -79,7 +80,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     let mut watch = Watch::new(Arc::clone(node), request, options.clone())?;
     wait_until_known(node, master, &mut watch)?;
     spawn("master", move || watch.run())?;
-    Ok(format!("ready master at http://{own} data {}", node.data()))
+    Ok(format!("ready master at {} data {}", node.url(&own), node.data()))
 }
 
 /// Makes this master the first of a recovered topology.
@@ -167,7 +168,7 @@ const STEPS: u64 = 1000;
 pub fn survey(options: &MasterOptions) -> Result<Recovered> {
     options.node.check()?;
     check_empty(options, holds_stores(&options.node.data)?)?;
-    let wire = HttpWire::new(options.node.token.clone());
+    let wire = HttpWire::new(&options.node);
     let told = gather(&options.recover, &wire)?;
     let masters: BTreeSet<&String> = told.iter().flat_map(|reply| &reply.topology.masters).collect();
     let masters: Vec<&String> = masters.into_iter().collect();

@@ -53,20 +53,19 @@ pub(super) fn wait(session: &mut RespSession, request: &RespRequest<'_>) -> Resp
     Ok(Integer(others.unwrap_or(0) as i64))
 }
 
-/// `AUTH [USER] PASSWORD`: the password is the node's token, the user is anybody.
+/// `AUTH [USER] PASSWORD`: the password is a token, the user is anybody.
 pub(super) fn auth(session: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
     match request.words.len() {
-        2 if session.handler.node.guard.token().is_none() => Err("ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?".into()),
+        2 if session.handler.node.guard.tokens.is_none() => Err("ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?".into()),
         2 | 3 => log_in(session, request.word(request.words.len() - 1)),
         _ => Err(SYNTAX),
     }
 }
 
 fn log_in(session: &mut RespSession, password: &[u8]) -> RespResult {
-    match session.handler.node.guard.check_token(Some(&[b"Bearer ", password].concat())) {
-        Ok(()) => session.known = true,
-        Err(_) => return Err("WRONGPASS invalid username-password pair or user is disabled.".into()),
-    }
+    let grant = session.handler.node.guard.grant(password);
+    session.grant = Some(grant.ok_or("WRONGPASS invalid username-password pair or user is disabled.")?);
+    session.token = password.to_vec();
     Ok(OK)
 }
 
@@ -88,7 +87,7 @@ pub(super) fn hello(session: &mut RespSession, request: &RespRequest<'_>) -> Res
             _ => return Err(format!("ERR Syntax error in HELLO option '{}'", option.escape_ascii()).into()),
         };
     }
-    if !session.known {
+    if session.grant.is_none() {
         return Err("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time".into());
     }
     (session.name, session.resp3) = (name, resp3);

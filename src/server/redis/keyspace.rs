@@ -41,6 +41,9 @@ impl RespSession {
     pub(super) async fn run_task(&mut self, task: Task, request: &RespRequest<'_>) -> RespResult {
         let all = async |what| ask_all(&self.context(), &what, Instant::now() + PATIENCE).await;
         let write = async |command| all(GroupRequest::Write(Write { id: None, command })).await;
+        if matches!(task, Task::Size | Task::Flush | Task::FlushAll) {
+            request.grant()?.check_key(b"").map_err(|error| failure_of(&error))?;
+        }
         let done = match task {
             Task::Flush | Task::FlushAll if !["", "ASYNC", "SYNC"].contains(&&request.option(1)[..]) => {
                 return Err(SYNTAX);
@@ -113,6 +116,7 @@ impl RespSession {
         after: Option<Vec<u8>>,
         limit: usize,
     ) -> Result<(Vec<Vec<u8>>, Option<Vec<u8>>)> {
+        let begin = self.grant.as_ref().map_or(Ok(begin), |grant| grant.narrow(begin))?;
         let hidden = database_prefix(self.database);
         let query = ListQuery { prefix: [&hidden[..], begin].concat(), after, limit, values: false };
         let (page, _) = lists::list_all(&self.context(), query, false).await?;

@@ -18,13 +18,15 @@
 use super::body::BudgetShare;
 use super::handler::{Context, Handler};
 use super::operate::{Watched, operate};
+use super::socket::Socket;
+use super::tokens::Grant;
 use crate::error::{Advice, Error, Kind, Result};
 use crate::replica::operation::{Action, Operation, Outcome};
 use actix_web::HttpRequest;
 use actix_web::dev::Payload;
-use actix_web::rt::net::TcpStream;
 use actix_web::test::TestRequest;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use information::RespResult;
 use parser::{Parser, Words};
 use reply::{OK, RespValue};
@@ -57,6 +59,7 @@ const ROOM: usize = 1024;
 /// How long half a request may make no progress, and how long a client has for its last answers.
 const SILENCE: Duration = Duration::from_secs(30);
 const FAREWELL: Duration = Duration::from_secs(2);
+const NO_AUTH: RespError = RespError::Borrowed("NOAUTH Authentication required.");
 
 /// Which answers a client does without (`CLIENT REPLY`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,8 +78,10 @@ struct RespSession {
     id: i64,
     name: Bytes,
     database: u8,
-    /// True once the client has said the token, if there is one.
-    known: bool,
+    /// The token that the client has said.
+    token: Vec<u8>,
+    /// What that allowed when the last bytes came; none if it is not known.
+    grant: Option<Grant>,
     /// True for the third version of the protocol.
     resp3: bool,
     silent: Silent,
@@ -93,13 +98,14 @@ struct RespSession {
 }
 
 /// Serves a connection until it ends.
-pub(crate) async fn converse(handler: Rc<Handler>, mut socket: TcpStream) {
+pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
     let node = std::sync::Arc::clone(&handler.node);
-    let _ = socket.set_nodelay(true);
+
     let (mut session, mut parser) = (RespSession::new(handler), Parser::default());
     let (mut stopping, mut stopped) = (node.stopping.subscribe(), false);
     let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
-    let (mut input, mut output) = socket.split();
+    let (mut input, mut output) = tokio::io::split(socket);
+    let mut flushed = true;
     let (mut sent, mut lease): (usize, Option<BudgetShare>) = (0, None);
     loop {
         session.work(&mut parser).await;
@@ -107,7 +113,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, mut socket: TcpStream) {
         if session.closing || stopped || unsent > TOO_MUCH {
             let rest = output.write_all(&session.out[sent..]);
             let _ = tokio::time::timeout(FAREWELL, rest).await;
-            let _ = output.shutdown().await;
+            let _ = tokio::time::timeout(FAREWELL, output.shutdown()).await;
             return;
         }
         let held = parser.buffer.len() + unsent;
@@ -118,10 +124,15 @@ pub(crate) async fn converse(handler: Rc<Handler>, mut socket: TcpStream) {
             continue;
         }
         parser.buffer.reserve(if parser.buffer.is_empty() { ROOM } else { SMALL });
+        // TLS keeps back what the socket does not take at once.
+        let rest = &session.out[sent..];
+        let send = async {
+            if rest.is_empty() { output.flush().await.map(|()| 0) } else { output.write(rest).await }
+        };
         tokio::select! {
             biased;
-            wrote = output.write(&session.out[sent..]), if unsent > 0 => match wrote {
-                Ok(count) if count > 0 => sent += count,
+            wrote = send, if unsent > 0 || !flushed => match wrote {
+                Ok(count) if count > 0 || unsent == 0 => (sent, flushed) = (sent + count, count == 0),
                 _ => return,
             },
             read = input.read_buf(&mut parser.buffer) => match read {
@@ -132,7 +143,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, mut socket: TcpStream) {
             },
             // What has arrived until now is answered.
             _ = &mut stop => {
-                let _ = input.try_read_buf(&mut parser.buffer);
+                let _ = input.read_buf(&mut parser.buffer).now_or_never();
                 stopped = true;
             }
             // A timer is set only where this is waited for.
@@ -152,7 +163,8 @@ impl RespSession {
         RespSession {
             head: TestRequest::default().to_http_request(),
             id: handler.node.metrics.sessions.fetch_add(1, Ordering::Relaxed) as i64 + 1,
-            known: handler.node.guard.token().is_none(),
+            token: Vec::new(),
+            grant: handler.node.guard.grant(b""),
             handler,
             name: Bytes::new(),
             database: 0,
@@ -167,9 +179,9 @@ impl RespSession {
         }
     }
 
-    /// What requests between nodes are made with.
+    /// What requests between nodes are made with. Each command is held against the token before.
     fn context(&self) -> Context<'_> {
-        Context::new(&self.handler, &self.head, Payload::None)
+        Context::new(&self.handler, &self.head, Payload::None, Grant::all())
     }
 
     fn quit(&mut self) -> RespResult {
@@ -193,9 +205,11 @@ impl RespSession {
         if parser.buffer.is_empty() {
             return;
         }
+        // A token that was taken out of the file ends open connections too.
+        self.grant = self.handler.node.guard.grant(&self.token);
         let (began, mut pipeline, mut count) = (Instant::now(), Pipeline::default(), 0);
         while !self.closing {
-            match parser.next(!self.known) {
+            match parser.next(self.grant.is_none() && self.token.is_empty()) {
                 Ok(None) => break,
                 Ok(Some(words)) => {
                     count += 1;
@@ -256,8 +270,8 @@ impl RespSession {
     /// The command that `words` name, if this client may ask for it now.
     fn admit(&mut self, words: &Words) -> Result<&'static RespCommand, RespError> {
         let command = table::find(&words[0]);
-        if !self.known && !command.is_some_and(|command| command.flags.contains("no_auth")) {
-            return Err("NOAUTH Authentication required.".into());
+        if self.grant.is_none() && !command.is_some_and(|command| command.flags.contains("no_auth")) {
+            return Err(NO_AUTH);
         }
         let Some(command) = command else {
             // A web page that speaks to this port sends such lines.
@@ -273,12 +287,25 @@ impl RespSession {
         if self.out.len() > UNREAD {
             return Err("TRYAGAIN too many answers wait to be read; this was not done".into());
         }
+        let Some(grant) = &self.grant else { return Ok(command) };
+        grant.check_role(command.role()).map_err(|error| failure_of(&error))?;
+        // A transaction with a forbidden key does nothing at all.
+        if let (Some(_), Run::Keys(plan)) = (&self.queue, command.run)
+            && let Err(refusal) = plan(&self.request(words))
+            && refusal.starts_with("NOPERM")
+        {
+            return Err(refusal);
+        }
         Ok(command)
+    }
+
+    fn request<'a>(&self, words: &'a Words) -> RespRequest<'a> {
+        RespRequest { words, database: self.database, grant: self.grant.clone() }
     }
 
     /// Adds a command to the pipeline; what is not on single keys is done at once.
     async fn step(&mut self, command: &RespCommand, words: &Words, pipeline: &mut Pipeline) {
-        let request = RespRequest { words, database: self.database };
+        let request = self.request(words);
         let answer = match command.run {
             Run::Keys(plan) => return pipeline.push(plan(&request)),
             Run::Session(answer) => answer(self, &request),
@@ -341,6 +368,12 @@ impl RespSession {
         if std::mem::take(&mut self.spoilt) {
             return Err("EXECABORT Transaction discarded because of previous errors.".into());
         }
+        // The token may be another one than when they were queued.
+        let grant = self.grant.as_ref().ok_or(NO_AUTH)?;
+        queue
+            .iter()
+            .try_for_each(|(it, _)| grant.check_role(it.role()))
+            .map_err(|error| failure_of(&error))?;
         for (command, words) in &queue {
             self.step(command, words, &mut pipeline).await;
             if pipeline.stopped.is_some() {
@@ -430,6 +463,7 @@ pub(super) fn failure_of(error: &Error) -> RespError {
     let word = match error.kind() {
         Kind::CrossSlot => "CROSSSLOT",
         Kind::DiskFull => "OOM",
+        Kind::Forbidden => "NOPERM",
         Kind::NoWorker => "CLUSTERDOWN",
         Kind::Overloaded => "TRYAGAIN",
         Kind::UnknownOutcome => "ERR outcome unknown:",

@@ -5,6 +5,7 @@ use super::scripts;
 use crate::replica::operation::{Action, ExpireWhen, Expiry, Operation, Outcome, Refusal, Ttl, integer};
 use crate::replica::{database_prefix, wall_clock};
 use crate::server::route::LONGEST_KEY;
+use crate::server::tokens::Grant;
 use bytes::Bytes;
 use std::borrow::Cow;
 
@@ -23,6 +24,8 @@ pub(super) struct RespRequest<'a> {
     pub(super) words: &'a [Bytes],
     /// The database that its keys are of.
     pub(super) database: u8,
+    /// What the client's token allows.
+    pub(super) grant: Option<Grant>,
 }
 
 /// How the outcomes of a command's operations become its answer.
@@ -81,7 +84,17 @@ impl RespRequest<'_> {
     }
 
     pub(super) fn key(&self, place: usize) -> Result<Vec<u8>, RespError> {
-        stored_key(self.database, self.word(place))
+        self.key_in(self.database, place)
+    }
+
+    /// Every key of every command comes from here. Errors: `NOPERM` if the token is not for it.
+    fn key_in(&self, database: u8, place: usize) -> Result<Vec<u8>, RespError> {
+        self.grant()?.check_key(self.word(place)).map_err(|error| super::failure_of(&error))?;
+        stored_key(database, self.word(place))
+    }
+
+    pub(super) fn grant(&self) -> Result<&Grant, RespError> {
+        self.grant.as_ref().ok_or(super::NO_AUTH)
     }
 
     pub(super) fn integer(&self, place: usize) -> Result<i64, RespError> {
@@ -269,7 +282,7 @@ pub(super) fn copy(request: &RespRequest<'_>) -> KeyPlan {
         }
         place += 1;
     }
-    let to = stored_key(database, request.word(2))?;
+    let to = request.key_in(database, 2)?;
     if request.key(1)? == to {
         return Err("ERR source and destination objects are the same".into());
     }

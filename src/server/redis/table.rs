@@ -5,6 +5,7 @@ use super::information::RespResult;
 use super::reply::{OK, RespValue};
 use super::strings::{self, KeyPlan, RespRequest};
 use super::{RespSession, information, keyspace};
+use crate::server::tokens::TokenRole;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
@@ -160,6 +161,14 @@ pub(super) fn find(name: &[u8]) -> Option<&'static RespCommand> {
 }
 
 impl RespCommand {
+    /// The role that it needs. A command on keys is taken to change them, unless its flags say that it does not.
+    pub(super) fn role(&self) -> TokenRole {
+        match self.run {
+            Keys(_) | Keyspace(_) if !self.flags.starts_with("readonly") => TokenRole::Write,
+            Keys(_) | Keyspace(_) | Here(_) | Part(_) => TokenRole::Read,
+        }
+    }
+
     /// True if a request of so many words has too few or too many.
     pub(super) fn misfits(&self, words: usize) -> bool {
         let (words, least) = (words as i64, self.arity.abs());

@@ -1,0 +1,96 @@
+//! An accepted connection, plain or under TLS, and the certificate that a node shows. A node speaks one of the two, never both.
+
+use crate::error::{Error, Kind, Result};
+use crate::reload::Reloadable;
+use crate::tls::{Authorities, provider, refusal};
+use actix_web::rt::net::TcpStream;
+use rustls::ServerConfig;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use std::io;
+use std::os::fd::RawFd;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::{Accept, TlsAcceptor};
+
+/// What a node speaks TLS with.
+#[derive(Debug)]
+pub struct NodeTls {
+    /// Its certificate with those that lead to an authority, and what accepts connections with them.
+    pub certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
+    /// Who vouches for the other nodes.
+    pub authorities: Arc<Authorities>,
+}
+
+impl NodeTls {
+    /// Reads three PEM files. Errors: `Usage`, also if the key is not that of the certificate.
+    pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<Arc<NodeTls>> {
+        let parse = |text: &str| {
+            let wrong = Error::new(Kind::Usage, "these are not a certificate and its key in PEM form");
+            let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
+            let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| wrong.clone())?;
+            let config =
+                ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+            let config = config.and_then(|it| it.with_no_client_auth().with_single_cert(chain.clone(), key));
+            Ok((chain, Arc::new(config.map_err(|error| wrong.cause(error))?).into()))
+        };
+        let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse)?;
+        Ok(Arc::new(NodeTls { certificate, authorities: Authorities::open(ca)? }))
+    }
+
+    /// Errors: why others would refuse this node under the name `host`, so many `days` from now.
+    pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
+        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 86_400));
+        let name = host.try_into().map_err(|_| Error::new(Kind::Usage, "no certificate has such a name"))?;
+        // rustls took the chain, so it is not empty.
+        let chain = &self.certificate.get().0;
+        let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
+        verified.map(drop).map_err(|error| refusal(&error))
+    }
+
+    pub(super) fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
+        self.certificate.get().1.accept(tcp)
+    }
+}
+
+/// Bytes in both directions.
+pub trait Duplex: AsyncRead + AsyncWrite {}
+
+impl<T: AsyncRead + AsyncWrite> Duplex for T {}
+
+/// What HTTP and the Redis protocol read and write. What is written has left only once it is flushed.
+pub struct Socket {
+    pub stream: Pin<Box<dyn Duplex>>,
+    /// By which the front knows the connection.
+    pub number: RawFd,
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context, to: &mut ReadBuf) -> Poll<io::Result<()>> {
+        match self.stream.as_mut().poll_read(cx, to) {
+            // An end without TLS' close_notify, as the front makes it, must not break off the answers that are under way. Both
+            // protocols notice by themselves when a request was cut.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => read,
+        }
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream.as_mut().poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_shutdown(cx)
+    }
+}

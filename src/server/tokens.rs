@@ -1,0 +1,162 @@
+//! Token files, and what a token allows. A file has lines `ROLE TOKEN [PREFIX]`; a token alone is `admin`, and a line that begins with
+//! `#` is a comment. A prefix is percent-encoded, and holds in each database of the Redis protocol.
+
+use super::params::decode;
+use super::respond::shown;
+use crate::error::{Error, Kind, Result};
+use crate::reload::Reloadable;
+use bytes::Bytes;
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Each role may do what those before it may.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TokenRole {
+    /// Reads keys, and looks at the cluster.
+    Read,
+    /// Changes keys.
+    Write,
+    /// Changes the cluster, and speaks as a node.
+    Admin,
+}
+
+impl TokenRole {
+    /// Its word in a token file.
+    pub fn word(self) -> &'static str {
+        ["read", "write", "admin"][self as usize]
+    }
+}
+
+/// What one token allows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    pub role: TokenRole,
+    /// Only keys that begin with this.
+    prefix: Bytes,
+}
+
+impl Grant {
+    /// Where a node asks for no token.
+    pub const fn all() -> Grant {
+        Grant { role: TokenRole::Admin, prefix: Bytes::new() }
+    }
+
+    /// Errors: `Forbidden`.
+    pub fn check_role(&self, needed: TokenRole) -> Result<()> {
+        if self.role >= needed {
+            return Ok(());
+        }
+        let detail = format!("this needs the role {}, and the token has {}", needed.word(), self.role.word());
+        Err(Error::new(Kind::Forbidden, detail).hint("use another token"))
+    }
+
+    /// Errors: `Forbidden` unless `key` is below the prefix. The empty key stands for all keys.
+    pub fn check_key(&self, key: &[u8]) -> Result<()> {
+        if key.starts_with(&self.prefix) {
+            return Ok(());
+        }
+        let detail = format!("the token is only for keys that begin with {}", shown(&self.prefix));
+        Err(Error::new(Kind::Forbidden, detail).hint("use another token"))
+    }
+
+    /// What is listed if keys below `prefix` are asked for: those that the token is for. Errors: `Forbidden` if there can be none.
+    pub fn narrow<'a>(&'a self, prefix: &'a [u8]) -> Result<&'a [u8]> {
+        if self.prefix.starts_with(prefix) {
+            Ok(&self.prefix)
+        } else {
+            self.check_key(prefix).map(|()| prefix)
+        }
+    }
+}
+
+/// The tokens of a file.
+pub struct Tokens {
+    /// By hash: the time that a search takes then says nothing about a token.
+    grants: HashMap<blake3::Hash, Grant>,
+    /// The token that the holder of the file sends: the first one of the highest role.
+    pub own: String,
+}
+
+/// A node's token file.
+pub type TokenFile = Arc<Reloadable<Tokens>>;
+
+impl Tokens {
+    /// Reads a token file. Errors: `Usage`, with the number of the line and never its text.
+    pub fn parse(text: &str) -> Result<Tokens> {
+        let (mut grants, mut own) = (HashMap::new(), None);
+        let lines = (1..).zip(text.lines().map(str::trim));
+        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+            let (token, grant) =
+                parse_line(line).ok_or_else(|| wrong(format!("line {number} is no token")))?;
+            own = own.filter(|(role, _)| *role >= grant.role).or(Some((grant.role, token)));
+            if grants.insert(blake3::hash(token.as_bytes()), grant).is_some() {
+                return Err(wrong(format!("line {number} repeats a token")));
+            }
+        }
+        Ok(Tokens { grants, own: own.ok_or_else(|| wrong("there is no token"))?.1.to_owned() })
+    }
+
+    /// The token file of a node. Errors: `Usage`, also if no token is `admin`: the node could not call the others.
+    pub fn of_node(path: &Path) -> Result<TokenFile> {
+        let parse = |text: &str| {
+            let tokens = Tokens::parse(text)?;
+            let has_admin = tokens.grants.values().any(|grant| grant.role == TokenRole::Admin);
+            if has_admin { Ok(tokens) } else { Err(wrong("a node needs a token of the role admin")) }
+        };
+        Reloadable::open(vec![path.to_owned()], parse).map(Arc::new)
+    }
+
+    pub(super) fn grant(&self, token: &[u8]) -> Option<Grant> {
+        self.grants.get(&blake3::hash(token)).cloned()
+    }
+}
+
+fn parse_line(line: &str) -> Option<(&str, Grant)> {
+    let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
+        // A role whose token was forgotten must not become the token of an admin.
+        ["read" | "write" | "admin"] => return None,
+        [token] | ["admin", token] => (TokenRole::Admin, token, ""),
+        ["write", token] => (TokenRole::Write, token, ""),
+        ["write", token, prefix] => (TokenRole::Write, token, prefix),
+        ["read", token] => (TokenRole::Read, token, ""),
+        ["read", token, prefix] => (TokenRole::Read, token, prefix),
+        _ => return None,
+    };
+    let grant = Grant { role, prefix: decode(prefix.as_bytes()).ok()?.into() };
+    token.bytes().all(|byte| byte.is_ascii_graphic()).then_some((token, grant))
+}
+
+fn wrong(detail: impl Into<String>) -> Error {
+    Error::new(Kind::Usage, detail)
+        .hint("lines are `admin TOKEN`, `write TOKEN [PREFIX]`, `read TOKEN [PREFIX]`")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// A token file that had this text.
+    pub fn file(text: &str) -> TokenFile {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        Tokens::of_node(file.path()).unwrap()
+    }
+
+    #[test]
+    fn the_first_token_of_the_highest_role_is_sent() {
+        let tokens = Tokens::parse("# cats\nread r a%20b/\n\n  first\r\nadmin second\nwrite w").unwrap();
+        assert_eq!(tokens.own, "first");
+        assert_eq!(tokens.grant(b"r"), Some(Grant { role: TokenRole::Read, prefix: "a b/".into() }));
+        assert_eq!(tokens.grant(b"second"), Some(Grant::all()));
+        assert_eq!(tokens.grant(b"read"), None);
+    }
+
+    #[test]
+    fn a_line_that_could_be_misread_is_refused_and_not_shown() {
+        for text in ["", "read", "raed xyz", "admin xyz a/", "read xyz a b", "read xyz %", "xyz\nread xyz"] {
+            let error = Tokens::parse(text).map(drop).expect_err(text);
+            assert!(!error.to_string().contains("xyz"), "{error}");
+        }
+    }
+}

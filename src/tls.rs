@@ -1,0 +1,175 @@
+//! The calling side of TLS, for clients and for nodes that call each other. The listening side is `server/socket.rs`.
+//!
+//! `ureq`'s own TLS fixes its authorities for good, and its errors do not tell a failed handshake, after which nothing was written,
+//! from a connection that broke later. So it gets a connector of ours.
+
+use crate::error::{Error, Kind, Result};
+use crate::reload::Reloadable;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, StreamOwned};
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
+    TransportAdapter,
+};
+
+/// The certificate authorities of a PEM file, which is read again for each new connection.
+#[derive(Debug)]
+pub struct Authorities(Reloadable<Arc<WebPkiServerVerifier>>);
+
+impl Authorities {
+    /// Errors: `Usage` if the file cannot be read or holds no certificate.
+    pub fn open(path: &Path) -> Result<Arc<Authorities>> {
+        let parse = |text: &str| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider()).build();
+            verifier.map_err(|_| Error::new(Kind::Usage, "there is no certificate in PEM form"))
+        };
+        Ok(Arc::new(Authorities(Reloadable::open(vec![path.to_owned()], parse)?)))
+    }
+
+    /// TLS 1.2 and 1.3 with servers that these authorities vouch for.
+    pub fn client_config(self: &Arc<Authorities>) -> Arc<ClientConfig> {
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let builder = builder.expect("ring has the default versions").dangerous();
+        let mut config = builder.with_custom_certificate_verifier(self.clone()).with_no_client_auth();
+        // A resumed session shows no certificate, and would outlive an authority that was taken out.
+        config.resumption = Resumption::disabled();
+        Arc::new(config)
+    }
+}
+
+/// The cryptography. It is named, because a program that uses the client library may have another default.
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange; docs/dependencies.md says why it is used"
+)]
+pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// All checks are those of rustls.
+impl ServerCertVerifier for Authorities {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.0.reload();
+        self.0.get().verify_server_cert(own, chain, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.get().verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.get().verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
+        self.0.get().supported_verify_schemes()
+    }
+}
+
+/// Why a certificate or a handshake was refused, and what to do; of the kind `Unreachable`.
+pub fn refusal(error: &rustls::Error) -> Error {
+    use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidForNameContext, UnknownIssuer};
+    use rustls::Error::{InvalidCertificate, InvalidMessage};
+    let (detail, hint) = match error {
+        InvalidCertificate(ExpiredContext { .. }) => {
+            ("its certificate has expired".into(), "`catstore token --tls NAME` renews one")
+        }
+        InvalidCertificate(UnknownIssuer | BadSignature) => {
+            ("its certificate is from another authority".into(), "name the cluster's own with --ca")
+        }
+        InvalidCertificate(why @ NotValidForNameContext { .. }) => {
+            (format!("wrong name: {why}"), "--master and --advertise need a name that is in the certificate")
+        }
+        InvalidMessage(_) => ("it does not speak TLS".into(), "start it with --tls-cert, or leave out --ca"),
+        _ => (format!("TLS failed: {error}"), "check its certificate, and the time of day"),
+    };
+    Error::new(Kind::Unreachable, detail).hint(hint)
+}
+
+/// Connections for `ureq`: with `authorities` every one is TLS, whatever its URL says. A handshake that is refused ends as
+/// [`ureq::Error::Other`], one that breaks off as [`ureq::Error::ConnectionFailed`].
+pub(crate) fn connector(authorities: Option<&Arc<Authorities>>) -> impl Connector + use<> {
+    ().chain(TcpConnector::default()).chain(TlsConnector(authorities.map(Authorities::client_config)))
+}
+
+#[derive(Debug)]
+struct TlsConnector(Option<Arc<ClientConfig>>);
+
+impl<In: Transport> Connector<In> for TlsConnector {
+    type Out = Box<dyn Transport>;
+
+    fn connect(&self, to: &ConnectionDetails, tcp: Option<In>) -> Result<Option<Self::Out>, ureq::Error> {
+        let tcp = tcp.ok_or(ureq::Error::ConnectionFailed)?.boxed();
+        let Some(config) = self.0.clone() else { return Ok(Some(tcp)) };
+        let refused = |error: &rustls::Error| ureq::Error::Other(refusal(error).into());
+        let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let name = host.try_into().map_err(|_| ureq::Error::HostNotFound)?;
+        let mut conn = ClientConnection::new(config, name).map_err(|error| refused(&error))?;
+        let mut sock = TransportAdapter::new(tcp, to.current_time.clone());
+        sock.set_timeout(to.timeout);
+        let failed =
+            |error: io::Error| error.downcast().map_or(ureq::Error::ConnectionFailed, |it| refused(&it));
+        conn.complete_io(&mut sock).map_err(failed)?;
+        let buffers = LazyBuffers::new(to.config.input_buffer_size(), to.config.output_buffer_size());
+        Ok(Some(Box::new(TlsTransport { buffers, stream: StreamOwned { conn, sock } })))
+    }
+}
+
+struct TlsTransport {
+    buffers: LazyBuffers,
+    stream: StreamOwned<ClientConnection, TransportAdapter>,
+}
+
+impl std::fmt::Debug for TlsTransport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.stream.conn.fmt(f)
+    }
+}
+
+impl Transport for TlsTransport {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        self.stream.write_all(&self.buffers.output()[..amount])?;
+        Ok(self.stream.flush()?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        let amount = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(amount);
+        Ok(amount > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+}
