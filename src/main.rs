@@ -57,7 +57,7 @@ fn fail(error: &Error, json: bool) -> ExitCode {
 
 /// Nodes say what they do, with times. Client commands say one line if they fail, and log only what `RUST_LOG` asks for.
 fn start_log(is_node: bool) {
-    // What actix calls an error, a head that it cannot read, is no news to whoever runs a node: the client is told, and strangers must
+    // What actix calls an error, a head that it cannot read, is no news to the operator: the client is told, and strangers must
     // not fill the log.
     let filter = if is_node { "warn,catstore=info,actix_http::h1::dispatcher=off" } else { "off" };
     let colors = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();

@@ -1,4 +1,4 @@
-//! Standard error of a node. Whoever reads it may stop reading (a container's runtime, a terminal held by Ctrl-S), and then a write
+//! Standard error of a node. Its reader may stop reading (a container's runtime, a terminal held by Ctrl-S), and then a write
 //! blocks. So lines go through a bounded queue to a thread that does nothing else; what finds it full is dropped and counted.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -17,7 +17,7 @@ static QUEUE: OnceLock<SyncSender<Vec<u8>>> = OnceLock::new();
 static WAITING: AtomicU64 = AtomicU64::new(0);
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// From now on nobody waits for whoever reads standard error: neither logs, nor [`write()`], nor panics.
+/// From now on nobody waits for the reader of standard error: neither logs, nor [`write()`], nor panics.
 ///
 /// Errors: the thread cannot be started.
 pub fn unblock() -> io::Result<()> {

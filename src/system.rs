@@ -53,19 +53,6 @@ pub fn yield_to_others() {
     }
 }
 
-/// Does `work` as after [`yield_to_others`], and waits for it; on this thread, as it is, where the system makes no other.
-#[cfg(feature = "server")]
-pub fn yielding<R: Send>(work: impl Fn() -> R + Sync) -> R {
-    let lowered = || {
-        yield_to_others();
-        work()
-    };
-    thread::scope(|scope| match Builder::new().name("background".into()).spawn_scoped(scope, lowered) {
-        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-        Err(_) => work(),
-    })
-}
-
 /// Does `work` on a thread of its own, as soon as the system can make one: [`catch_up`] tries again.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     begin(name.to_owned(), Box::new(work));

@@ -241,7 +241,7 @@ impl NodeAnswer {
         let body = self.response.body_mut().with_config().limit(64 << 10).read_to_vec().unwrap_or_default();
         let problem: Option<Problem> = serde_json::from_slice(&body).ok();
         let error = match problem.and_then(|problem| Some((Kind::from_word(&problem.kind)?, problem))) {
-            // A read has no outcome that could be unknown: whoever says so could not reach the owner.
+            // A read has no outcome that could be unknown: a node that says so could not reach the owner.
             Some((Kind::UnknownOutcome, problem)) if !self.is_write => {
                 Error::new(Kind::Unreachable, problem.detail)
             }

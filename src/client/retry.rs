@@ -73,7 +73,7 @@ fn pause(pauses: u32) -> Duration {
 }
 
 impl Client {
-    /// Sends a write under an id, the same for each attempt: whoever executes it twice answers as the first time.
+    /// Sends a write under an id, the same for each attempt: a group that gets it twice answers as the first time.
     pub(super) fn write<T>(
         &self,
         target: Recipient<'_>,

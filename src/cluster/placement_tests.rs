@@ -167,7 +167,7 @@ proptest! {
         }
         let counts = || stay.iter().map(|group| then.count(*group));
         prop_assert!(counts().max().unwrap() - counts().min().unwrap() <= 1);
-        // The naive optimum: whoever owns more than the higher share may keep that, as long as there are some.
+        // The naive optimum: a group that owns more than the higher share may keep that, as long as there are some.
         let (level, mut more) = (16384 / stay.len() as u32, 16384 % stay.len() as u32);
         let mut owned: Vec<u32> = stay.iter().map(|group| u32::from(table.count(*group))).collect();
         owned.sort_unstable_by_key(|owned| Reverse(*owned));

@@ -2,7 +2,7 @@
 //! notes as switched or done, which one begins, which members of a drained group leave. Pure: the answer is commands for the
 //! topology, and to ask again with the same answers changes nothing.
 //!
-//! Every group gets the same share, give or take one slot, and whoever owns more gives away just that. But slots do not go where
+//! Every group gets the same share, give or take one slot, and a group that owns more gives away just that. But slots do not go where
 //! fewer vote than in any group that owns some: there would be fewer copies of them, and nobody asked for that. Such a group keeps
 //! what it has, up to the others' share, and waits for members.
 //!
@@ -109,7 +109,7 @@ pub struct DrainReply {
 /// Where the slots of `table` should be, and what can move now. Greedy: one slot after the other goes from who has most to who has
 /// least. Slots of groups that are no candidates stay.
 pub fn place(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
-    // Whoever is down is counted nevertheless, so that an outage moves nothing twice. But who leaves does not wait for it.
+    // A member that is down is counted nevertheless, so that an outage moves nothing twice. But who leaves does not wait for it.
     let drains = candidates.iter().any(|one| one.draining);
     let counts =
         |one: &&Candidate| one.voters.is_some() && (one.ready || one.busy || one.draining || !drains);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// How often what is waited for is looked at.
 pub const LOOK: Duration = Duration::from_millis(500);
-/// How long the masters may be silent before whoever waits is told.
+/// How long the masters may be silent before the user is told.
 const SILENCE: Duration = Duration::from_secs(30);
 /// A shorter value needs no bar.
 const QUICK: u64 = 8 << 20;

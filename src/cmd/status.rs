@@ -38,7 +38,7 @@ impl Args {
             return output::write(render(&gather(&client)?).as_bytes());
         }
         loop {
-            // Whoever watches wants to see it come back.
+            // A user who watches wants to see it come back.
             let screen = gather(&client)
                 .map_or_else(|error| output::error_line(&error) + "\n", |status| render(&status));
             let clear = if output::is_terminal() { "\x1b[H\x1b[2J" } else { "" };

@@ -1,4 +1,4 @@
-//! Backups: the leader of a group holds a view of all its rows, and whoever makes the backup pulls them as a member does that lacks
+//! Backups: the leader of a group holds a view of all its rows, and `catstore backup` pulls them as a member does that lacks
 //! them (`snapshot.rs`). So a backup of a group is of one moment, and a reader that is slow or breaks off costs nothing but the room of
 //! what was replaced meanwhile.
 

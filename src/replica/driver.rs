@@ -171,7 +171,7 @@ where
         };
         self.inbox.shared.fail(failure.clone());
         let close = self.end_waits(&as_refusal(&failure), "the disk failed while it was being written");
-        // The stores go first: whoever closes them may open them again at once.
+        // The stores go first: the thread that closes them may open them again at once.
         drop(self);
         drop(close);
     }
@@ -201,13 +201,14 @@ where
         }
     }
 
-    /// Whoever was just answered is likely to write again at once. So a moment is waited until as many commands are there as
+    /// A client that was just answered is likely to write again at once. So a moment is waited until as many commands are there as
     /// there were writers before. A lone writer never waits.
     fn gather(&mut self) -> Result<Option<Sender<(L, G)>>> {
         let until = Instant::now() + GATHER;
-        let enough = self.writers.min(MOST_GATHERED);
-        // Without a round to other members an entry is too cheap to wait for more: what comes during its sync is the next one.
-        let gathers = self.member.uncommitted() == 0 && !self.member.core().is_only_member();
+        // Where nobody else has a copy, half of them will do: while those are synced, the handlers are at work for the other half.
+        let writers = if self.member.core().is_only_member() { self.writers / 2 } else { self.writers };
+        let enough = writers.min(MOST_GATHERED);
+        let gathers = self.member.uncommitted() == 0;
         while gathers && (1..enough).contains(&self.queue.len()) && Instant::now() < until {
             std::thread::sleep(LOOK);
             let close = self.take_jobs(Instant::now())?;
@@ -233,7 +234,7 @@ where
             }
             self.take(job)?;
             taken += 1;
-            // Whoever asks again at once must not keep the thread from its work.
+            // A client that asks again at once must not keep the thread from its work.
             next = if taken < INBOX { self.jobs.try_recv().ok() } else { None };
         }
         let submitted = lock(&self.inbox.shared.commands).submitted.as_mut().map(std::mem::take);

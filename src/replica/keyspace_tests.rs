@@ -670,7 +670,7 @@ fn parts_become_a_value_and_garbage_once_it_is_replaced() {
         "cut by another node"
     );
 
-    // Whoever reads it keeps its parts.
+    // A reader keeps its parts.
     let upload =
         record::decode_meta(&fixture.rows.get(&keys::record(b"film")).unwrap().unwrap()).unwrap().0.parts;
     let reads = fixture.machine.downloads.begin(upload.unwrap().upload);

@@ -243,7 +243,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// The state is in tables up to `index`: cuts the log. Errors: the disk's; the member must not be used again.
     pub fn flushed(&mut self, now: u64, index: u64) -> Result<()> {
         self.flushing = false;
-        // Others may still need what is behind them, and whoever leads next may have others that do.
+        // Others may still need what is behind them, and the next leader may have others that do.
         let alone = self.core.is_only_member();
         let log = self.core.log();
         let is_long =

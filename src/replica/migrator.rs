@@ -1,6 +1,6 @@
 //! What the leader of a group does next about moves: a plain value that is told what is known and answers with one act. It
 //! holds nothing that must survive: a new leader begins with an empty one, asks the target where it stands, and goes on.
-//! Whoever runs it reads rows, proposes, sends, and tells it what came of that.
+//! Its driver reads rows, proposes, sends, and tells it what came of that.
 //!
 //! What it must not do: cancel a migration before the target said that it aborted, finish one before the target said that it owns
 //! the slots, and decide either by silence.

@@ -22,7 +22,7 @@
 //!    whatever the size.
 //! 2. They fill a new generation: values go to the log's segments, rows to a LevelDB that nobody reads yet. While it is made durable the leader hears every 3 seconds that its snapshot is needed.
 //!    One that nobody pulls from for 15 seconds is given up, and Raft hears that it failed.
-//! 3. Only then Raft gets the message that named the snapshot, as if whoever leads *now* had sent it: it holds committed
+//! 3. Only then Raft gets the message that named the snapshot, as if the *current* leader had sent it: it holds committed
 //!    entries only, so another leader in between costs nothing. Until then the message counted as a heartbeat.
 //! 4. One frame of the log makes the new generation live (`store`).
 //!
@@ -45,7 +45,7 @@
 //!
 //! **How long the log is kept.** After each flush a lone member cuts up to it. A leader keeps what a member
 //! that was heard of in the last 15 seconds still lacks; everybody keeps what one more flush back would have cut, because
-//! whoever leads next may have others to serve. Beyond a quarter of the disk's free bytes (between 512 MiB and 4 GiB, or the size of the
+//! the next leader may have others to serve. Beyond a quarter of the disk's free bytes (between 512 MiB and 4 GiB, or the size of the
 //! rows if that is more, up to 16 GiB), or four million entries, none of that counts: who is further behind gets a snapshot. It must be that
 //! much, because who has made a copy of all rows needs what was written meanwhile: with less, a copy under load never ends. It must not be
 //! more, because a start reads all of it. Where the disk is so full that commands are refused, a long log is flushed and cut at once.

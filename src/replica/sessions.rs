@@ -74,7 +74,7 @@ impl LastRequest {
 /// Tells a repeat of a command from another command under the same request id: CRC-32 of its encoding.
 pub fn fingerprint(command: &Command) -> Result<u32> {
     if let Command::FinishUpload(finish @ FinishUpload { checksum: Some(_), .. }) = command {
-        // Whoever sends a value again may have cut it under another name.
+        // A client that sends a value again may have cut it under another name.
         return fingerprint(&Command::FinishUpload(FinishUpload {
             checksum: None,
             upload: [0; 16],

@@ -23,7 +23,7 @@ pub const CHUNK_BYTES: usize = 6 << 20;
 const VERSION: u8 = 2;
 /// A member that did not pull from its snapshot for so long is taken for gone, in milliseconds.
 const IDLE_MS: u64 = 15_000;
-/// A snapshot that nobody pulled from for so long is given up: whoever makes a backup may write slowly.
+/// A snapshot that nobody pulled from for so long is given up: a backup may write slowly.
 const HELD_MS: u64 = 60_000;
 
 /// Names a snapshot: what a leader's message carries instead of the rows.

@@ -430,7 +430,7 @@ fn a_source_lets_requests_wait_and_sends_them_on() {
     assert_eq!(count(&seen), before + 2);
     assert_eq!(keys(&node.get("/kv", "")).0, ["A", "B"]);
 
-    // Whoever sent a request here turns to the other group himself.
+    // The node that sent a request here turns to the other group himself.
     for path in ["/kv/A", "/kv/A?consistency=stale", "/put/A/x"] {
         let forwarded = node.get(path, "Catstore-Forwarded: 1\r\n");
         assert_eq!((forwarded.status, forwarded.word().as_str()), (503, "moved"), "{path}");

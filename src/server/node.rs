@@ -79,7 +79,7 @@ pub struct Node {
     pub budget: Arc<Budget>,
     /// Bytes of large answers that are still being sent.
     pub answers: Arc<Budget>,
-    /// Whoever makes a list holds one of these: it takes up to ten times the memory of what it shows.
+    /// Each list holds one of these: it takes up to ten times the memory of what it shows.
     pub lists: Semaphore,
     /// The same for pages of this node's group, of which other nodes make lists.
     pub pages: Semaphore,

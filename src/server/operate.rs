@@ -254,7 +254,7 @@ async fn here(
         ahead if ahead.abs() <= SAME_TIME => 0,
         ahead => ahead,
     };
-    // Of one slot whoever asked finds the owner; of several he divides them anew.
+    // Of one slot the caller finds the owner; of several it divides them anew.
     let elsewhere =
         |slot| if target == Target::Slot(slot) { Err(moved()) } else { Ok(Reply::NotOwner { slot }) };
     let request = match request {

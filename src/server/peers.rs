@@ -191,7 +191,7 @@ impl HttpWire {
         }
     }
 
-    /// Errors: `Conflict` if `member` is elsewhere: whoever speaks for it from `address` has a copy of its folder, or the routes
+    /// Errors: `Conflict` if `member` is elsewhere: a node that speaks for it from `address` has a copy of its folder, or the routes
     /// will say in a moment that it has moved.
     pub fn check_place(&self, member: u64, address: &str) -> Result<()> {
         match self.address(member) {

@@ -250,7 +250,7 @@ impl<'a> Proxy<'a> {
         let (node, hops) = (self.context.node, self.context.hops());
         let group = match self.target {
             Target::Group(group) => group,
-            // Whoever sent it here believes that it is ours, and may know more than this node's routes.
+            // The node that sent it here believes that it is ours, and may know more than this node's routes.
             Target::Slot(_) if hops > 0 => node.own_group()?,
             Target::Slot(slot) => state.given_to.map_or_else(|| node.owners()(slot), Ok)?,
         };

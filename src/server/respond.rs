@@ -204,7 +204,7 @@ pub fn hold(response: HttpResponse, budget: &Arc<Budget>, done: bool) -> HttpRes
     let (head, body) = response.into_parts();
     let mut bytes = match body.try_into_bytes() {
         Ok(bytes) => bytes,
-        // A stream is bounded by whoever feeds it.
+        // A stream is bounded by its source.
         Err(body) => return head.set_body(body),
     };
     let (mut lease, length) = (budget.lease(), bytes.len());

@@ -121,9 +121,9 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
 
 fn stop(node: &Arc<Node>, serving: Serving) {
     let deadline = Instant::now() + STOP;
-    // While this node still serves: what comes meanwhile goes to whoever leads then.
+    // While this node still serves: what comes meanwhile goes to the next leader.
     node.leave(HAND_OVER);
-    // New connections end first: whoever hears that this one closes would come back at once.
+    // New connections end first: a client that hears that this one closes would come back at once.
     let mut paused = pin!(serving.handle.pause());
     wait(Instant::now() + LOOK, || paused.as_mut().now_or_never().is_some());
     thread::sleep(PAUSE);

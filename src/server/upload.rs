@@ -1,4 +1,4 @@
-//! Values on their way in. What is longer than a part comes as parts of 1 MiB: whoever gets the bytes, a leader or any other
+//! Values on their way in. What is longer than a part comes as parts of 1 MiB: the node that gets the bytes, a leader or any other
 //! node, cuts them and has the key's group store each, a few at a time; the last command makes them a value. Each of these is an
 //! ordinary write: it goes where the leader is by then, and waits for slots that change hands. So a value of any size needs a few MiB
 //! of memory here, and disk pushes back to socket: no more is read than is stored.

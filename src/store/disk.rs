@@ -20,7 +20,7 @@ pub trait Disk: Send + Sync {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames a file; one that has the new name is replaced.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file. Whoever has it open goes on reading it.
+    /// Removes a file. A reader that has it open goes on reading it.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Returns once all names survive a power loss.
     fn sync(&self) -> io::Result<()>;

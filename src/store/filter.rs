@@ -48,7 +48,7 @@ impl Filter {
 
     /// All rows that were there before are added.
     pub(super) fn complete(&self) {
-        // Whoever sees it sees all rows, too.
+        // A thread that sees it sees all rows, too.
         self.complete.store(true, Release);
     }
 

@@ -10,7 +10,7 @@ use super::values::{Pin, Values};
 use super::{files, keys};
 use crate::error::{Error, Kind, Result};
 use crate::store::clock::now_ms;
-use crate::system::{budget, spawn, yield_to_others, yielding};
+use crate::system::{budget, spawn, yield_to_others};
 use ::leveldb::batch::{Batch as _, Writebatch};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
@@ -157,7 +157,7 @@ impl LevelState {
             clean(folder)?;
         }
         map_no_tables();
-        let options = || Options {
+        let options = Options {
             create_if_missing: new,
             error_if_exists: new,
             paranoid_checks: true,
@@ -168,11 +168,7 @@ impl LevelState {
             cache: Some(Cache::new(0)),
             ..Options::new()
         };
-        // LevelDB makes its one thread when it has something to compact, with the priority of whoever asked, and ends the process if
-        // there is none to be had. So it is asked now, and its compactions yield to requests.
-        let compact = |database: &Database<Row>| database.compact(&nowhere(), &nowhere());
-        let database = yielding(|| call(|| Database::open(folder, options())).inspect(compact));
-        let database = database.map_err(|message| {
+        let database = call(|| Database::open(folder, options)).map_err(|message| {
             if is_damage(&message) || message.starts_with("Invalid argument") {
                 return damaged(folder, &message);
             }
@@ -181,6 +177,8 @@ impl LevelState {
         // LevelDB renames its CURRENT at every open, and does not sync the folder afterwards.
         files::sync_folder(folder)?;
 
+        // LevelDB makes its thread when it has something to compact, and ends the process if there is none to be had.
+        database.compact(&nowhere(), &nowhere());
         let state = Arc::new_cyclic(|itself| LevelState {
             database,
             cache: RowCache::with(
@@ -434,7 +432,7 @@ impl State for LevelState {
         for (row, value) in batch.changes {
             let row = InlineKey::from_slice(&row);
             match value {
-                // Whoever writes a row again, or reads it, does so soon, mostly.
+                // A client that writes a row again, or reads it, does so soon, mostly.
                 Some(value) => {
                     // A read that began before must not leave what it found: `insert` lets it, where the new row is too long.
                     if !self.cache.contains_key(&row) {

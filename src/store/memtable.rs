@@ -147,7 +147,7 @@ impl State for Memtable {
             return self.drain();
         }
         if let Some(itself) = self.itself.upgrade().filter(|_| asks) {
-            // Whoever writes next hears of an error.
+            // The next writer hears of an error.
             (self.spawn)(Box::new(move || drop(itself.drain())));
         }
         Ok(())
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().kind(), Kind::Failed);
     }
 
-    /// One writer counts a row up; whoever reads never sees it go back.
+    /// One writer counts a row up; a reader never sees it go back.
     #[test]
     fn readers_beside_a_writer_see_no_older_value() {
         let state = Memtable::new(disk().open().1.live(), 100, |work| crate::system::spawn("index", work));

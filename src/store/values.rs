@@ -3,7 +3,7 @@
 //! A row names file, offset and length; the checksum in it is that of the value. Files of values hold what has outlived its
 //! segment of the log, or came with a snapshot, one value behind the other.
 //!
-//! A value that does not match its checksum is never given away. Its row is noted ([`Values::damaged`]), and whoever runs the member has
+//! A value that does not match its checksum is never given away. Its row is noted ([`Values::damaged`]), and the driver has
 //! another one give the value, which is written anew.
 //!
 //! Invariants: a row names a place only once what lies there is synced; a file goes only once no row that is in tables names it,
@@ -133,7 +133,7 @@ impl Values {
     }
 
     /// A row of an index as it is everywhere: with its value, if it is one that has any. A value that was beside its row is checked.
-    /// Whoever calls holds a [`Pin`] since before the row was read.
+    /// The caller holds a [`Pin`] since before the row was read.
     ///
     /// Errors: `Frozen` if the value is damaged and may come from another member, `ValueHurt` if none has it, both naming the file;
     /// `Overloaded` if no file can be opened; `Failed`.
@@ -160,7 +160,7 @@ impl Values {
     }
 
     /// Some bytes of a value that is beside its row, all of which is checked, in little memory. None if it stands in its row, or does not
-    /// match its checksum: then [`Values::whole`] says what is wrong. As there, whoever calls holds a [`Pin`].
+    /// match its checksum: then [`Values::whole`] says what is wrong. As there, the caller holds a [`Pin`].
     pub fn piece(&self, row: &[u8], value: &[u8], range: &Range<usize>) -> Result<Option<Vec<u8>>> {
         let Some((place, _, length)) = record::place_of(row, value) else { return Ok(None) };
         let (mut checksum, mut piece) = (crc32fast::Hasher::new(), Vec::with_capacity(range.len()));

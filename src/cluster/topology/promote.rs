@@ -224,7 +224,7 @@ impl Topology {
     }
 }
 
-/// A copy is chosen among those whose end is known: whoever is closed must be opened first.
+/// A copy is chosen among those whose end is known: a closed member must be opened first.
 fn check_closed(heard: &Heard) -> Result<(), TopologyReply> {
     match heard.closed.first() {
         Some(closed) => refuse(format!(

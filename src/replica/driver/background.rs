@@ -55,7 +55,7 @@ where
         let inbox = self.inbox.clone();
         spawn("flush", move || {
             let done = flush.state.flush().map(|()| flush.index);
-            // Not held any longer: whoever closes it waits for that.
+            // Not held any longer: a close waits for that.
             let state = Arc::downgrade(&flush.state);
             drop(flush);
             // A replica that was closed meanwhile no longer cuts its log.

@@ -1,7 +1,7 @@
 //! The master's own part: workers and masters register, workers send heartbeats, and `/master` shows both together.
 //!
 //! Registrations are commands of the topology and survive everything ([`requests`]). Heartbeats go to every master and
-//! live in memory, one per registered worker, so that whoever leads knows who is alive. A thread ([`mod@start`]) follows
+//! live in memory, one per registered worker, so that the leader knows who is alive. A thread ([`mod@start`]) follows
 //! the topology as it is applied, tells the others where this master is, and declares who is dead. [`start()`] founds a
 //! cluster or joins one. While a master is closed its last topology still answers heartbeats and routes requests.
 
@@ -136,7 +136,7 @@ impl Master {
         self.beats().iter().filter(|(_, beat)| beat.is_alive()).map(|(index, _)| *index).collect()
     }
 
-    /// From now on whoever is alive has to say so again.
+    /// From now on each live worker has to say so again.
     pub fn listen_anew(&self) {
         *lock(&self.listening) = Instant::now();
     }

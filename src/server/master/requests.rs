@@ -94,7 +94,7 @@ pub async fn register(it: Call<'_>, is_master: bool) -> Result<HttpResponse> {
     let known = nodes.iter().find(|(_, entry)| entry.uuid == request.uuid);
     let last = known.map(|(index, entry)| (*index, entry.address.clone()));
     let mut alive = if is_master { leader.replica.numbers().active } else { master.alive() };
-    // Whoever comes back at another address was heard of a moment ago, maybe; if its folder is not served any more where it was last,
+    // A node that comes back at another address was heard of a moment ago, maybe; if its folder is not served any more where it was last,
     // it is not alive there.
     if let Some((index, last)) =
         last.filter(|(index, last)| *last != request.address && alive.contains(index))

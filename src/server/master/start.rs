@@ -273,7 +273,7 @@ const ROUND: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_millis(1500);
 
 /// What a master does by itself, on a thread of its own: it follows the topology as it is applied here; it registers
-/// (again) with whoever leads, so that the others know where it is; and while it leads it declares who has been dead
+/// (again) with the leader, so that the others know where it is; and while it leads it declares who has been dead
 /// for too long to vote, sets the settings of its command line, orders migrations of slots and notes what became of them.
 struct Watch {
     node: Arc<Node>,
@@ -318,7 +318,7 @@ impl Watch {
         }
     }
 
-    /// Registers this master with whoever leads, itself included. Blocks.
+    /// Registers this master with the leader, itself included. Blocks.
     fn register(&mut self, master: &Master, replica: &TopologyHandle) -> Result<()> {
         match replica.lead() {
             Lead::Here => {
