@@ -2,7 +2,7 @@
 //! values of many rows at once, in order, on another thread; after a crash it is where one of these batches left it, and the log
 //! replays the rest.
 
-use super::state::{Batch, InlineKey, State, View, Visit};
+use super::state::{Batch, InlineKey, RowValues, State, View, Visit, get_each};
 use super::values::Values;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
@@ -54,6 +54,8 @@ struct Tables {
     leaving: Arc<RowMap>,
     /// True from when a thread is asked to hand rows on until it begins.
     asked: bool,
+    /// How many times `active` has become `leaving`.
+    rotations: u64,
 }
 
 impl Memtable {
@@ -89,6 +91,7 @@ impl Memtable {
                 let next = RowMap { places, values: Vec::with_capacity(rows.bytes) };
                 rows.leaving = Arc::new(std::mem::replace(&mut rows.active, next));
                 rows.bytes = 0;
+                rows.rotations += 1;
             }
             rows.leaving.clone()
         };
@@ -122,6 +125,32 @@ impl State for Memtable {
         }
         drop(rows);
         self.state.get(row)
+    }
+
+    /// A row that is not in memory can only change in the underlying state after the next rotation. So the rows are consistent if
+    /// those in memory are read under one lock, and no rotation happens before the others have been read. A view, which forces a
+    /// flush, is the last resort.
+    fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
+        const OPTIMISTIC_ATTEMPTS: usize = 2;
+        for _ in 0..OPTIMISTIC_ATTEMPTS {
+            let tables = self.read();
+            let (rotations, mut in_memory) = (tables.rotations, vec![false; rows.len()]);
+            let found = get_each(rows, max_bytes, |index, row| {
+                let maps = [&tables.active, &*tables.leaving];
+                let value = maps.into_iter().find_map(|map| Some(map.value(map.places.get(row)?)));
+                in_memory[index] = value.is_some();
+                Ok(value.flatten())
+            })?;
+            drop(tables);
+            let Some(mut found) = found else { return Ok(None) };
+            let found = get_each(rows, max_bytes, |index, row| {
+                if in_memory[index] { Ok(found[index].take()) } else { self.state.get(row) }
+            })?;
+            if found.is_none() || self.read().rotations == rotations {
+                return Ok(found);
+            }
+        }
+        self.view()?.get_many(rows, max_bytes)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {

@@ -30,6 +30,9 @@ impl Batch {
 /// The key of a row in a table in memory. A short one stands in the table itself, which spares each lookup a cache miss.
 pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
 
+/// The values of several rows, in the order they were requested; `None` for a row that does not exist.
+pub type RowValues = Vec<Option<Vec<u8>>>;
+
 /// What a scan calls for each row; `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
@@ -48,6 +51,24 @@ pub fn try_scan(
     visited
 }
 
+/// Looks up each of `rows` with `get`. Returns `None` as soon as the values exceed `max_bytes` in total.
+pub(super) fn get_each(
+    rows: &[Vec<u8>],
+    max_bytes: usize,
+    mut get: impl FnMut(usize, &[u8]) -> Result<Option<Vec<u8>>>,
+) -> Result<Option<RowValues>> {
+    let (mut values, mut bytes) = (Vec::with_capacity(rows.len()), 0);
+    for (index, row) in rows.iter().enumerate() {
+        let value = get(index, row)?;
+        bytes += value.as_ref().map_or(0, Vec::len);
+        if bytes > max_bytes {
+            return Ok(None);
+        }
+        values.push(value);
+    }
+    Ok(Some(values))
+}
+
 /// One generation of rows. All methods may be called from any thread.
 ///
 /// Errors: [`crate::error::Kind::Damaged`] when stored bytes fail their check (the detail names the file where it
@@ -55,6 +76,11 @@ pub fn try_scan(
 pub trait State: Send + Sync {
     /// The row, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// Reads `rows` atomically: no batch is partly visible. Returns `None` if their values exceed `max_bytes` in total.
+    fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
+        self.view()?.get_many(rows, max_bytes)
+    }
 
     /// Visits rows with `from <= row < to` in byte order, all as of one moment; meanwhile no value goes that they name. After an error every row that was
     /// visited is right, but rows are missing.
@@ -124,6 +150,18 @@ pub trait State: Send + Sync {
 pub trait View: Send + Sync {
     /// Visits rows as [`State::scan`] does.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+
+    /// Reads `rows` like [`State::get_many`].
+    fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
+        get_each(rows, max_bytes, |_, row| {
+            let mut found = None;
+            self.scan(row, &[row, &[0]].concat(), &mut |_, value| {
+                found = Some(value.to_vec());
+                ControlFlow::Break(())
+            })?;
+            Ok(found)
+        })
+    }
 
     /// The values that do not stand in their rows. None goes that this view names.
     fn values(&self) -> &Arc<Values>;
