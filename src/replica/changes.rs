@@ -18,6 +18,10 @@ pub struct Changes<'a> {
     /// Where in the batch a row is.
     places: HashMap<Vec<u8>, usize>,
     replace: Option<Batch>,
+    /// The length of the batch at the last savepoint.
+    saved: usize,
+    /// Earlier values of the first `saved` changes that were overwritten since, with their positions.
+    undo: Vec<(usize, Option<Vec<u8>>)>,
     /// Members that are to take a digest of the rows as the entry leaves them.
     pub digest: Option<DigestOrder>,
 }
@@ -31,6 +35,8 @@ impl<'a> Changes<'a> {
             batch: Batch::default(),
             places: HashMap::default(),
             replace: None,
+            saved: 0,
+            undo: Vec::new(),
             digest: None,
         }
     }
@@ -74,6 +80,22 @@ impl<'a> Changes<'a> {
         self.change(row, None);
     }
 
+    /// Marks the state that [`Changes::roll_back`] returns to, replacing any earlier savepoint.
+    pub fn savepoint(&mut self) {
+        self.saved = self.batch.changes.len();
+        self.undo.clear();
+    }
+
+    /// Discards all puts and deletes since the last savepoint.
+    pub fn roll_back(&mut self) {
+        for (row, _) in self.batch.changes.drain(self.saved..) {
+            self.places.remove(&row);
+        }
+        for (place, value) in self.undo.drain(..).rev() {
+            self.batch.changes[place].1 = value;
+        }
+    }
+
     /// Replaces every row by `rows`.
     pub fn replace(&mut self, rows: Batch) {
         self.places.clear();
@@ -108,7 +130,12 @@ impl<'a> Changes<'a> {
             return;
         }
         match self.places.get(&row) {
-            Some(place) => self.batch.changes[*place].1 = value,
+            Some(place) => {
+                let old = std::mem::replace(&mut self.batch.changes[*place].1, value);
+                if *place < self.saved {
+                    self.undo.push((*place, old));
+                }
+            }
             None => {
                 self.places.insert(row.clone(), self.batch.changes.len());
                 self.batch.changes.push((row, value));

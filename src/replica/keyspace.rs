@@ -6,6 +6,7 @@
 //!
 //! Slots come and go by migrations (`migration.rs`); which rows go with a slot is known to `transfer.rs`.
 
+mod budget;
 mod counters;
 mod migration;
 mod operate;
@@ -18,6 +19,7 @@ pub use parts::{AHEAD, Downloads, PartsPin, next_part, upload_name};
 pub(super) use transfer::check;
 pub use transfer::{TransferChunk, read_chunk};
 
+use self::budget::EntryBudget;
 use super::blob;
 use super::changes::Changes;
 use super::command::{BatchCommand, Command, Condition, Put, Reply, Request, Sweep};
@@ -118,6 +120,8 @@ pub struct Keyspace {
     swept_at: u64,
     /// The rows of sessions that had a request about a slot on its way, in the entry that is applied.
     followed: BTreeSet<Vec<u8>>,
+    /// The work done so far by the entry that is being applied.
+    budget: EntryBudget,
     downloads: Arc<Downloads>,
 }
 
@@ -161,6 +165,10 @@ impl Machine for Keyspace {
     fn size(request: &Request) -> usize {
         // One that does not encode fails later.
         serialized_size(request).unwrap_or_default()
+    }
+
+    fn keys(request: &Request) -> usize {
+        keys_of(&request.command).count()
     }
 
     fn alone(request: &Request) -> bool {
@@ -207,7 +215,9 @@ impl Machine for Keyspace {
             // Where nothing goes by it, it may go back to the right time.
             self.counters.clock = if self.uses_clock() { self.counters.clock.max(clock) } else { clock };
             self.swept_at = self.swept_at.min(self.counters.clock);
+            self.budget = EntryBudget::new(requests.len());
             for request in requests {
+                self.budget.begin_command();
                 replies.push(self.answer(&mut changes, request)?);
             }
             self.note_changes(&mut changes)?;
@@ -218,7 +228,8 @@ impl Machine for Keyspace {
         let digest = changes.digest.take();
         let shifts = self.shifts != shifts;
         let frees = std::mem::take(&mut self.frees);
-        Ok(Applied { effect: changes.into_effect(counters), replies, digest, shifts, frees })
+        let work = std::mem::take(&mut self.budget).spent();
+        Ok(Applied { effect: changes.into_effect(counters), replies, digest, shifts, frees, work })
     }
 
     fn due(&self, now: u64) -> Option<Request> {
@@ -433,7 +444,8 @@ impl Keyspace {
 
     fn current(&self, changes: &Changes<'_>, key: &[u8]) -> Result<Option<Meta>> {
         let row = changes.get(&keys::record(key))?;
-        row.map(|row| Ok(record::decode_meta(&row)?.0)).transpose()
+        let meta = row.map(|row| record::decode_meta(&row)).transpose()?.map(|(meta, _)| meta);
+        Ok(meta.inspect(|meta| self.budget.charge_lookup(meta)))
     }
 
     /// The version that a key has, unless it has expired.
@@ -469,6 +481,7 @@ impl Keyspace {
             size,
             parts,
             placed: like.is_some_and(|like| like.placed),
+            computed: like.is_some_and(|like| like.computed),
         };
         changes.put_value(keys::record(&put.key), &meta, &put.value);
         self.counters.version

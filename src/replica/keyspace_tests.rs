@@ -538,7 +538,7 @@ proptest! {
 fn operate(fixture: &mut Fixture, operations: &[(&str, Action)]) -> Vec<Outcome> {
     let operation = |(key, action): &(&str, Action)| Operation::new(key.as_bytes().to_vec(), action.clone());
     let list = operations.iter().map(operation).collect();
-    match fixture.one(Command::Operate(Operations { watched: Vec::new(), list })) {
+    match fixture.one(Command::Operate(Operations::new(Vec::new(), list))) {
         Reply::Operated(Some(outcomes)) => outcomes,
         reply => panic!("{reply:?}"),
     }
@@ -597,7 +597,7 @@ fn a_lock_is_for_its_owner_and_ends_in_time() {
     let release = |owner: &str| {
         let if_value = Some(owner.as_bytes().to_vec().into());
         let list = vec![Operation { key: b"l".to_vec(), if_value, action: Action::Delete }];
-        Command::Operate(Operations { watched: Vec::new(), list })
+        Command::Operate(Operations::new(Vec::new(), list))
     };
     assert_eq!(fixture.one(release("you")), Reply::Operated(Some(vec![Outcome::Unmet])));
     fixture.clock += 50;
@@ -611,10 +611,10 @@ fn a_watched_key_that_changed_stops_everything() {
     operate(&mut fixture, &[("a", set("1"))]);
     let watched = |version| vec![(b"a".to_vec().into(), version), (b"none".to_vec().into(), None)];
     let list = vec![Operation::new(b"b".to_vec(), set("2"))];
-    let old = Operations { watched: watched(Some(7)), list: list.clone() };
+    let old = Operations::new(watched(Some(7)), list.clone());
     assert_eq!(fixture.one(Command::Operate(old)), Reply::Operated(None));
     assert_eq!(fixture.value(b"b"), None);
-    let new = Operations { watched: watched(Some(1)), list };
+    let new = Operations::new(watched(Some(1)), list);
     assert_eq!(fixture.one(Command::Operate(new)), Reply::Operated(Some(vec![Outcome::Done])));
 }
 

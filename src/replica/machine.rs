@@ -58,6 +58,8 @@ pub struct Applied<R> {
     pub shifts: bool,
     /// True if many rows are gone whose space should come back soon.
     pub frees: bool,
+    /// Bytes of stored values that were read or rewritten. A replay repeats this work.
+    pub work: u64,
 }
 
 /// Asks members for a digest of their rows.
@@ -95,6 +97,11 @@ pub trait Machine: Send + Sized + 'static {
 
     /// About how many bytes a command takes in an entry.
     fn size(command: &Self::Command) -> usize;
+
+    /// The number of keys that a command accesses. Bounds the time it takes to apply an entry.
+    fn keys(_command: &Self::Command) -> usize {
+        1
+    }
 
     /// True if the command must have an entry for itself.
     fn alone(command: &Self::Command) -> bool;

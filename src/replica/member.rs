@@ -404,7 +404,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let rows = if let Effect::Write(batch) = &applied.effect { batch.changes.len() } else { 0 };
         // A pipeline is one request with one reply.
         let commands = rows.max(applied.replies.len()) as u64;
-        self.unflushed += REPLAY_COMMAND * commands + entry.data.len() as u64 / REPLAY_BYTES;
+        self.unflushed += REPLAY_COMMAND * commands + (entry.data.len() as u64 + applied.work) / REPLAY_BYTES;
         if applied.shifts {
             host.shift();
         }

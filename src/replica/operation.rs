@@ -4,22 +4,62 @@
 //! Left out: the words of the protocol (`server/redis`), and the rows that change (`keyspace/operate.rs`).
 
 use super::blob::Blob;
-use crate::store::record::{Record, checksum};
+use super::keyspace::PartsPin;
+use crate::store::record::{Meta, Parts, Record, checksum};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-/// The longest value that an operation reads or makes, in bytes. Longer ones are stored in parts, by another way.
+/// Maximum length of a value that `APPEND` or `SETRANGE` produces, in bytes. A lone `SET` stores longer values in chunks.
 pub const LONGEST: usize = 1 << 20;
-/// The values that the operations of one command answer with have so many bytes at most.
-pub const ANSWERED: usize = 32 << 20;
+/// Maximum total size of the values in the reply to one [`Operations`], in bytes.
+pub const MAX_REPLY_BYTES: usize = 64 << 20;
+/// Maximum encoded size of a transaction, including its watched keys, in bytes.
+pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
+/// Maximum number of keys in a transaction, including its watched keys.
+pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
+/// Maximum bytes of stored values that a transaction may read and rewrite while its log entry is applied.
+pub const MAX_TRANSACTION_WORK: u64 = 32 << 20;
 
-/// Operations that are done one after the other, with nothing in between. All keys belong to one group.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A sequence of transactions on the keys of one group, executed in order.
+///
+/// The group may execute only the first few transactions to bound the work it does at once. The reply then has fewer outcomes than
+/// there are operations, and the sender submits the rest again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operations {
-    /// Keys and the versions that they must have, none for a key that must be absent. If one differs, nothing is done.
+    /// Keys with the versions they must have (`None`: absent). If one differs, nothing is executed.
     pub watched: Vec<(ByteBuf, Option<u64>)>,
-    /// The operations.
+    /// The operations of all transactions.
     pub list: Vec<Operation>,
+    /// The number of operations in each transaction. Adds up to the length of `list`.
+    pub lengths: Vec<usize>,
+    /// Maximum total size of the values in the reply, in bytes.
+    pub max_reply: usize,
+    /// The leader's `--max-value`. It is part of the command so that all replicas enforce the same limit.
+    pub max_value: u64,
+}
+
+impl Operations {
+    /// Creates a single transaction.
+    pub fn new(watched: Vec<(ByteBuf, Option<u64>)>, list: Vec<Operation>) -> Operations {
+        Operations { watched, lengths: vec![list.len()], list, ..Operations::default() }
+    }
+
+    /// Returns the operations of each transaction.
+    pub fn transactions(&self) -> impl Iterator<Item = &[Operation]> {
+        self.lengths.iter().scan(&self.list[..], |rest, length| rest.split_off(..*length))
+    }
+}
+
+impl Default for Operations {
+    fn default() -> Operations {
+        Operations {
+            watched: Vec::new(),
+            list: Vec::new(),
+            lengths: Vec::new(),
+            max_reply: MAX_REPLY_BYTES,
+            max_value: u64::MAX,
+        }
+    }
 }
 
 /// An operation on one key.
@@ -29,7 +69,7 @@ pub struct Operation {
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
     /// It is done only if the key has this value.
-    pub if_value: Option<ByteBuf>,
+    pub if_value: Option<Blob>,
     /// What is done.
     pub action: Action,
 }
@@ -57,7 +97,7 @@ pub enum Action {
         get: bool,
     },
     /// Stores these values, if neither this key nor one of theirs exists.
-    SetAllAbsent(Vec<(ByteBuf, ByteBuf)>),
+    SetAllAbsent(Vec<(ByteBuf, Blob)>),
     /// Removes the key.
     Delete,
     /// Removes the key and answers with its value.
@@ -154,6 +194,22 @@ pub enum Outcome {
     },
     /// It cannot be done; nothing was changed.
     Refused(Refusal),
+    /// A value that has yet to be read from its chunks. The leader replaces it with [`Outcome::Value`] before it replies.
+    #[serde(skip)]
+    Chunked(ChunkedValue),
+}
+
+/// A reference to a chunked value that keeps the chunks from being collected, even if the key is deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkedValue {
+    /// The slot of its key.
+    pub slot: u16,
+    /// Identifies the chunks.
+    pub parts: Parts,
+    /// The length of the value in bytes.
+    pub size: u64,
+    /// Protects the chunks on this replica.
+    pub pin: PartsPin,
 }
 
 /// Why an operation cannot be done.
@@ -171,8 +227,26 @@ pub enum Refusal {
     TooLong,
     /// The value is in parts: it can be read, replaced and removed whole.
     InParts,
-    /// The values of one answer are longer than [`ANSWERED`].
-    TooMuch,
+    /// The reply would exceed [`Operations::max_reply`].
+    ReplyTooLarge,
+    /// The transaction would exceed [`MAX_TRANSACTION_WORK`].
+    TooMuchWork,
+    /// A value would exceed [`Operations::max_value`].
+    ValueTooLarge {
+        /// The length of the value in bytes.
+        length: u64,
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// The operation was executed, but the chunked value that it returns could not be read.
+    Unreadable,
+}
+
+impl Refusal {
+    /// Returns whether this rejects the whole transaction rather than one operation.
+    pub fn aborts(self) -> bool {
+        matches!(self, Refusal::ReplyTooLarge | Refusal::TooMuchWork | Refusal::ValueTooLarge { .. })
+    }
 }
 
 impl Operation {
@@ -188,12 +262,22 @@ impl Operation {
 
     /// The keys that it names.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let (one, more): (_, &[(ByteBuf, ByteBuf)]) = match &self.action {
+        let (one, more): (_, &[(ByteBuf, Blob)]) = match &self.action {
             Action::Copy { to, .. } => (Some(&to[..]), &[]),
             Action::SetAllAbsent(pairs) => (None, pairs),
             _ => (None, &[]),
         };
         std::iter::once(&self.key[..]).chain(one).chain(more.iter().map(|(key, _)| &key[..]))
+    }
+
+    /// Returns the length of the longest value that it carries, in bytes.
+    pub fn longest_value(&self) -> u64 {
+        let length = match &self.action {
+            Action::Set { value, .. } => value.len(),
+            Action::SetAllAbsent(pairs) => pairs.iter().map(|(_, value)| value.len()).max().unwrap_or(0),
+            _ => 0,
+        };
+        length as u64
     }
 
     /// Bytes that it takes in a log.
@@ -228,6 +312,25 @@ impl Action {
         }
     }
 
+    /// Returns whether its outcome is the whole value that the key had before.
+    pub fn returns_value(&self) -> bool {
+        matches!(self, Action::Get | Action::GetDelete | Action::Set { get: true, .. })
+    }
+
+    /// Returns how many bytes of the reply limit it takes on a key with this metadata. A tiny chunk counts as a disk block, because
+    /// each chunk takes a read.
+    pub fn bytes_returned(&self, meta: &Meta) -> usize {
+        const BLOCK: u64 = 4096;
+        let chunks = meta.parts.map_or(0, |parts| meta.size.div_ceil(parts.length.into()));
+        match self {
+            Action::GetRange(first, last) if chunks == 0 => range(*first, *last, meta.size as usize).len(),
+            _ if self.returns_value() => {
+                usize::try_from(meta.size.max(chunks.saturating_mul(BLOCK))).unwrap_or(usize::MAX)
+            }
+            _ => 0,
+        }
+    }
+
     /// Moves the time that it names by so many milliseconds.
     pub fn shift(&mut self, by: i64) {
         if let Action::Set { ttl: Ttl::Until(Expiry::At(at)), .. } | Action::Expire(Expiry::At(at), _) = self
@@ -236,8 +339,8 @@ impl Action {
         }
     }
 
-    /// What a read finds in `record`, at `now` of the group's clock; `room` bytes at most.
-    pub fn read(&self, record: Option<&Record>, now: u64, room: usize) -> Outcome {
+    /// What a read finds in `record`, at `now` of the group's clock.
+    pub fn read(&self, record: Option<&Record>, now: u64) -> Outcome {
         let Some(record) = record else {
             return match self {
                 Action::GetRange(..) => Outcome::Value(Vec::new()),
@@ -252,14 +355,8 @@ impl Action {
             }
             _ if meta.parts.is_some() => Outcome::Refused(Refusal::InParts),
             Action::GetRange(first, last) => {
-                let range = range(*first, *last, record.value().len());
-                if range.len() > room {
-                    Outcome::Refused(Refusal::TooMuch)
-                } else {
-                    Outcome::Value(record.value()[range].to_vec())
-                }
+                Outcome::Value(record.value()[range(*first, *last, record.value().len())].to_vec())
             }
-            _ if record.value().len() > room => Outcome::Refused(Refusal::TooMuch),
             _ => Outcome::Value(record.value().to_vec()),
         }
     }

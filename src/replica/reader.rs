@@ -3,6 +3,10 @@
 //! A [`Reader`] is taken for one request, after the right to read was checked. Ownership of a slot and the group's
 //! clock are those that the machine published after the last applied entry.
 
+mod transactions;
+
+pub use transactions::{Progress, ReadBudget};
+
 use super::command::UploadName;
 use super::keyspace::{Keyspace, PartsPin, Published, awaiting, expired, next_part};
 use super::shared::Shared;

@@ -110,7 +110,14 @@ impl Machine for TopologyMachine {
         }
         self.position = at;
         batch.put(keys::COUNTERS_ROW.to_vec(), encode_counters(self.position, self.clock));
-        Ok(Applied { effect: Effect::Write(batch), replies, digest: None, shifts: false, frees: false })
+        Ok(Applied {
+            effect: Effect::Write(batch),
+            replies,
+            digest: None,
+            shifts: false,
+            frees: false,
+            work: 0,
+        })
     }
 
     fn due(&self, _now: u64) -> Option<TopologyCommand> {

@@ -8,6 +8,7 @@ use super::body::Budget;
 use super::guard::{Guard, host_of};
 use super::master::Master;
 use super::metrics::Metrics;
+use super::operate::LargeReplies;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
 use super::redis::keyspace::Cursors;
@@ -79,6 +80,8 @@ pub struct Node {
     pub budget: Arc<Budget>,
     /// Bytes of large answers that are still being sent.
     pub answers: Arc<Budget>,
+    /// Admission control for large Redis replies.
+    pub large_replies: LargeReplies,
     /// Each list holds one of these: it takes up to ten times the memory of what it shows.
     pub lists: Semaphore,
     /// The same for pages of this node's group, of which other nodes make lists.
@@ -136,6 +139,7 @@ impl Node {
             metrics: Metrics::default(),
             budget: Arc::default(),
             answers: Arc::default(),
+            large_replies: LargeReplies::default(),
             lists: Semaphore::new(budget(LISTS).max(1)),
             pages: Semaphore::new(budget(LISTS).max(1)),
             forwarding: AtomicU64::new(0),

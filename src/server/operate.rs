@@ -3,39 +3,45 @@
 //! Values that are too long for an operation take the way of `/kv`.
 
 use super::blocking;
-use super::body::{self, Body, Intake};
+use super::body::{self, Body, Budget, BudgetShare, Intake};
 use super::handler::Context;
 use super::node::Node;
-use super::params::{encode, number};
+use super::params::number;
 use super::proxy::{Intent, Message, Proxy, ProxyAnswer, Target, body_of, moved};
 use super::route::{Call, Style};
 use super::upload;
-use super::values::{self, PutRequest, judge, submit, unexpected};
+use super::values::{self, PutRequest, check_value, judge, submit, unexpected};
 use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
 use crate::replica::blob;
 use crate::replica::command::{Command, Condition, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
 use crate::replica::operation::{
-    ANSWERED, Action, Expiry, LONGEST, Operation, Operations, Outcome, Refusal, Ttl,
+    Action, Expiry, LONGEST, MAX_REPLY_BYTES, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS,
+    MAX_TRANSACTION_WORK, Operation, Operations, Outcome, Refusal, Ttl,
 };
-use crate::replica::reader::Reader;
+use crate::replica::reader::{Progress, ReadBudget};
 use crate::replica::wall_clock;
+use crate::system::budget;
 use actix_http::BoxedPayloadStream;
 use actix_web::HttpResponse;
 use actix_web::dev::Payload;
 use actix_web::http::{Method, StatusCode};
-use actix_web::test::TestRequest;
+use bytes::Bytes;
 use futures_util::future::{join_all, ready};
 use futures_util::stream::once;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// A request between nodes, or its answer, has so many bytes at most.
-const LONGEST_BODY: usize = ANSWERED + (32 << 20);
-/// A long value that is read or written whole has so many.
-pub const LONGEST_VALUE: usize = 64 << 20;
+/// Maximum size of a forwarded request or its reply, in bytes.
+const LONGEST_BODY: usize = MAX_REPLY_BYTES + (8 << 20);
+/// The reply limit is split among the groups of a request, but each gets at least this many bytes.
+const MIN_GROUP_REPLY: usize = 4 << 20;
+/// Maximum number of large replies that a node with plenty of memory reads from disk concurrently.
+const MAX_LARGE_READS: usize = 4;
 /// The pause before operations are divided anew.
 const PAUSE: Duration = Duration::from_millis(10);
 /// A group's clock that differs less from the time of day is taken for it, in milliseconds: what was said comes back to the digit.
@@ -55,107 +61,269 @@ pub enum GroupRequest {
     Count(u8),
 }
 
-/// What one group does.
+/// Bounds the memory of large replies on the leader.
+pub struct LargeReplies {
+    /// One permit for each reply that is being read on the blocking pool.
+    reads: Semaphore,
+    /// Replies that are being sent to the nodes that forwarded their requests.
+    unsent: Arc<Budget>,
+}
+
+impl Default for LargeReplies {
+    fn default() -> LargeReplies {
+        LargeReplies { reads: Semaphore::new(budget(MAX_LARGE_READS).max(1)), unsent: Arc::default() }
+    }
+}
+
+impl LargeReplies {
+    /// Waits until there is memory for another large reply. Fails with `Overloaded` at `deadline`.
+    async fn admit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+        let wait = async {
+            let permit = self.reads.acquire().await.ok();
+            while self.unsent.lease().grow(1).is_err() {
+                tokio::time::sleep(PAUSE).await;
+            }
+            permit
+        };
+        let permit = tokio::time::timeout_at(deadline.into(), wait).await.ok().flatten();
+        permit.ok_or_else(|| Error::new(Kind::Overloaded, "too many large reads are in progress"))
+    }
+}
+
+/// An encoded reply, which is counted until it has been sent.
+struct UnsentReply {
+    bytes: Vec<u8>,
+    _share: BudgetShare,
+}
+
+impl AsRef<[u8]> for UnsentReply {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The position of an operation in a request.
+#[derive(Clone, Copy)]
+struct Position {
+    operation: usize,
+    transaction: usize,
+}
+
+/// The part of a request that one group executes.
 struct Share {
     target: Target,
-    /// Where its operations stand among all.
-    places: Vec<usize>,
+    positions: Vec<Position>,
     operations: Operations,
 }
 
-/// Does `operations`, each group's at once. None if a watched key has changed. Errors only where keys are watched: with `CrossSlot`
-/// if not all keys are of one group.
+/// Checks a transaction against the limits that do not depend on stored data. `bytes` is its encoded size, with its watched keys.
+///
+/// # Errors
+///
+/// `TooLarge` or `ValueTooLarge`, naming the limit.
+pub fn check_transaction(node: &Node, watched: usize, operations: &[Operation], bytes: usize) -> Result<()> {
+    // The leader checks again, with its own setting.
+    let max_value = node.as_worker().map_or(u64::MAX, |worker| worker.max_value);
+    operations.iter().try_for_each(|operation| check_value(operation.longest_value(), max_value))?;
+    if watched + operations.iter().map(|operation| operation.keys().count()).sum::<usize>()
+        > MAX_TRANSACTION_KEYS
+    {
+        return Err(too_many_keys());
+    }
+    if bytes > MAX_TRANSACTION_BYTES && !(watched == 0 && is_chunked_put(operations)) {
+        return Err(too_many_bytes());
+    }
+    Ok(())
+}
+
+/// The error for a command or transaction that exceeds [`MAX_TRANSACTION_KEYS`].
+pub fn too_many_keys() -> Error {
+    let detail = format!("a command or transaction is limited to {MAX_TRANSACTION_KEYS} keys");
+    Error::new(Kind::TooLarge, detail).hint("split it into smaller ones")
+}
+
+/// The error for a command or transaction that exceeds [`MAX_TRANSACTION_BYTES`].
+pub fn too_many_bytes() -> Error {
+    let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
+    Error::new(Kind::TooLarge, detail).hint("split it, and store larger values with a plain SET or over HTTP")
+}
+
+/// Converts an outcome that aborted its transaction into an error.
+fn check_outcome(outcome: Outcome, max_reply: usize) -> Result<Outcome> {
+    let (detail, hint) = match outcome {
+        Outcome::Refused(Refusal::ValueTooLarge { length, limit }) => {
+            return check_value(length, limit).map(|()| outcome);
+        }
+        Outcome::Refused(Refusal::ReplyTooLarge) => (
+            format!(
+                "the values read by a command, transaction or pipeline are limited to {} MiB",
+                max_reply >> 20
+            ),
+            "read fewer keys at a time, or use HTTP",
+        ),
+        Outcome::Refused(Refusal::TooMuchWork) => (
+            format!(
+                "a transaction may read and rewrite at most {} MiB of stored values",
+                MAX_TRANSACTION_WORK >> 20
+            ),
+            "split it into smaller ones",
+        ),
+        outcome => return Ok(outcome),
+    };
+    Err(Error::new(Kind::TooLarge, detail).hint(hint))
+}
+
+/// Executes `operations`, sending each group its share concurrently, and returns one result per operation. Returns `None` if a
+/// watched key has changed. Each group gets `timeout` to execute at least one more transaction.
+///
+/// # Errors
+///
+/// Only if keys are watched: `CrossSlot` unless all keys belong to one group, and the errors of [`ask`].
 pub async fn operate(
     context: &Context<'_>,
-    watched: Watched,
-    operations: Vec<Operation>,
-    deadline: Instant,
+    operations: Operations,
+    timeout: Duration,
 ) -> Result<Option<Vec<Result<Outcome>>>> {
-    let alone = operations.len() == 1 && watched.is_empty();
-    if alone && let Some(outcome) = put_long(context, &operations[0]).await {
+    let Operations { watched, list, lengths, .. } = operations;
+    if watched.is_empty()
+        && let Some(outcome) = put_long(context, &list).await
+    {
         return Ok(Some(vec![outcome]));
     }
-    let mut done: Vec<Option<Result<Outcome>>> = operations.iter().map(|_| None).collect();
-    let mut left: Vec<(usize, Operation)> = operations.into_iter().enumerate().collect();
+    let writes: Vec<bool> = list.iter().map(|operation| !operation.is_read()).collect();
+    let mut done: Vec<Option<Result<Outcome>>> = list.iter().map(|_| None).collect();
+    let transactions =
+        lengths.iter().enumerate().flat_map(|(index, length)| std::iter::repeat_n(index, *length));
+    let positions =
+        transactions.enumerate().map(|(operation, transaction)| Position { operation, transaction });
+    let mut left: Vec<(Position, Operation)> = positions.zip(list).collect();
+    let (mut deadline, mut reply_left) = (Instant::now() + timeout, MAX_REPLY_BYTES);
     loop {
-        let shares = divide(context.node, &watched, left, &mut done)?;
-        let answers = shares.into_iter().map(async |Share { target, places, operations }| {
-            let request = GroupRequest::Operate(operations);
-            (ask(context, target, &request, deadline).await, places, request)
+        let shares = divide(context.node, &watched, std::mem::take(&mut left), &mut done)?;
+        let group_reply = (MAX_REPLY_BYTES / shares.len().max(1)).max(MIN_GROUP_REPLY);
+        let max_reply = group_reply.min(reply_left);
+        let answers = shares.into_iter().map(async |Share { target, positions, operations }| {
+            let request = GroupRequest::Operate(Operations { max_reply, ..operations });
+            (ask(context, target, &request, deadline).await, positions, request)
         });
-        left = Vec::new();
-        let mut moved = false;
-        for (answer, places, request) in join_all(answers).await {
+        let (mut moved, mut progressed) = (false, false);
+        for (answer, positions, request) in join_all(answers).await {
             let GroupRequest::Operate(Operations { list, .. }) = request else { continue };
-            match answer {
+            let mut rest = positions.into_iter().zip(list);
+            let error = match answer {
                 Ok(Reply::Operated(None)) => return Ok(None),
-                Ok(Reply::Operated(Some(outcomes))) => {
-                    for ((place, operation), outcome) in places.into_iter().zip(list).zip(outcomes) {
-                        done[place] = Some(match outcome {
-                            Outcome::Refused(Refusal::InParts) => get_long(context, &operation).await,
-                            outcome => Ok(outcome),
-                        });
+                Ok(Reply::Operated(Some(outcomes))) if !outcomes.is_empty() || rest.len() == 0 => {
+                    for (outcome, (position, _)) in outcomes.into_iter().zip(&mut rest) {
+                        reply_left = reply_left.saturating_sub(outcome.size());
+                        done[position.operation] = Some(check_outcome(outcome, group_reply));
                     }
+                    progressed = true;
+                    left.extend(rest);
+                    continue;
+                }
+                // Other clients' commands used up the budget of the log entry.
+                Ok(Reply::Operated(Some(_))) if Instant::now() + timeout / 2 < deadline => {
+                    left.extend(rest);
+                    continue;
+                }
+                Ok(Reply::Operated(Some(_))) => {
+                    Error::new(Kind::Overloaded, "too many expensive writes are in progress")
                 }
                 Ok(Reply::NotOwner { .. }) if Instant::now() + PAUSE < deadline => {
                     moved = true;
-                    left.extend(places.into_iter().zip(list));
+                    left.extend(rest);
+                    continue;
                 }
-                answer => {
-                    let late = || Error::new(Kind::Frozen, "slots changed hands");
-                    let error = answer.err().unwrap_or_else(late);
-                    if !watched.is_empty() {
-                        return Err(error);
-                    }
-                    places.into_iter().for_each(|place| done[place] = Some(Err(error.clone())));
-                }
+                Ok(_) => Error::new(Kind::Frozen, "slots are being migrated"),
+                Err(error) => error,
+            };
+            if !watched.is_empty() {
+                return Err(error);
             }
+            rest.for_each(|(position, _)| done[position.operation] = Some(Err(error.clone())));
         }
-        if !moved {
-            let lost = || Err(Error::new(Kind::UnknownOutcome, "a group answered with too little"));
-            return Ok(Some(done.into_iter().map(|outcome| outcome.unwrap_or_else(lost)).collect()));
+        if left.is_empty() && !moved {
+            break;
         }
-        context.node.want_routes();
-        tokio::time::sleep(PAUSE).await;
+        left.sort_by_key(|(position, _)| position.operation);
+        if moved {
+            context.node.want_routes();
+            tokio::time::sleep(PAUSE).await;
+        } else if progressed {
+            deadline = Instant::now() + timeout;
+        }
+    }
+    let lost = || Err(Error::new(Kind::UnknownOutcome, "a group's reply is incomplete"));
+    let mut results: Vec<_> = done.into_iter().map(|result| result.unwrap_or_else(lost)).collect();
+    let mut start = 0;
+    for length in lengths {
+        mark_partial(&mut results[start..start + length], &writes[start..start + length]);
+        start += length;
+    }
+    Ok(Some(results))
+}
+
+/// Rewrites the errors of a transaction that some group may have executed, because they would otherwise say that nothing was
+/// written. `writes` tells which of its operations are writes.
+fn mark_partial(results: &mut [Result<Outcome>], writes: &[bool]) {
+    let may_have_written = results.iter().zip(writes).any(|(result, writes)| match result {
+        Ok(_) => *writes,
+        Err(error) => *writes && error.kind() == Kind::UnknownOutcome,
+    });
+    for result in results.iter_mut().filter(|_| may_have_written) {
+        // `CrossSlot` concerns one command of a `MULTI`, like any other runtime error.
+        if let Err(error) = result
+            && !matches!(error.kind(), Kind::UnknownOutcome | Kind::CrossSlot)
+        {
+            let detail = format!(
+                "partially applied: other groups may have written their keys, but one failed ({})",
+                error.detail()
+            );
+            *error = Error::new(Kind::UnknownOutcome, detail).hint("read the keys to find out");
+        }
     }
 }
 
-/// Gives each group its operations, and notes in `done` those whose keys are not of one group. What is watched has to be of the
-/// same group as all operations.
+/// Assigns operations to the groups that own their keys. An operation whose keys span groups gets an error in `done`. If keys are
+/// watched, all keys must belong to one group.
 fn divide(
     node: &Node,
     watched: &Watched,
-    operations: Vec<(usize, Operation)>,
+    operations: Vec<(Position, Operation)>,
     done: &mut [Option<Result<Outcome>>],
 ) -> Result<Vec<Share>> {
     let crossed = || Error::new(Kind::CrossSlot, "Keys in request don't hash to the same slot of one group");
     let group_of = node.owners();
     let owner = |keys: &mut dyn Iterator<Item = &[u8]>| -> Result<(u32, u16)> {
-        let slots = watched.iter().map(|(key, _)| slot(key)).chain(keys.map(slot));
-        let mut owners = slots.map(|slot| Ok((group_of(slot)?, slot)));
+        let mut owners = keys.map(slot).map(|slot| Ok((group_of(slot)?, slot)));
         let first = owners.next().unwrap_or_else(|| Err(crossed()))?;
         owners.try_for_each(|other| if other?.0 == first.0 { Ok(()) } else { Err(crossed()) })?;
         Ok(first)
     };
-    let new = |slot| {
-        let operations = Operations { watched: watched.clone(), list: Vec::new() };
-        Share { target: Target::Slot(slot), places: Vec::new(), operations }
-    };
-    let mut shares: BTreeMap<u32, Share> = BTreeMap::new();
     if !watched.is_empty() {
-        let (group, slot) = owner(&mut std::iter::empty())?;
-        shares.insert(group, new(slot));
+        let keys = operations.iter().flat_map(|(_, operation)| operation.keys());
+        let (_, slot) = owner(&mut watched.iter().map(|(key, _)| &key[..]).chain(keys))?;
+        let (positions, list) = operations.into_iter().unzip();
+        let operations = Operations::new(watched.clone(), list);
+        return Ok(vec![Share { target: Target::Slot(slot), positions, operations }]);
     }
-    for (place, operation) in operations {
+    let new =
+        |slot| Share { target: Target::Slot(slot), positions: Vec::new(), operations: Operations::default() };
+    let mut shares: BTreeMap<u32, Share> = BTreeMap::new();
+    for (position, operation) in operations {
         let owner = owner(&mut operation.keys());
         match owner {
             Ok((group, slot)) => {
-                let share = shares.entry(group).or_insert_with(|| new(slot));
-                share.places.push(place);
-                share.operations.list.push(operation);
+                let Share { positions, operations, .. } = shares.entry(group).or_insert_with(|| new(slot));
+                let continues = positions.last().is_some_and(|last| last.transaction == position.transaction);
+                match operations.lengths.last_mut().filter(|_| continues) {
+                    Some(length) => *length += 1,
+                    None => operations.lengths.push(1),
+                }
+                positions.push(position);
+                operations.list.push(operation);
             }
-            Err(error) if watched.is_empty() => done[place] = Some(Err(error)),
-            Err(error) => return Err(error),
+            Err(error) => done[position.operation] = Some(Err(error)),
         }
     }
     Ok(shares.into_values().collect())
@@ -218,7 +386,11 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
     let unreadable = |error| Error::new(Kind::BadRequest, "this is no request of a node").cause(error);
     let request: GroupRequest = blob::decode(&bytes.into(), 0).map_err(unreadable)?;
     let reply = ask(it.context, target, &request, it.context.deadline()?).await?;
-    let reply = postcard::to_stdvec(&reply).map_err(|_| unexpected(&reply))?;
+    let bytes = postcard::to_stdvec(&reply).map_err(|_| unexpected(&reply))?;
+    let mut share = it.context.node.large_replies.unsent.lease();
+    // The reply exists already. Exceeding the budget only delays the next large reads.
+    let _ = share.grow(bytes.len());
+    let reply = Bytes::from_owner(UnsentReply { bytes, _share: share });
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(reply))
 }
 
@@ -226,11 +398,8 @@ impl GroupRequest {
     fn intent(&self) -> Intent {
         use Command::{EndUpload, PutPart};
         match self {
-            GroupRequest::Operate(operations) if operations.watched.is_empty() => {
-                match operations.list.iter().all(Operation::is_read) {
-                    true => Intent::Read,
-                    false => Intent::Write { repeatable: false },
-                }
+            GroupRequest::Operate(operations) if operations.list.iter().all(Operation::is_read) => {
+                Intent::Read
             }
             GroupRequest::Operate(_) => Intent::Write { repeatable: false },
             GroupRequest::Count(_) => Intent::Read,
@@ -266,22 +435,29 @@ async fn here(
         }
         GroupRequest::Operate(operations) => {
             if request.intent() == Intent::Read {
-                let (reader, _) = values::reader(replica, false, deadline).await?;
-                match read(&reader, operations, replica.clock()?) {
-                    Ok(Some(outcomes)) => return Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
-                    Ok(None) => {}
-                    Err((error, slot)) if error.kind() == Kind::Moved => return elsewhere(slot),
-                    Err((error, _)) => return Err(error),
+                match read(node, replica, operations, deadline).await {
+                    Ok((Progress::NeedsLog, _)) => {}
+                    Ok((Progress::WatchFailed, _)) => return Ok(Reply::Operated(None)),
+                    Ok((_, outcomes)) => return Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
+                    Err(error) if error.kind() == Kind::Moved => {
+                        let slots = replica.applied()?.published.slots;
+                        let watched = operations.watched.iter().map(|(key, _)| slot(key));
+                        let mut all = watched.chain(operations.list.iter().map(|it| slot(&it.key)));
+                        return all.find(|slot| slots.owner(*slot).is_none()).map_or(Err(error), elsewhere);
+                    }
+                    Err(error) => return Err(error),
                 }
             }
-            let mut operations = operations.clone();
+            let mut operations = Operations { max_value: node.worker()?.max_value, ..operations.clone() };
             operations.list.iter_mut().for_each(|operation| operation.action.shift(-ahead));
             Request { id: None, command: Command::Operate(operations) }
         }
     };
     match submit(node, replica, request, deadline).await? {
         Reply::NotOwner { slot } => elsewhere(slot),
-        Reply::Operated(Some(outcomes)) => Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
+        Reply::Operated(Some(outcomes)) => {
+            Ok(Reply::Operated(Some(by_day(read_chunked(node, replica, outcomes).await?, ahead))))
+        }
         reply => judge(reply),
     }
 }
@@ -296,33 +472,65 @@ fn by_day(mut outcomes: Vec<Outcome>, ahead: i64) -> Vec<Outcome> {
     outcomes
 }
 
-/// Reads on this thread, at `now` of the group's clock. None if a key has ended by now: its end must be in the log before anybody is
-/// told of it, or a next leader could still show the key.
-fn read(reader: &Reader, operations: &Operations, now: u64) -> Result<Option<Vec<Outcome>>, (Error, u16)> {
-    let mut room = ANSWERED;
+/// Evaluates read-only transactions: on this thread while they are small, and then on the blocking pool.
+async fn read(
+    node: &Node,
+    replica: &KeyspaceHandle,
+    operations: &Operations,
+    deadline: Instant,
+) -> Result<(Progress, Vec<Outcome>)> {
+    let (reader, _) = values::reader(replica, false, deadline).await?;
     let mut outcomes = Vec::with_capacity(operations.list.len());
-    for operation in &operations.list {
-        let record = reader.get(&operation.key).map_err(|error| (error, slot(&operation.key)))?;
-        if record.as_ref().and_then(|record| record.meta.expires).is_some_and(|at| at <= now) {
-            return Ok(None);
-        }
-        let outcome = operation.action.read(record.as_ref(), now, room);
-        room -= outcome.size();
-        outcomes.push(outcome);
+    let progress = reader.read(operations, &mut outcomes, replica.clock()?, ReadBudget::SMALL)?;
+    if progress != Progress::OutOfBudget {
+        return Ok((progress, outcomes));
     }
-    Ok(Some(outcomes))
+    drop(reader);
+    let _permit = node.large_replies.admit(deadline).await?;
+    let (reader, _) = values::reader(replica, false, deadline).await?;
+    let (operations, now) = (operations.clone(), replica.clock()?);
+    blocking(move || Ok((reader.read(&operations, &mut outcomes, now, ReadBudget::LARGE)?, outcomes))).await
 }
 
-/// Stores a value that is too long for an operation; none if that is not what is asked. What needs the old value is refused.
-async fn put_long(context: &Context<'_>, operation: &Operation) -> Option<Result<Outcome>> {
-    let Action::Set { value, ttl, if_exists, get, .. } = &operation.action else { return None };
-    if value.len() <= LONGEST {
-        return None;
+/// Reads the chunked values among the outcomes of a committed write. Never fails with an error that invites a retry.
+async fn read_chunked(
+    node: &Node,
+    replica: &KeyspaceHandle,
+    mut outcomes: Vec<Outcome>,
+) -> Result<Vec<Outcome>> {
+    if !outcomes.iter().any(|outcome| matches!(outcome, Outcome::Chunked(_))) {
+        return Ok(outcomes);
     }
+    // The write may have deleted the values, so this is the only chance to return them: wait longer than a read would.
+    let permit = node.large_replies.admit(Instant::now() + body::SILENCE).await;
+    let reader = replica.stale_reader().ok().filter(|_| permit.is_ok());
+    let read = blocking(move || {
+        for outcome in &mut outcomes {
+            if let Outcome::Chunked(value) = outcome {
+                let bytes = reader.as_ref().and_then(|(reader, _)| reader.read_chunks(value).ok());
+                *outcome = bytes.map_or(Outcome::Refused(Refusal::Unreadable), Outcome::Value);
+            }
+        }
+        Ok(outcomes)
+    });
+    read.await.map_err(|error| Error::new(Kind::UnknownOutcome, error.detail()))
+}
+
+/// Returns whether `operations` is a lone `SET` whose value is stored in chunks.
+fn is_chunked_put(operations: &[Operation]) -> bool {
+    matches!(
+        operations,
+        [Operation { if_value: None, action: Action::Set { value, get: false, ttl, .. }, .. }]
+            if value.len() > LONGEST && *ttl != Ttl::Keep
+    )
+}
+
+/// Stores the value of a lone `SET` in chunks. Returns `None` if `operations` is anything else.
+async fn put_long(context: &Context<'_>, operations: &[Operation]) -> Option<Result<Outcome>> {
+    let operation = operations.first().filter(|_| is_chunked_put(operations))?;
+    let Action::Set { value, ttl, if_exists, .. } = &operation.action else { return None };
     let ttl = match ttl {
-        _ if *get || operation.if_value.is_some() => return Some(Ok(Outcome::Refused(Refusal::TooLong))),
-        Ttl::Keep => return Some(Ok(Outcome::Refused(Refusal::TooLong))),
-        Ttl::Never => None,
+        Ttl::Never | Ttl::Keep => None,
         Ttl::Until(Expiry::At(at)) => Some((at - wall_clock() as i64).max(1) as u64),
         Ttl::Until(Expiry::In(after) | Expiry::Later(after)) => Some((*after).max(1) as u64),
     };
@@ -338,21 +546,7 @@ async fn put_long(context: &Context<'_>, operation: &Operation) -> Option<Result
     let body = Intake::new(context.node, Payload::Stream { payload }, Some(length));
     Some(match upload::put(context, body, options).await {
         Ok(answer) if answer.status() == StatusCode::PRECONDITION_FAILED => Ok(Outcome::Unmet),
-        Ok(answer) => body_of(answer, LONGEST_VALUE).await.map(|_| Outcome::Done),
+        Ok(answer) => body_of(answer, LONGEST_BODY).await.map(|_| Outcome::Done),
         Err(error) => Err(error),
     })
-}
-
-/// Reads a value that is in parts.
-async fn get_long(context: &Context<'_>, operation: &Operation) -> Result<Outcome> {
-    if operation.action != Action::Get {
-        return Ok(Outcome::Refused(Refusal::InParts));
-    }
-    let head = TestRequest::with_uri(&format!("/kv/{}", encode(&operation.key))).to_http_request();
-    let context = Context::new(context.handler, &head, Payload::None, context.grant.clone());
-    match values::read(&context, &operation.key, Style::Resource, false).await {
-        Ok(answer) => body_of(answer, LONGEST_VALUE).await.map(|value| Outcome::Value(value.into())),
-        Err(error) if error.kind() == Kind::NotFound => Ok(Outcome::Absent),
-        Err(error) => Err(error),
-    }
 }

@@ -481,7 +481,7 @@ impl<'a> Proxy<'a> {
         let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
         let body = match length {
             _ if is_head => Bytes::new(),
-            Some(length) if length > SMALL && !self.writes() => {
+            Some(length) if length > if self.writes() { LARGEST as u64 } else { SMALL } => {
                 let body = SizedStream::new(length, flow(answer));
                 return Ok(response.set_body(BoxBody::new(body)));
             }

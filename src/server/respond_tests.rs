@@ -21,6 +21,7 @@ fn meta(bytes: &[u8]) -> Meta {
         size: bytes.len() as u64,
         parts: None,
         placed: false,
+        computed: false,
     }
 }
 

@@ -5,7 +5,7 @@
 //! (UTF-8); the value to the end of the row. A record of format `2` holds in its place the length of the value u64, the number of the
 //! upload u64 and the length of its parts u32: the value came in parts, which have rows of their own. One of format `3` holds in its
 //! place the length of the value u32, and the number u32 and offset u32 of where it is (`values.rs`). Only rows of an index are like
-//! that.
+//! that. The top bit of `modified` is [`Meta::computed`].
 
 use super::keys;
 use super::values::{Place, Values};
@@ -20,6 +20,8 @@ const PLACE: usize = 12;
 /// Length, upload, and length of a part.
 const PARTS: usize = 20;
 const HEADER: usize = 1 + 8 + 8 + 8 + 4 + 2;
+/// The bit of the encoded modification time that holds [`Meta::computed`].
+const COMPUTED: u64 = 1 << 63;
 
 /// The longest part of a value, in bytes. Longer values than this come in parts.
 pub const PART: usize = 1 << 20;
@@ -52,6 +54,10 @@ pub struct Meta {
     pub parts: Option<Parts>,
     /// True if the record says only where its value is.
     pub placed: bool,
+    /// Whether the state machine computed the value (`APPEND`, `SETRANGE`). Such a value is not in any log entry, so it may be
+    /// stored inline whatever its size, and every access to the row then copies it. Unlike `placed`, this flag is the same on all
+    /// replicas, so it can be used to charge deterministic budgets.
+    pub computed: bool,
 }
 
 /// A record: its facts, and its row's bytes from which the value is read without a copy.
@@ -89,7 +95,8 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
         _ => WHOLE,
     });
     row.extend_from_slice(&meta.version.to_le_bytes());
-    row.extend_from_slice(&meta.modified.to_le_bytes());
+    let flags = if meta.computed { COMPUTED } else { 0 };
+    row.extend_from_slice(&(meta.modified & !COMPUTED | flags).to_le_bytes());
     row.extend_from_slice(&meta.expires.unwrap_or(0).to_le_bytes());
     row.extend_from_slice(&meta.checksum.to_le_bytes());
     row.extend_from_slice(&(content_type.len() as u16).to_le_bytes());
@@ -199,13 +206,14 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     };
     let meta = Meta {
         version,
-        modified,
+        modified: modified & !COMPUTED,
         expires: (expires != 0).then_some(expires),
         checksum,
         content_type: std::str::from_utf8(content_type).ok()?.to_owned(),
         size,
         parts,
         placed: format == PLACED,
+        computed: modified & COMPUTED != 0,
     };
     Some((meta, offset))
 }

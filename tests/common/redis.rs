@@ -15,6 +15,24 @@ pub enum Value {
     Array(Vec<Value>),
 }
 
+impl Value {
+    /// The `OK` status reply.
+    pub fn ok() -> Value {
+        Value::Simple("OK".into())
+    }
+
+    /// Asserts that this is an error that contains `text`.
+    #[track_caller]
+    pub fn assert_error(&self, text: &str) {
+        let shown = || format!("{self:?}").chars().take(300).collect::<String>();
+        assert!(
+            matches!(self, Value::Error(error) if error.contains(text)),
+            "expected {text:?}: {}",
+            shown()
+        );
+    }
+}
+
 /// A connection to one node.
 pub struct Redis(pub BufReader<TcpStream>);
 
@@ -29,6 +47,25 @@ impl Redis {
         let words: Vec<&str> = command.split(' ').collect();
         self.send(&request(&words))?;
         self.read()
+    }
+
+    /// Sends one command and returns its reply.
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Value {
+        self.send(&request(words)).unwrap();
+        self.read().unwrap()
+    }
+
+    /// Sends commands (words separated by spaces) in one write, and returns their replies.
+    pub fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<Value> {
+        let encode = |command: &str| request(&command.split(' ').collect::<Vec<_>>());
+        self.send(&commands.iter().flat_map(|command| encode(command.as_ref())).collect::<Vec<_>>()).unwrap();
+        commands.iter().map(|_| self.read().unwrap()).collect()
+    }
+
+    /// Runs commands between `MULTI` and `EXEC`, and returns the reply to `EXEC`.
+    pub fn transaction(&mut self, commands: &[impl AsRef<str>]) -> Value {
+        let commands = ["MULTI"].into_iter().chain(commands.iter().map(AsRef::as_ref)).chain(["EXEC"]);
+        self.pipeline(&commands.collect::<Vec<_>>()).pop().unwrap()
     }
 
     /// Sends bytes as they are.

@@ -7,7 +7,7 @@ use crate::replica::blob::Blob;
 use crate::replica::changes::Changes;
 use crate::replica::command::{Condition, Put, Reply};
 use crate::replica::operation::{
-    self, ANSWERED, Action, ExpireWhen, Expiry, LONGEST, Operation, Operations, Outcome, Refusal, Ttl,
+    self, Action, ChunkedValue, ExpireWhen, Expiry, LONGEST, Operation, Operations, Outcome, Refusal, Ttl,
 };
 use crate::store::keys;
 use crate::store::record::{Meta, Record, checksum};
@@ -15,20 +15,55 @@ use crate::store::record::{Meta, Record, checksum};
 /// A flush removes at most so many keys at a time.
 const FLUSHED: usize = 10_000;
 
+/// The limits that a command's operations are checked against, in bytes.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// What is left for values in the reply.
+    reply: usize,
+    /// The maximum length of a value.
+    value: u64,
+}
+
 impl Keyspace {
-    /// Does all operations, or none if a watched key has changed.
+    /// Executes the transactions in order, or none of them if a watched key has changed. A transaction that exceeds a limit is rolled
+    /// back. If that is only because the entry's budget is used up, it and all later ones get no outcomes and are submitted again.
     pub(super) fn operate(&mut self, changes: &mut Changes<'_>, operations: Operations) -> Result<Reply> {
-        for (key, version) in &operations.watched {
+        let Operations { watched, list, lengths, max_reply, max_value } = operations;
+        for (key, version) in &watched {
             if self.live(self.current(changes, key)?.as_ref()) != *version {
                 return Ok(Reply::Operated(None));
             }
+            if self.budget.is_exceeded() {
+                let rejected = if self.budget.is_reduced() { 0 } else { list.len() };
+                let outcomes = vec![Outcome::Refused(Refusal::TooMuchWork); rejected];
+                // Without operations to reject, an empty reply would mean that no key has changed.
+                return Ok(Reply::Operated(Some(outcomes).filter(|_| !list.is_empty())));
+            }
         }
-        let mut room = ANSWERED;
-        let mut outcomes = Vec::with_capacity(operations.list.len());
-        for operation in operations.list {
-            let outcome = self.operate_once(changes, operation, room)?;
-            room -= outcome.size();
-            outcomes.push(outcome);
+        let mut limits = Limits { reply: max_reply, value: max_value };
+        let mut outcomes = Vec::with_capacity(list.len());
+        let mut list = list.into_iter();
+        for length in lengths {
+            let (start, counters, limits_before) = (outcomes.len(), self.counters.clone(), limits);
+            changes.savepoint();
+            let mut transaction = list.by_ref().take(length);
+            while let Some(operation) = transaction.next() {
+                match self.operate_once(changes, operation, &mut limits)? {
+                    Outcome::Refused(refusal) if refusal.aborts() => {
+                        changes.roll_back();
+                        (self.counters, limits) = (counters, limits_before);
+                        outcomes.truncate(start);
+                        if refusal == Refusal::TooMuchWork && self.budget.is_reduced() {
+                            return Ok(Reply::Operated(Some(outcomes)));
+                        }
+                        outcomes.resize(start + length, Outcome::Refused(refusal));
+                        transaction.for_each(drop);
+                        break;
+                    }
+                    outcome => outcomes.push(outcome),
+                }
+            }
+            self.budget.begin_transaction();
         }
         Ok(Reply::Operated(Some(outcomes)))
     }
@@ -58,22 +93,62 @@ impl Keyspace {
         Ok(Reply::Swept { rows })
     }
 
-    /// Does one operation, which may answer with `room` bytes.
+    /// Charges `operation` against `limits` and the entry's budget, before it reads or writes a value. `live` is the current state of
+    /// its key.
+    fn admit(&self, operation: &Operation, live: Option<&Meta>, limits: &mut Limits) -> Result<(), Refusal> {
+        let Operation { if_value, action, .. } = operation;
+        let size = live.filter(|meta| meta.parts.is_none()).map_or(0, |meta| meta.size);
+        let computed = match action {
+            Action::Append(more) => size + more.len() as u64,
+            Action::SetRange(at, more) if !more.is_empty() => size.max(at.saturating_add(more.len() as u64)),
+            _ => 0,
+        };
+        let length = computed.max(operation.longest_value());
+        if length > limits.value {
+            return Err(Refusal::ValueTooLarge { length, limit: limits.value });
+        }
+        let returned = live.map_or(0, |meta| action.bytes_returned(meta));
+        limits.reply = limits.reply.checked_sub(returned).ok_or(Refusal::ReplyTooLarge)?;
+        let read = if if_value.is_some() || action.reads_value() { size } else { 0 };
+        let rewritten = match action {
+            Action::Expire(..) | Action::Persist | Action::Copy { .. }
+                if live.is_some_and(|meta| meta.computed) =>
+            {
+                size
+            }
+            // A longer result is refused without being built.
+            _ => computed.min(size.max(LONGEST as u64)),
+        };
+        if self.budget.try_charge(read + rewritten) { Ok(()) } else { Err(Refusal::TooMuchWork) }
+    }
+
+    /// Executes one operation.
     fn operate_once(
         &mut self,
         changes: &mut Changes<'_>,
         operation: Operation,
-        room: usize,
+        limits: &mut Limits,
     ) -> Result<Outcome> {
-        let Operation { key, if_value, action } = operation;
-        let old = changes.get(&keys::record(&key))?.map(Record::unchecked).transpose()?;
+        let old = changes.get(&keys::record(&operation.key))?.map(Record::unchecked).transpose()?;
+        old.iter().for_each(|record| self.budget.charge_lookup(&record.meta));
         let now = self.counters.clock;
         let live = old.as_ref().filter(|record| !expired(&record.meta, now));
+        if let Err(refusal) = self.admit(&operation, live.map(|record| &record.meta), limits) {
+            return Ok(Outcome::Refused(refusal));
+        }
+        let Operation { key, if_value, action } = operation;
+        let answers = action.returns_value();
         let reads = if_value.is_some() || action.reads_value();
-        let mut loaded = None;
+        let (mut loaded, mut chunked) = (None, None);
         if let Some(record) = live {
-            if record.meta.parts.is_some() && (reads || matches!(action, Action::Copy { .. })) {
-                return Ok(Outcome::Refused(Refusal::InParts));
+            if let Some(parts) = record.meta.parts {
+                if answers && if_value.is_none() {
+                    // A sweep that was proposed before this point only collects chunks that were already garbage.
+                    let pin = self.downloads.begin(parts.upload);
+                    chunked = Some(ChunkedValue { slot: slot(&key), parts, size: record.meta.size, pin });
+                } else if reads || matches!(action, Action::Copy { .. }) {
+                    return Ok(Outcome::Refused(Refusal::InParts));
+                }
             }
             if reads {
                 record.check()?;
@@ -94,14 +169,14 @@ impl Keyspace {
         }
         let ends = live.and_then(|record| record.meta.expires);
         let left = ends.map(|at| at.saturating_sub(now));
-        let answers = matches!(action, Action::Get | Action::GetDelete | Action::Set { get: true, .. });
-        if answers && value.is_some_and(|value| value.len() > room) {
-            return Ok(Outcome::Refused(Refusal::TooMuch));
-        }
-        let found = || value.map_or(Outcome::Absent, |value| Outcome::Value(value.to_vec()));
+        let found = || match chunked {
+            Some(chunked) => Outcome::Chunked(chunked),
+            None => value.map_or(Outcome::Absent, |value| Outcome::Value(value.to_vec())),
+        };
         let facts = old.as_ref().map(|record| record.meta.clone());
         Ok(match action {
-            Action::Get | Action::GetRange(..) | Action::Stat => action.read(read, now, room),
+            Action::Get => found(),
+            Action::GetRange(..) | Action::Stat => action.read(read, now),
             Action::Set { value, checksum, ttl, if_exists, get } => {
                 let before = if get { found() } else { Outcome::Done };
                 if if_exists.is_some_and(|exists| exists != live.is_some()) {
@@ -120,10 +195,13 @@ impl Keyspace {
                     if self.current(changes, key)?.is_some_and(|meta| !expired(&meta, now)) {
                         return Ok(Outcome::Unmet);
                     }
+                    if self.budget.is_exceeded() {
+                        return Ok(Outcome::Refused(Refusal::TooMuchWork));
+                    }
                 }
                 for (key, value) in pairs {
                     let old = self.current(changes, &key)?;
-                    self.set(changes, key.into_vec(), summed(value.into_vec()), None, old);
+                    self.set(changes, key.into_vec(), summed(value), None, old);
                 }
                 Outcome::Done
             }
@@ -236,9 +314,11 @@ impl Keyspace {
         let mut value = value.unwrap_or_default().to_vec();
         value.resize(value.len().max(end), 0);
         value[at..end].copy_from_slice(more);
-        let length = value.len() as i64;
-        self.set(changes, key, summed(value), ttl, old);
-        Outcome::Number(length)
+        let like = Meta { size: value.len() as u64, computed: true, ..Meta::default() };
+        let ((value, checksum), content_type) = (summed(value), String::new());
+        let put = Put { key, value, checksum, content_type, ttl, condition: Condition::Any };
+        self.store(changes, &put, old, Some(&like));
+        Outcome::Number(like.size as i64)
     }
 
     /// Stores what `record` holds under `key`, where `old` was, with another time to live.
@@ -258,9 +338,10 @@ impl Keyspace {
 }
 
 /// A value that was made here, and its checksum.
-fn summed(value: Vec<u8>) -> (Blob, u32) {
+fn summed(value: impl Into<Blob>) -> (Blob, u32) {
+    let value = value.into();
     let checksum = checksum(&value);
-    (value.into(), checksum)
+    (value, checksum)
 }
 
 /// Whether a key that expires at `ends` may be made to expire at `at`.

@@ -1,9 +1,9 @@
 //! How commands become entries, and whether a log and a state belong together.
 
 use super::{Member, NOBODY, Ticket};
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::replica::machine::{Machine, Position};
-use crate::store::log::{RaftLog, check_follows};
+use crate::store::log::{MAX_ENTRY, RaftLog, check_follows};
 use crate::store::state::Generations;
 use std::collections::VecDeque;
 
@@ -11,6 +11,8 @@ use std::collections::VecDeque;
 const ENTRY_BYTES: usize = 4 << 20;
 /// An entry holds at most so many commands.
 const ENTRY_COMMANDS: usize = 4096;
+/// Maximum number of keys that the commands of an entry access, unless it holds a single command.
+const ENTRY_KEYS: usize = 16 << 10;
 
 impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// The group's clock, where this machine's shows `now` and the time of day is `day`, all in milliseconds.
@@ -36,7 +38,8 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         if tickets.is_empty() {
             return Vec::new();
         }
-        match M::encode(clock, &commands).and_then(|payload| self.core.propose(payload)) {
+        match M::encode(clock, &commands).and_then(check_size).and_then(|payload| self.core.propose(payload))
+        {
             Ok((index, term)) => {
                 self.waiting.insert((index, term), tickets);
                 Vec::new()
@@ -56,18 +59,29 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 }
 
+/// Rejects a payload that the log cannot store. Once proposed, it would stop every replica.
+fn check_size(payload: Vec<u8>) -> Result<Vec<u8>> {
+    if payload.len() > MAX_ENTRY {
+        let detail =
+            format!("the request takes {} bytes in the log; the limit is {MAX_ENTRY}", payload.len());
+        return Err(Error::new(Kind::TooLarge, detail).hint("split it into smaller requests"));
+    }
+    Ok(payload)
+}
+
 /// Takes as many commands from the front of `queue` as one entry holds, and their callers.
 fn take_entry<M: Machine>(queue: &mut VecDeque<(Ticket, M::Command)>) -> (Vec<Ticket>, Vec<M::Command>) {
     let (mut tickets, mut commands) = (Vec::new(), Vec::new());
-    let mut bytes = 0;
+    let (mut bytes, mut keys) = (0, 0);
     while let Some((ticket, command)) = queue.pop_front() {
-        let size = M::size(&command);
+        bytes += M::size(&command);
+        keys += M::keys(&command);
+        let is_full = bytes > ENTRY_BYTES || keys > ENTRY_KEYS || tickets.len() >= ENTRY_COMMANDS;
         let alone = M::alone(&command);
-        if !tickets.is_empty() && (alone || bytes + size > ENTRY_BYTES || tickets.len() >= ENTRY_COMMANDS) {
+        if !tickets.is_empty() && (alone || is_full) {
             queue.push_front((ticket, command));
             break;
         }
-        bytes += size;
         tickets.push(ticket);
         commands.push(command);
         if alone {

@@ -17,11 +17,11 @@
 
 use super::body::BudgetShare;
 use super::handler::{Context, Handler};
-use super::operate::{Watched, operate};
+use super::operate::{too_many_bytes, too_many_keys};
 use super::socket::Socket;
 use super::tokens::Grant;
 use crate::error::{Advice, Error, Kind, Result};
-use crate::replica::operation::{Action, Operation, Outcome};
+use crate::replica::operation::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use actix_web::HttpRequest;
 use actix_web::dev::Payload;
 use actix_web::test::TestRequest;
@@ -29,29 +29,31 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use information::RespResult;
 use parser::{Parser, Words};
+use pipeline::Pipeline;
 use reply::{OK, RespValue};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use strings::{KeyPlan, RespError, RespRequest, Wording, database_of, wrong_number};
-use table::{RespCommand, Run, Transaction};
+use std::time::Duration;
+use strings::{RespError, RespRequest, database_of, printable, wrong_number};
+use table::{RespCommand, Run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use transaction::TransactionState;
 
 mod information;
 pub(super) mod keyspace;
 pub mod parser;
+mod pipeline;
 mod reply;
 mod scripts;
 mod strings;
 mod table;
+mod transaction;
 
 /// Answers that a client has not read may have so many bytes; from then on its commands are refused.
 const UNREAD: usize = 16 << 20;
 /// With so many the connection is closed.
 const TOO_MUCH: usize = 8 * UNREAD;
-/// The commands of a transaction have so many bytes at most; of a longer one nothing is done.
-const TRANSACTION: usize = 16 << 20;
 /// A connection that needs less than this is not counted among the bytes that the node holds.
 const SMALL: usize = 64 << 10;
 /// Room for what a client sends next; who is in the middle of a request gets more.
@@ -87,13 +89,8 @@ struct RespSession {
     silent: Silent,
     /// Answers that are to be sent.
     out: Vec<u8>,
-    /// The commands since `MULTI`.
-    queue: Option<Vec<(&'static RespCommand, Words)>>,
-    /// Their bytes.
-    queued: usize,
-    /// True if one of them was refused: `EXEC` does nothing.
-    spoilt: bool,
-    watched: Watched,
+    /// The state of `WATCH` and `MULTI`.
+    transaction: TransactionState,
     closing: bool,
 }
 
@@ -116,7 +113,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
             let _ = tokio::time::timeout(FAREWELL, output.shutdown()).await;
             return;
         }
-        let held = parser.buffer.len() + unsent;
+        let held = parser.buffer.len() + unsent + session.transaction.bytes();
         if held <= SMALL {
             lease = None;
         } else if lease.get_or_insert_with(|| node.budget.lease()).grow_to(held).is_err() {
@@ -171,10 +168,7 @@ impl RespSession {
             resp3: false,
             silent: Silent::No,
             out: Vec::new(),
-            queue: None,
-            queued: 0,
-            spoilt: false,
-            watched: Watched::new(),
+            transaction: TransactionState::default(),
             closing: false,
         }
     }
@@ -207,7 +201,7 @@ impl RespSession {
         }
         // A token that was taken out of the file ends open connections too.
         self.grant = self.handler.node.guard.grant(&self.token);
-        let (began, mut pipeline, mut count) = (Instant::now(), Pipeline::default(), 0);
+        let (mut pipeline, mut count) = (Pipeline::default(), 0);
         while !self.closing {
             match parser.next(self.grant.is_none() && self.token.is_empty()) {
                 Ok(None) => break,
@@ -222,53 +216,55 @@ impl RespSession {
             }
         }
         self.settle(&mut pipeline, Silent::No).await;
-        let metrics = &self.handler.node.metrics;
-        metrics.commands.fetch_add(count, Ordering::Relaxed);
-        metrics.finish(count, "redis", 200, began.elapsed());
+        self.handler.node.metrics.commands.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Does what waits, and writes the answers unless they are not wanted.
+    /// Executes the pending commands, and writes their replies unless the client has turned replies off.
     async fn settle(&mut self, pipeline: &mut Pipeline, silent: Silent) {
-        pipeline.settle(&self.context()).await;
-        let wanted = pipeline.answers().filter(|_| silent == Silent::No);
-        wanted.for_each(|answer| answer.write(&mut self.out, self.resp3));
+        pipeline.execute(&self.context()).await;
+        let (replies, elapsed) = pipeline.take_replies();
+        for run in replies.chunk_by(|one, next| one.status() == next.status()) {
+            self.handler.node.metrics.finish(run.len() as u64, "redis", run[0].status(), elapsed);
+        }
+        let wanted = replies.into_iter().filter(|_| silent == Silent::No);
+        wanted.for_each(|reply| reply.write(&mut self.out, self.resp3));
     }
 
     /// Takes a request: it joins the pipeline, or is answered behind it.
     async fn take(&mut self, words: Words, pipeline: &mut Pipeline) {
         let (silent, length) = (self.silent, words.iter().map(Bytes::len).sum::<usize>());
-        let admitted = self.admit(&words);
+        let admitted = self.admit(&words, length);
         let alone = admitted.as_ref().is_ok_and(|command| command.flags.contains("no_auth"));
-        if alone || silent != Silent::No || length > BYTES {
+        if alone || silent != Silent::No || length > pipeline::MAX_BATCH_BYTES {
             self.settle(pipeline, Silent::No).await;
         }
-        match (admitted, &mut self.queue) {
-            (Err(failure), queue) => {
-                self.spoilt |= queue.is_some();
+        match admitted {
+            Err(failure) => {
+                self.transaction.reject(&words[0]);
                 pipeline.answer(Err(failure));
             }
-            (Ok(command), Some(queue)) if !alone && !matches!(command.run, Run::Transaction(_)) => {
-                self.queued += length + size_of::<Words>();
-                if self.queued > TRANSACTION {
-                    (self.spoilt, *queue) = (true, Vec::new());
-                }
-                queue.push((command, words));
-                pipeline.answer(Ok(RespValue::Simple("QUEUED")));
+            Ok(command) if !alone && self.transaction.queues(command) => {
+                pipeline.answer(self.transaction.enqueue(command, &words));
             }
-            (Ok(command), _) => self.step(command, &words, pipeline).await,
+            Ok(command) => self.step(command, &words, pipeline).await,
         }
-        if pipeline.is_full() || silent != Silent::No {
+        let is_full = pipeline.is_full();
+        if is_full || silent != Silent::No {
             // The answer to what ends the silence is wanted.
             let ended = silent == Silent::Yes && self.silent == Silent::No;
             self.settle(pipeline, if ended { Silent::No } else { silent }).await;
+        }
+        if is_full {
+            // Reads and session commands complete without waiting, so other connections would not get a turn.
+            tokio::task::yield_now().await;
         }
         if silent == Silent::Once {
             self.silent = Silent::No;
         }
     }
 
-    /// The command that `words` name, if this client may ask for it now.
-    fn admit(&mut self, words: &Words) -> Result<&'static RespCommand, RespError> {
+    /// The command that `words` name, if this client may ask for it now. `length` is their size in bytes.
+    fn admit(&mut self, words: &Words, length: usize) -> Result<&'static RespCommand, RespError> {
         let command = table::find(&words[0]);
         if self.grant.is_none() && !command.is_some_and(|command| command.flags.contains("no_auth")) {
             return Err(NO_AUTH);
@@ -276,13 +272,19 @@ impl RespSession {
         let Some(command) = command else {
             // A web page that speaks to this port sends such lines.
             self.closing |= words[0].eq_ignore_ascii_case(b"host:") || words[0].eq_ignore_ascii_case(b"post");
-            let shown = |word: &Bytes| String::from_utf8_lossy(word).chars().take(128).collect::<String>();
-            let (name, rest) = (shown(&words[0]), words[1..].iter().take(20));
-            let rest: String = rest.map(|word| format!("'{}' ", shown(word))).collect();
+            let (name, rest) = (printable(&words[0]), words[1..].iter().take(20));
+            let rest: String = rest.map(|word| format!("'{}' ", printable(word))).collect();
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
         if command.misfits(words.len()) {
             return Err(wrong_number(command.name));
+        }
+        // Checked before planning, which copies the arguments. The exact limits are checked afterwards.
+        if length > MAX_TRANSACTION_BYTES && !matches!(command.name, "set" | "setex" | "psetex" | "setnx") {
+            return Err(failure_of(&too_many_bytes()));
+        }
+        if words.len() > 2 * MAX_TRANSACTION_KEYS + 1 {
+            return Err(failure_of(&too_many_keys()));
         }
         if self.out.len() > UNREAD {
             return Err("TRYAGAIN too many answers wait to be read; this was not done".into());
@@ -290,7 +292,7 @@ impl RespSession {
         let Some(grant) = &self.grant else { return Ok(command) };
         grant.check_role(command.role()).map_err(|error| failure_of(&error))?;
         // A transaction with a forbidden key does nothing at all.
-        if let (Some(_), Run::Keys(plan)) = (&self.queue, command.run)
+        if let (true, Run::Keys(plan)) = (self.transaction.is_open(), command.run)
             && let Err(refusal) = plan(&self.request(words))
             && refusal.starts_with("NOPERM")
         {
@@ -307,10 +309,10 @@ impl RespSession {
     async fn step(&mut self, command: &RespCommand, words: &Words, pipeline: &mut Pipeline) {
         let request = self.request(words);
         let answer = match command.run {
-            Run::Keys(plan) => return pipeline.push(plan(&request)),
+            Run::Keys(plan) => return pipeline.push(&self.handler.node, plan(&request)),
             Run::Session(answer) => answer(self, &request),
             Run::Keyspace(task) => {
-                pipeline.settle(&self.context()).await;
+                pipeline.execute(&self.context()).await;
                 self.run_task(task, &request).await
             }
             Run::Transaction(part) => {
@@ -319,142 +321,6 @@ impl RespSession {
             }
         };
         pipeline.answer(answer);
-    }
-
-    async fn transact(&mut self, part: Transaction, request: &RespRequest<'_>) -> RespResult {
-        match (part, self.queue.is_some()) {
-            (Transaction::Multi, true) => return Err("ERR MULTI calls can not be nested".into()),
-            (Transaction::Watch, true) => return Err("ERR WATCH inside MULTI is not allowed".into()),
-            (Transaction::Exec, false) => return Err("ERR EXEC without MULTI".into()),
-            (Transaction::Discard, false) => return Err("ERR DISCARD without MULTI".into()),
-            (Transaction::Multi, false) => {
-                (self.queue, self.queued, self.spoilt) = (Some(Vec::new()), 0, false)
-            }
-            (Transaction::Watch, false) => self.watch(request).await?,
-            (Transaction::Exec, true) => return self.execute().await,
-            (Transaction::Discard | Transaction::Unwatch, _) => {
-                self.watched.clear();
-                if part == Transaction::Discard {
-                    self.queue = None;
-                }
-            }
-        }
-        Ok(OK)
-    }
-
-    async fn watch(&mut self, request: &RespRequest<'_>) -> Result<(), RespError> {
-        let keys = (1..request.words.len()).map(|place| request.key(place));
-        let keys = keys.collect::<Result<Vec<_>, _>>()?;
-        let looks = keys.iter().map(|key| Operation::new(key.clone(), Action::Stat)).collect();
-        let found = operate(&self.context(), Watched::new(), looks, Instant::now() + PATIENCE).await;
-        let found = found.map_err(|error| failure_of(&error))?.unwrap_or_default();
-        for (key, outcome) in keys.into_iter().zip(found) {
-            let version = match outcome.map_err(|error| failure_of(&error))? {
-                Outcome::Stat { version, .. } => Some(version),
-                _ => None,
-            };
-            if !self.watched.iter().any(|(watched, _)| *watched == key) {
-                self.watched.push((key.into(), version));
-            }
-        }
-        Ok(())
-    }
-
-    /// `EXEC`: what was queued, as one.
-    async fn execute(&mut self) -> RespResult {
-        let queue = self.queue.take().unwrap_or_default();
-        let watched = std::mem::take(&mut self.watched);
-        let mut pipeline = Pipeline { watched, ..Pipeline::default() };
-        if std::mem::take(&mut self.spoilt) {
-            return Err("EXECABORT Transaction discarded because of previous errors.".into());
-        }
-        // The token may be another one than when they were queued.
-        let grant = self.grant.as_ref().ok_or(NO_AUTH)?;
-        queue
-            .iter()
-            .try_for_each(|(it, _)| grant.check_role(it.role()))
-            .map_err(|error| failure_of(&error))?;
-        for (command, words) in &queue {
-            self.step(command, words, &mut pipeline).await;
-            if pipeline.stopped.is_some() {
-                break;
-            }
-        }
-        pipeline.settle(&self.context()).await;
-        Ok(pipeline.stopped.take().unwrap_or_else(|| RespValue::Array(pipeline.answers().collect())))
-    }
-}
-
-/// A group is given so many bytes, and so many operations, at a time; more only within a transaction.
-const BYTES: usize = 1 << 20;
-const OPERATIONS: usize = 1024;
-/// A read counts for so many bytes.
-const ANSWER: usize = 8 << 10;
-/// An answer comes within this time, before clients give up and ask again.
-const PATIENCE: Duration = Duration::from_millis(1900);
-
-/// Commands that wait to be done together, and the answers in between.
-#[derive(Default)]
-struct Pipeline {
-    /// Nothing is done if one of these keys has changed.
-    watched: Watched,
-    operations: Vec<Operation>,
-    /// An answer, or how the outcomes of so many of the next operations become one.
-    parts: Vec<Result<RespValue, (usize, Wording)>>,
-    /// Bytes of the operations that wait, and of their answers.
-    bytes: usize,
-    /// Why nothing of a transaction is done any more: a watched key has changed, or could not be looked at.
-    stopped: Option<RespValue>,
-}
-
-impl Pipeline {
-    /// Adds a command on keys.
-    fn push(&mut self, planned: KeyPlan) {
-        match planned {
-            Err(failure) => self.answer(Err(failure)),
-            Ok((operations, wording)) => {
-                let size = |it: &Operation| it.size() + if it.is_read() { ANSWER } else { 0 };
-                self.bytes += operations.iter().map(size).sum::<usize>();
-                self.parts.push(Err((operations.len(), wording)));
-                self.operations.extend(operations);
-            }
-        }
-    }
-
-    /// Adds an answer.
-    fn answer(&mut self, answer: Result<RespValue, RespError>) {
-        self.parts.push(Ok(answer.unwrap_or_else(RespValue::Error)));
-    }
-
-    /// True if it should be done before more is added.
-    fn is_full(&self) -> bool {
-        self.bytes >= BYTES || self.operations.len() >= OPERATIONS
-    }
-
-    /// Does everything that waits; only answers are left.
-    async fn settle(&mut self, context: &Context<'_>) {
-        self.bytes = 0;
-        let (watched, operations) = (std::mem::take(&mut self.watched), std::mem::take(&mut self.operations));
-        if watched.is_empty() && operations.is_empty() {
-            return;
-        }
-        let mut done = match operate(context, watched, operations, Instant::now() + PATIENCE).await {
-            Ok(Some(done)) => done.into_iter(),
-            Ok(None) => return self.stopped = Some(RespValue::NilArray),
-            Err(error) => return self.stopped = Some(RespValue::Error(failure_of(&error))),
-        };
-        for part in &mut self.parts {
-            if let Err((count, wording)) = part {
-                let outcomes = done.by_ref().take(*count).collect::<Result<Vec<_>>>();
-                let failed = |error| RespValue::Error(failure_of(&error));
-                *part = Ok(outcomes.map_or_else(failed, |outcomes| wording.word(outcomes)));
-            }
-        }
-    }
-
-    /// Takes the answers to what was settled.
-    fn answers(&mut self) -> impl Iterator<Item = RespValue> + use<> {
-        std::mem::take(&mut self.parts).into_iter().filter_map(Result::ok)
     }
 }
 

@@ -10,7 +10,9 @@ use std::ops::Range;
 /// A request has so many bytes at most. Longer values go over HTTP.
 const LONGEST: usize = 64 << 20;
 /// A request has so many words at most.
-const MOST_WORDS: i64 = 1 << 20;
+const MOST_WORDS: i64 = 1 << 17;
+/// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not keep them.
+const MAX_RETAINED: usize = 64 << 10;
 /// A line has so many bytes at most.
 const LONGEST_LINE: usize = 64 << 10;
 /// The same limits before a client has said its password.
@@ -66,8 +68,11 @@ impl Parser {
                         continue;
                     }
                     Some(count) if count <= most => self.missing = count as usize,
-                    Some(count) if stranger && count <= MOST_WORDS => {
-                        return Err("unauthenticated multibulk length".into());
+                    Some(count) if count <= i32::MAX.into() => {
+                        return Err(match stranger {
+                            true => "unauthenticated multibulk length".into(),
+                            false => format!("invalid multibulk length: the limit is {MOST_WORDS} arguments"),
+                        });
                     }
                     _ => return Err("invalid multibulk length".into()),
                 }
@@ -103,7 +108,11 @@ impl Parser {
                 self.missing -= 1;
             }
             let request = self.buffer.split_to(std::mem::take(&mut self.at)).freeze();
-            return Ok(Some(self.words.drain(..).map(|word| request.slice(word)).collect()));
+            let words = self.words.drain(..).map(|word| request.slice(word)).collect();
+            if request.len() > MAX_RETAINED && self.buffer.len() < request.len() {
+                (self.buffer, self.words) = (BytesMut::from(&self.buffer[..]), Vec::new());
+            }
+            return Ok(Some(words));
         }
     }
 

@@ -36,6 +36,36 @@ pub(super) fn array<T: Into<RespValue>>(elements: impl IntoIterator<Item = T>) -
 }
 
 impl RespValue {
+    /// Returns roughly how many bytes of memory it takes.
+    pub(super) fn size(&self) -> usize {
+        size_of::<RespValue>()
+            + match self {
+                RespValue::Error(text) => text.len(),
+                RespValue::Bulk(value) => value.len(),
+                RespValue::Array(elements) => elements.iter().map(RespValue::size).sum(),
+                RespValue::Map(pairs) => pairs.iter().map(|(_, value)| value.size()).sum(),
+                _ => 0,
+            }
+    }
+
+    /// Returns the HTTP status under which metrics count this reply. An array counts as its first error.
+    pub(super) fn status(&self) -> u16 {
+        match self {
+            RespValue::Error(text) if text.starts_with("ERR outcome unknown") => 504,
+            RespValue::Error(text) => match text.split(' ').next().unwrap_or_default() {
+                "NOAUTH" | "WRONGPASS" => 401,
+                "NOPERM" => 403,
+                "LOADING" | "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN" => 503,
+                "OOM" => 507,
+                _ => 400,
+            },
+            RespValue::Array(elements) => {
+                elements.iter().map(RespValue::status).find(|status| *status != 200).unwrap_or(200)
+            }
+            _ => 200,
+        }
+    }
+
     /// Writes the answer; `resp3`: in the third version of the protocol.
     pub(super) fn write(&self, out: &mut Vec<u8>, resp3: bool) {
         match self {
@@ -48,6 +78,8 @@ impl RespValue {
             RespValue::Integer(integer) => number(out, b':', *integer),
             RespValue::Bulk(value) => {
                 number(out, b'$', value.len() as i64);
+                // Reserved together, or the terminator would double the capacity after a large value.
+                out.reserve(value.len() + 2);
                 out.extend_from_slice(value);
                 out.extend_from_slice(b"\r\n");
             }

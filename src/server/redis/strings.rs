@@ -62,6 +62,11 @@ fn stored_key(database: u8, key: &[u8]) -> Result<Vec<u8>, RespError> {
     }
 }
 
+/// Returns the first 128 bytes of an argument as text, for matching options and for error messages.
+pub(super) fn printable(word: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&word[..word.len().min(128)])
+}
+
 /// The error of a command with too few or too many arguments.
 pub(super) fn wrong_number(name: &str) -> RespError {
     format!("ERR wrong number of arguments for '{name}' command").into()
@@ -75,7 +80,7 @@ impl RespRequest<'_> {
 
     /// The same in capital letters, for options.
     pub(super) fn option(&self, place: usize) -> String {
-        String::from_utf8_lossy(self.word(place)).to_ascii_uppercase()
+        printable(self.word(place)).to_ascii_uppercase()
     }
 
     /// The command's name in small letters.
@@ -192,7 +197,7 @@ pub(super) fn mset(request: &RespRequest<'_>) -> KeyPlan {
     let places = (1..request.words.len()).step_by(2);
     if request.name() == "msetnx" {
         let pair =
-            |place| Ok::<_, RespError>((request.key(place)?.into(), request.word(place + 1).to_vec().into()));
+            |place| Ok::<_, RespError>((request.key(place)?.into(), request.words[place + 1].clone().into()));
         return request.on(Action::SetAllAbsent(places.map(pair).collect::<Result<_, _>>()?), Wording::Count);
     }
     let put =
@@ -213,7 +218,10 @@ pub(super) fn increment(request: &RespRequest<'_>) -> KeyPlan {
 }
 
 pub(super) fn increment_float(request: &RespRequest<'_>) -> KeyPlan {
-    let by = std::str::from_utf8(request.word(2)).ok().filter(|text| text.parse::<f64>().is_ok());
+    /// The same limit as in Redis, in bytes.
+    const MAX_FLOAT_LENGTH: usize = 5 << 10;
+    let by = Some(request.word(2)).filter(|text| text.len() < MAX_FLOAT_LENGTH);
+    let by = by.and_then(|text| std::str::from_utf8(text).ok()).filter(|text| text.parse::<f64>().is_ok());
     let by = by.ok_or_else(|| failure_of(Refusal::NotANumber))?;
     request.on(Action::IncrementFloat(by.to_owned()), Wording::First)
 }
@@ -316,7 +324,9 @@ fn failure_of(refusal: Refusal) -> RespError {
         Refusal::InParts => {
             "ERR this value is stored in parts: GET, SET, DEL and EXPIRE work on it, and HTTP"
         }
-        Refusal::TooMuch => "ERR the answer would be too long; ask for fewer keys at once",
+        Refusal::Unreadable => "ERR the command was executed, but the value it returns could not be read",
+        // `operate` turns these into errors that name the limit.
+        Refusal::ReplyTooLarge | Refusal::TooMuchWork | Refusal::ValueTooLarge { .. } => "ERR limit exceeded",
     })
 }
 
@@ -361,6 +371,7 @@ impl From<Outcome> for RespValue {
             Outcome::Number(number) => RespValue::Integer(number),
             Outcome::Stat { .. } => RespValue::Integer(1),
             Outcome::Refused(refusal) => RespValue::Error(failure_of(refusal)),
+            Outcome::Chunked(_) => RespValue::Error(failure_of(Refusal::Unreadable)),
         }
     }
 }

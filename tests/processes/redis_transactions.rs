@@ -1,0 +1,117 @@
+//! Isolation and atomicity of multi-key commands and `MULTI`, and the errors of commands that only some groups executed.
+
+use crate::common::redis::{Redis, Value};
+use crate::common::{Cluster, Home, counter, shares, until};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+fn bulk(text: &str) -> Value {
+    Value::Bulk(text.into())
+}
+
+#[test]
+fn multi_key_reads_never_see_part_of_a_write() {
+    let cluster = Cluster::start();
+    let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
+    let (port, stop) = (cluster.worker.port, AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut writer = Redis::connect(port).unwrap();
+            for round in 0..600 {
+                let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {round}")).collect();
+                writer.ask(&format!("MSET {}", pairs.join(" "))).unwrap();
+                if round % 2 == 0 {
+                    writer.ask(&format!("DEL {}", keys.join(" "))).unwrap();
+                }
+                // A scan moves rows from the memtable to LevelDB while they are being read.
+                if round % 5 == 0 {
+                    writer.ask("SCAN 0").unwrap();
+                }
+            }
+            stop.store(true, Ordering::Relaxed);
+        });
+        let mut reader = Redis::connect(port).unwrap();
+        let gets: Vec<String> = keys.iter().map(|key| format!("GET {key}")).collect();
+        while !stop.load(Ordering::Relaxed) {
+            for reply in [reader.ask(&format!("MGET {}", keys.join(" "))).unwrap(), reader.transaction(&gets)]
+            {
+                let Value::Array(values) = reply else { panic!("{reply:?}") };
+                assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+            }
+            let existing = reader.ask(&format!("EXISTS {}", keys.join(" "))).unwrap();
+            assert!(matches!(existing, Value::Integer(0 | 100)), "{existing:?}");
+        }
+    });
+}
+
+#[test]
+fn an_aborted_transaction_has_no_effect() {
+    let cluster = Cluster::start();
+    let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
+    client.ask("SET keep 1").unwrap();
+    for queued in ["FLUSHDB", "FLUSHALL", "SELECT 1", "UNWATCH", "DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
+        for commands in [&[queued][..], &[queued, "SET keep 2"], &["SET keep 2", queued]] {
+            client.ask("WATCH guard").unwrap();
+            other.ask("INCR guard").unwrap();
+            assert_eq!(client.transaction(commands), Value::Nil, "{commands:?}");
+            assert_eq!(client.ask("GET keep").unwrap(), bulk("1"), "{commands:?}");
+        }
+    }
+
+    client.transaction(&["SET keep 2", "DBSIZE", "SET keep 3"]).assert_error("EXECABORT");
+    client.call(&["WATCH", ""]).assert_error("a key has");
+    client.transaction(&["SET keep 2"]).assert_error("EXECABORT");
+    assert_eq!(client.ask("GET keep").unwrap(), bulk("1"));
+    assert_eq!(client.transaction(&["FLUSHDB"]), Value::Array(vec![Value::ok()]));
+}
+
+#[test]
+fn a_chunked_value_is_read_at_its_place_in_a_transaction_or_pipeline() {
+    let cluster = Cluster::start();
+    let value = "v".repeat(3 << 20);
+    for node in [&cluster.worker, &cluster.master] {
+        let mut client = Redis::connect(node.port).unwrap();
+        client.call(&["SET", "big", &value]);
+        assert!(
+            client.transaction(&["GET big", "DEL big"])
+                == Value::Array(vec![bulk(&value), Value::Integer(1)])
+        );
+        client.call(&["SET", "big", &value]);
+        assert!(client.pipeline(&["GET big", "SET big later"]) == [bulk(&value), Value::ok()]);
+        client.call(&["SET", "big", &value]);
+        assert!(client.pipeline(&["GETDEL big", "GET big"]) == [bulk(&value), Value::Nil]);
+    }
+}
+
+#[test]
+fn a_partial_write_is_not_reported_as_a_failure_that_wrote_nothing() {
+    let home = Home::new();
+    let master = home.master();
+    let (first, mut second) = (home.worker(&master), home.worker(&master));
+    until("both groups own slots", || (shares(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(()));
+    second.kill();
+    // `b` and `c` belong to the first group, `a` to the second.
+    let mut client = Redis::connect(first.port).unwrap();
+    client.ask("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
+    client.ask("DEL a b").unwrap().assert_error("ERR outcome");
+    let Value::Array(replies) = client.transaction(&["SET a 1", "SET b 2"]) else { panic!("EXEC failed") };
+    replies[0].assert_error("ERR outcome");
+    client.ask("SET a 1").unwrap().assert_error("LOADING nothing was done");
+
+    // The results of a failed command must not be taken for those of the next one.
+    client.ask("SET c 3").unwrap();
+    let replies = client.pipeline(&["MGET a b", "GET c"]);
+    replies[0].assert_error("LOADING");
+    assert_eq!(replies[1], bulk("3"));
+}
+
+#[test]
+fn metrics_count_failed_commands() {
+    let cluster = Cluster::start();
+    let mut client = Redis::connect(cluster.worker.port).unwrap();
+    client.pipeline(&["SET a text", "INCR a", "NOSUCH", "GET a", "GET"]);
+    let metrics = cluster.worker.get("/metrics").text();
+    let count = |status| {
+        counter(&metrics, &format!("catstore_requests_total{{route=\"redis\",status=\"{status}\"}}"))
+    };
+    assert_eq!((count(200), count(400)), (2.0, 3.0));
+}
