@@ -1,13 +1,18 @@
 //! Who may ask: the token, and browsers that act for another site. A pure decision over a few headers.
 //!
-//! A node on localhost can be reached by every web page that the user opens, and classic GETs write. So a request
-//! that would change something is refused if a browser says that it comes from another site, if its `Host` is not
-//! ours (a rebound name), or if it is a prefetch that nobody asked for.
+//! Any web page can make the user's browser send requests to a node, with cached Basic credentials attached, and the
+//! classic GET paths write. Browsers often do not reveal who caused a request: `Sec-Fetch-Site` is omitted on plain
+//! HTTP except to localhost and stays `none` across redirects, `Origin` is omitted on GET, and `Referer` can be
+//! suppressed. A browser must therefore prove that a request comes from this node's own page. Checking `Host` defeats
+//! DNS rebinding, after which a foreign page would have such proof.
 
 use super::options::split;
 use super::tokens::{Grant, TokenFile};
 use crate::error::{Error, Kind, Result};
-use actix_web::http::header::{HeaderMap, HeaderName, HeaderValue, ORIGIN};
+use actix_web::http::Method;
+use actix_web::http::header::{
+    HeaderMap, HeaderName, HeaderValue, ORIGIN, REFERER, UPGRADE_INSECURE_REQUESTS, USER_AGENT,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use std::net::IpAddr;
@@ -20,6 +25,7 @@ pub struct Guard {
 }
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 const PURPOSES: [HeaderName; 3] = [
     HeaderName::from_static("sec-purpose"),
     HeaderName::from_static("purpose"),
@@ -81,8 +87,9 @@ impl Guard {
         Err(forbidden(&format!("`{}` is not a name of this node", shown.escape_debug())).hint(hint))
     }
 
-    /// Refuses what a browser sends for another site. Only for requests that change something. `host` is the `Host`, or the
-    /// authority of an absolute request target. Errors with [`Kind::Forbidden`].
+    /// Rejects a request whose headers show that it is a prefetch or comes from another site; [`check_browser`] handles
+    /// those that show nothing. `host` is the `Host`, or the authority of an absolute request target. Errors with
+    /// [`Kind::Forbidden`].
     pub fn check_site(&self, headers: &HeaderMap, host: Option<&[u8]>) -> Result<()> {
         let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let purpose = PURPOSES.into_iter().find_map(header).unwrap_or_default().to_ascii_lowercase();
@@ -111,6 +118,41 @@ impl Guard {
         }
         name.eq_ignore_ascii_case("localhost") || self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }
+}
+
+/// Rejects a request that another site may have caused: one from a browser, without proof of the same origin.
+/// `host` is as for [`Guard::check_site`].
+///
+/// # Errors
+///
+/// [`Kind::Forbidden`].
+pub fn check_browser(method: &Method, headers: &HeaderMap, host: Option<&[u8]>) -> Result<()> {
+    let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
+    let host = host.and_then(|host| std::str::from_utf8(host).ok());
+    let allowed = match (header(FETCH_SITE), header(ORIGIN)) {
+        (_, Some(origin)) if !same_origin(origin, host) => false,
+        // The node's page only uses `fetch`. A navigation or an image could come from a stored value.
+        (Some(site), _) => site == b"same-origin" && header(FETCH_DEST).is_none_or(|dest| dest == b"empty"),
+        (None, Some(_)) => true,
+        // Across origins these methods need a CORS preflight, which a node never grants.
+        (None, None) if matches!(*method, Method::PUT | Method::DELETE) => true,
+        (None, None) => !is_browser(headers),
+    };
+    if allowed {
+        return Ok(());
+    }
+    Err(forbidden("a browser may send this request only from the node's own page; nothing was changed").hint(
+        "use the page at /, curl or the catstore command; a program must not send a browser's User-Agent",
+    ))
+}
+
+/// Recognizes a browser by headers that a page cannot remove or change without a CORS preflight. `Sec-Fetch-Mode` and
+/// `Accept-Language` are not among them, because Node's `fetch` sends both.
+fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
+    // PowerShell's HTTP client also calls itself Mozilla.
+    agent.is_some_and(|agent| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/"))
+        || [FETCH_DEST, REFERER, UPGRADE_INSECURE_REQUESTS].iter().any(|name| headers.contains_key(name))
 }
 
 /// The host of `host`, `host:port`, `[v6]` or `[v6]:port`.

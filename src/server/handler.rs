@@ -3,13 +3,14 @@
 
 use super::error;
 use super::front::HttpConnection;
+use super::guard::check_browser;
 use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, check_protocol};
 use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER};
 use super::respond;
 use super::route::{self, Access, Call, Endpoint};
-use super::tokens::Grant;
+use super::tokens::{Grant, TokenRole};
 use crate::error::{Error, Kind, Result};
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::ConnectionType;
@@ -146,7 +147,7 @@ impl Handler {
     fn admit<'a>(&self, request: &'a HttpRequest) -> Result<(&'static Endpoint, &'a str, Grant)> {
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let grant = self.node.guard.check_token(bytes(AUTHORIZATION))?;
+        let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION))?;
         bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {
             // While it starts, what it will serve may be of another cluster.
@@ -162,10 +163,19 @@ impl Handler {
         let (endpoint, rest) = route::find(request.method().as_str(), uri.path())?;
         grant.check_role(endpoint.role)?;
         let host = uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| bytes(HOST));
-        if endpoint.access == Access::Read {
-            self.node.guard.check_reader(host)?;
-        } else if endpoint.changes() {
+        // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
+        let is_admin = endpoint.role == TokenRole::Admin;
+        if endpoint.changes() {
             self.node.guard.check_site(headers, host)?;
+        } else if endpoint.access == Access::Read || is_admin {
+            self.node.guard.check_reader(host)?;
+        }
+        if endpoint.changes() || is_admin {
+            match check_browser(request.method(), headers, host) {
+                // `/master` and `/worker` still describe the node to a reader, but do not open it.
+                Err(_) if endpoint.role == TokenRole::Read => grant.role = TokenRole::Read,
+                checked => checked?,
+            }
         }
         Ok((endpoint, rest, grant))
     }

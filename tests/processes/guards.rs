@@ -100,13 +100,12 @@ fn no_other_site_changes_anything() {
                 assert_eq!(reply.status, 403, "{method} {path} {header:?}: {}", reply.text());
             }
         }
-        // What somebody types into the address line, and a page that this node served.
+        // A client that is not a browser, and a page that this node served.
         for host in
             ["LocalHost", "127.0.0.2", "[::1]", "192.168.0.7"].map(|host| format!("{host}:{}", node.port))
         {
             let origin = format!("http://{host}");
-            node.ask("GET", "/put/A/happy", &[("Host", &host), ("Sec-Fetch-Site", "none")], None)
-                .must_be(200);
+            node.ask("GET", "/put/A/happy", &[("Host", &host)], None).must_be(200);
             node.ask("GET", "/put/A/happy", &[("Host", &host), ("Origin", &origin)], None).must_be(200);
         }
     }

@@ -16,6 +16,7 @@ mod clear;
 mod clones;
 mod close_and_open;
 mod command_line;
+mod cross_site_requests;
 mod cut_off_leader;
 mod damage;
 mod every_path;

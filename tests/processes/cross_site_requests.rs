@@ -1,0 +1,92 @@
+//! No request that another site can make a browser send changes anything.
+
+use crate::common::{Cluster, Home};
+use std::fs;
+
+type Headers = &'static [(&'static str, &'static str)];
+
+const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64) Chrome/140.0.0.0");
+/// Cached credentials for the token `secret`, which a browser attaches whoever caused the request.
+const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldA==");
+
+/// What a browser reveals about requests that another site caused.
+const FORGED: [Headers; 7] = [
+    // An image or a link without a referrer, to a plain-HTTP host other than localhost.
+    &[BROWSER],
+    &[("User-Agent", "custom"), ("Upgrade-Insecure-Requests", "1")],
+    &[("User-Agent", "custom"), ("Referer", "http://evil.example/")],
+    // A redirect from an address that the user typed.
+    &[BROWSER, ("Sec-Fetch-Site", "none")],
+    // Another port on localhost.
+    &[BROWSER, ("Sec-Fetch-Site", "same-site")],
+    &[BROWSER, ("Origin", "http://127.0.0.1:1")],
+    // A link in a stored value.
+    &[BROWSER, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "document")],
+];
+
+const REQUESTS: [(&str, &str); 14] = [
+    ("GET", "/put/A/evil"),
+    ("POST", "/put/A/evil"),
+    ("GET", "/put_file/A/cat.jpg"),
+    ("GET", "/delete/A"),
+    ("GET", "/clear/0"),
+    ("POST", "/clear/0"),
+    ("GET", "/close/0"),
+    ("GET", "/close"),
+    ("POST", "/batch"),
+    ("POST", "/kv/A?upload=1&size=0"),
+    ("POST", "/verify/0"),
+    ("GET", "/verify/0"),
+    ("GET", "/internal/backup?group=0"),
+    ("POST", "/internal/drain"),
+];
+
+#[test]
+fn forged_requests_are_rejected_with_and_without_a_token() {
+    for arguments in [&[][..], &["--token-file", "tokens"]] {
+        let home = Home::new();
+        fs::write(home.path("here/tokens"), "admin secret").unwrap();
+        let master = home.start("master", arguments);
+        let worker = home.worker_with(&master, arguments);
+        worker.ask("GET", "/put/A/happy", &[BASIC], None).must_be(200);
+        for node in [&master, &worker] {
+            for forged in FORGED {
+                for (method, path) in REQUESTS {
+                    let reply = node.ask(method, path, &[forged, &[BASIC]].concat(), None);
+                    assert_eq!(reply.status, 403, "{method} {path} {forged:?}: {}", reply.text());
+                }
+            }
+        }
+        assert_eq!(worker.ask("GET", "/get/A", &[BASIC, BROWSER], None).text(), "happy");
+
+        worker.ask("GET", "/close/0", &[BASIC], None).must_be(200);
+        assert_eq!(worker.ask("GET", "/worker", &[BASIC, BROWSER], None).json()["state"], "closed");
+        assert_eq!(worker.ask("GET", "/worker", &[BASIC], None).json()["state"], "open");
+    }
+}
+
+#[test]
+fn other_clients_and_the_nodes_own_page_can_write() {
+    let cluster = Cluster::start();
+    let origin = format!("http://127.0.0.1:{}", cluster.worker.port);
+    let clients: [&[(&str, &str)]; 6] = [
+        &[("User-Agent", "curl/8.5.0"), ("Accept", "*/*")],
+        &[("User-Agent", "node"), ("Sec-Fetch-Mode", "cors"), ("Accept-Language", "*")],
+        &[("User-Agent", "Java/21"), ("Accept", "text/html, image/gif, */*; q=.2")],
+        &[("User-Agent", "Mozilla/5.0 (Windows NT 10.0; en-US) PowerShell/7.4.0")],
+        &[BROWSER, ("Origin", &origin)],
+        &[BROWSER, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "empty")],
+    ];
+    for headers in clients {
+        cluster.worker.ask("GET", "/put/A/happy", headers, None).must_be(200);
+        cluster.worker.ask("DELETE", "/kv/A", headers, None).must_be(204);
+    }
+}
+
+#[test]
+fn a_rebound_name_cannot_read_internal_endpoints() {
+    let cluster = Cluster::start();
+    for path in ["/internal/facts", "/internal/snapshot/1/1", "/verify/0"] {
+        cluster.worker.ask("GET", path, &[("Host", "evil.example")], None).must_be(403);
+    }
+}
