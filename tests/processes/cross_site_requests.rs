@@ -1,7 +1,9 @@
 //! No request that another site can make a browser send changes anything.
 
-use crate::common::{Cluster, Home};
+use crate::common::redis::{Redis, Value};
+use crate::common::{Cluster, Home, pause};
 use std::fs;
+use std::io::Read as _;
 
 type Headers = &'static [(&'static str, &'static str)];
 
@@ -89,4 +91,39 @@ fn a_rebound_name_cannot_read_internal_endpoints() {
     for path in ["/internal/facts", "/internal/snapshot/1/1", "/verify/0"] {
         cluster.worker.ask("GET", path, &[("Host", "evil.example")], None).must_be(403);
     }
+}
+
+#[test]
+fn http_requests_are_never_executed_as_redis_commands() {
+    let cluster = Cluster::start();
+    cluster.worker.put("/key", "happy");
+    let first_lines = [
+        "del /key HTTP/1.1".to_owned(),
+        "SET /key HTTP/1.1".to_owned(),
+        "Append /key HTTP/1.0".to_owned(),
+        "unknown / HTTP/1.1".to_owned(),
+        "*0 / HTTP/1.1".to_owned(),
+        format!("del /{} HTTP/1.1", "a".repeat(4000)),
+        format!("del /{} HTTP/1.1", "a".repeat(70_000)),
+        // The header of a STUN message.
+        "\0\x01\0\x20".to_owned(),
+    ];
+    for node in [&cluster.master, &cluster.worker] {
+        for line in &first_lines {
+            let request = format!("{line}\r\nflushall\r\nConnection: close\r\nHost: evil.example\r\n\r\n");
+            for split in [0, 1, 4, line.len() - 1] {
+                let mut connection = Redis::connect(node.port).unwrap();
+                let (first, second) = request.as_bytes().split_at(split);
+                // The node may close the connection before it has read everything.
+                let _ = connection.send(first);
+                pause(10);
+                let _ = connection.send(second);
+                let _ = connection.0.read_to_end(&mut Vec::new());
+                cluster.worker.holds("/key", "happy");
+            }
+        }
+    }
+    let mut connection = Redis::connect(cluster.worker.port).unwrap();
+    connection.send(b"set /key \"HTTP/1.1\"\r\n").unwrap();
+    assert_eq!(connection.read().unwrap(), Value::Simple("OK".into()));
 }

@@ -133,8 +133,26 @@ impl Parser {
     }
 }
 
+/// Rejects a line of another protocol, which a web page may have sent. After DNS rebinding a page can choose any
+/// method and path, so `del /key HTTP/1.1` would be a valid command. WebRTC's binary messages contain NUL bytes.
+/// The error closes the connection, so whatever follows the line is not executed either.
+fn check_protocol(line: &[u8]) -> Result<(), String> {
+    let last_word = line.trim_ascii_end().rsplit(u8::is_ascii_whitespace).next().unwrap_or_default();
+    let is_http = last_word.split_at_checked(5).is_some_and(|(name, version)| {
+        name.eq_ignore_ascii_case(b"HTTP/") && matches!(version, [b'0'..=b'9', b'.', b'0'..=b'9'])
+    });
+    if is_http {
+        return Err("inline request looks like HTTP; quote the last argument if it is a command".into());
+    }
+    if line.contains(&0) {
+        return Err("NUL byte in inline request".into());
+    }
+    Ok(())
+}
+
 /// The words of a line. Quotes hold words together as in a shell; in double ones `\n` is a line's end.
 fn inline(line: &[u8]) -> Result<Words, String> {
+    check_protocol(line)?;
     let unbalanced = || "unbalanced quotes in request".to_owned();
     let mut words = Words::new();
     let mut rest = line.iter().copied().peekable();
