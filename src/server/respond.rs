@@ -17,8 +17,8 @@ use crate::replica::{Meta, Record};
 use actix_web::body::{BodySize, BoxBody, MessageBody as _, SizedStream};
 use actix_web::http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
-    ETAG, HeaderMap, HeaderName, HeaderValue, HttpDate, IF_MATCH, IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED,
-    RANGE, X_CONTENT_TYPE_OPTIONS,
+    CROSS_ORIGIN_RESOURCE_POLICY, ETAG, HeaderMap, HeaderName, HeaderValue, HttpDate, IF_MATCH,
+    IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
 };
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
@@ -45,6 +45,8 @@ pub(super) const PIECE: usize = 32 << 10;
 pub fn secure(response: &mut HttpResponse, style: Style) {
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // Otherwise another site could embed a value as a script or an image, using the browser's cached credentials.
+    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
     // The page of this node says more of what it may.
     if !headers.contains_key(CONTENT_SECURITY_POLICY) {
         headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));

@@ -127,3 +127,18 @@ fn http_requests_are_never_executed_as_redis_commands() {
     connection.send(b"set /key \"HTTP/1.1\"\r\n").unwrap();
     assert_eq!(connection.read().unwrap(), Value::Simple("OK".into()));
 }
+
+#[test]
+fn other_sites_cannot_embed_values() {
+    let cluster = Cluster::start();
+    cluster.worker.put("small", "happy");
+    cluster.worker.put("large", vec![7; 2 << 20]);
+    for node in [&cluster.master, &cluster.worker] {
+        for path in ["/kv/small", "/get/small", "/kv/large", "/kv/absent", "/kv?values=true"] {
+            for headers in [&[][..], &[("Range", "bytes=0-1")], &[("If-None-Match", "*")]] {
+                let reply = node.ask("GET", path, headers, None);
+                assert_eq!(reply.header("cross-origin-resource-policy"), Some("same-origin"), "{path}");
+            }
+        }
+    }
+}
