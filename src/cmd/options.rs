@@ -78,7 +78,9 @@ pub struct NodeArgs {
 impl TokenArgs {
     /// Reads the token, if a file is named.
     pub fn read(&self) -> Result<Option<String>> {
-        let read = |path: &Path| Ok(Reloadable::open(vec![path.into()], Tokens::parse)?.get().own.clone());
+        let read = |path: &Path| {
+            Ok(Reloadable::open(vec![path.into()], Tokens::parse_for_client)?.get().to_string())
+        };
         self.file().map(read).transpose()
     }
 

@@ -180,7 +180,7 @@ mod tests {
 
     fn guard() -> Guard {
         Guard::new(
-            Some(crate::server::tokens::tests::file("secret")),
+            Some(crate::server::tokens::tests::file("admin secret")),
             ["cats.example:3000".into(), "Other.example".into()],
         )
     }

@@ -254,7 +254,7 @@ mod tests {
         assert!(options("127.0.0.1", None, false).check().is_ok());
         assert!(options("::1", None, false).check().is_ok());
         assert!(options("localhost", None, false).check().is_ok());
-        assert!(options("0.0.0.0", Some("t"), false).check().is_ok());
+        assert!(options("0.0.0.0", Some("admin t"), false).check().is_ok());
         assert!(options("0.0.0.0", None, true).check().is_ok());
         assert_eq!(options("0.0.0.0", None, false).check().unwrap_err().kind(), Kind::Usage);
         assert_eq!(options("cats.example", None, false).check().unwrap_err().kind(), Kind::Usage);

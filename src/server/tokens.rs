@@ -1,4 +1,4 @@
-//! Token files, and what a token allows. A file has lines `ROLE TOKEN [PREFIX]`; a token alone is `admin`, and a line that begins with
+//! Token files, and what a token allows. A file has lines `ROLE TOKEN [PREFIX]`; a long alphanumeric token alone is `admin`, and a line that begins with
 //! `#` is a comment. A prefix is percent-encoded, and holds in each database of the Redis protocol.
 
 use super::params::decode;
@@ -9,6 +9,9 @@ use bytes::Bytes;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
+
+/// Minimum length of a token on a line without a role.
+const MIN_BARE_TOKEN_LEN: usize = 32;
 
 /// Each role may do what those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,16 +88,29 @@ impl Tokens {
     /// Reads a token file. Errors: `Usage`, with the number of the line and never its text.
     pub fn parse(text: &str) -> Result<Tokens> {
         let (mut grants, mut own) = (HashMap::new(), None);
-        let lines = (1..).zip(text.lines().map(str::trim));
-        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
-            let (token, grant) =
-                parse_line(line).ok_or_else(|| wrong(format!("line {number} is no token")))?;
+        let mut prefix_may_follow = false;
+        for (number, line) in entries(text) {
+            let (token, grant) = parse_line(line, prefix_may_follow)
+                .map_err(|reason| wrong(format!("line {number} is no token: {reason}")))?;
+            prefix_may_follow = grant.role < TokenRole::Admin && grant.prefix.is_empty();
             own = own.filter(|(role, _)| *role >= grant.role).or(Some((grant.role, token)));
             if grants.insert(blake3::hash(token.as_bytes()), grant).is_some() {
                 return Err(wrong(format!("line {number} repeats a token")));
             }
         }
         Ok(Tokens { grants, own: own.ok_or_else(|| wrong("there is no token"))?.1.to_owned() })
+    }
+
+    /// Returns the token that a client sends. A client's file grants nothing, so it may hold just a token of any form.
+    ///
+    /// # Errors
+    ///
+    /// As [`Tokens::parse`].
+    pub fn parse_for_client(text: &str) -> Result<String> {
+        match entries(text).collect::<Vec<_>>()[..] {
+            [(_, word)] if is_token(word) => Ok(word.to_owned()),
+            _ => Ok(Tokens::parse(text)?.own),
+        }
     }
 
     /// The token file of a node. Errors: `Usage`, also if no token is `admin`: the node could not call the others.
@@ -112,19 +128,42 @@ impl Tokens {
     }
 }
 
-fn parse_line(line: &str) -> Option<(&str, Grant)> {
+/// The lines that are neither empty nor comments, with their numbers.
+fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Parses one entry, rejecting whatever could be an editing mistake that turns a guessable word into a token.
+/// `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
+fn parse_line(line: &str, prefix_may_follow: bool) -> Result<(&str, Grant), &'static str> {
     let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
-        // A role whose token was forgotten must not become the token of an admin.
-        ["read" | "write" | "admin"] => return None,
+        ["read" | "write" | "admin"] => return Err("the token is missing after the role"),
+        [word] if word.len() < MIN_BARE_TOKEN_LEN || !word.bytes().all(|it| it.is_ascii_alphanumeric()) => {
+            return Err("a token without a role must be at least 32 letters and digits");
+        }
+        [_] if prefix_may_follow => return Err("it has no role, and may be the previous line's prefix"),
+        // Padded Base64 may contain slashes, but is not a prefix.
+        ["read" | "write", word] if word.contains(['/', ':']) && !word.ends_with('=') => {
+            return Err("a word with `/` or `:` looks like a prefix whose token is missing");
+        }
         [token] | ["admin", token] => (TokenRole::Admin, token, ""),
         ["write", token] => (TokenRole::Write, token, ""),
         ["write", token, prefix] => (TokenRole::Write, token, prefix),
         ["read", token] => (TokenRole::Read, token, ""),
         ["read", token, prefix] => (TokenRole::Read, token, prefix),
-        _ => return None,
+        _ => return Err("the role is unknown, or there are too many words"),
     };
-    let grant = Grant { role, prefix: decode(prefix.as_bytes()).ok()?.into() };
-    token.bytes().all(|byte| byte.is_ascii_graphic()).then_some((token, grant))
+    if !is_token(token) {
+        return Err("a token is printable ASCII, is not the name of a role, and does not start with `#`");
+    }
+    let prefix = decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
+    Ok((token, Grant { role, prefix: prefix.into() }))
+}
+
+fn is_token(word: &str) -> bool {
+    word.bytes().all(|byte| byte.is_ascii_graphic())
+        && !word.starts_with('#')
+        && !matches!(word, "read" | "write" | "admin")
 }
 
 fn wrong(detail: impl Into<String>) -> Error {
@@ -145,7 +184,8 @@ pub(super) mod tests {
 
     #[test]
     fn the_first_token_of_the_highest_role_is_sent() {
-        let tokens = Tokens::parse("# cats\nread r a%20b/\n\n  first\r\nadmin second\nwrite w").unwrap();
+        let tokens =
+            Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w").unwrap();
         assert_eq!(tokens.own, "first");
         assert_eq!(tokens.grant(b"r"), Some(Grant { role: TokenRole::Read, prefix: "a b/".into() }));
         assert_eq!(tokens.grant(b"second"), Some(Grant::all()));
@@ -154,7 +194,9 @@ pub(super) mod tests {
 
     #[test]
     fn a_line_that_could_be_misread_is_refused_and_not_shown() {
-        for text in ["", "read", "raed xyz", "admin xyz a/", "read xyz a b", "read xyz %", "xyz\nread xyz"] {
+        for text in
+            ["", "read", "raed xyz", "admin xyz a/", "read xyz a b", "read xyz %", "admin xyz\nread xyz"]
+        {
             let error = Tokens::parse(text).map(drop).expect_err(text);
             assert!(!error.to_string().contains("xyz"), "{error}");
         }

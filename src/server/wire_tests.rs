@@ -267,7 +267,7 @@ fn head_and_options_change_nothing() {
 
 #[test]
 fn the_token_opens_every_path() {
-    let master = master(Some("secret"));
+    let master = master(Some("admin secret"));
     let refused = master.get("/cluster", "");
     assert_eq!((refused.status, refused.word().as_str()), (401, "unauthorized"));
     assert!(refused.head.contains("www-authenticate: bearer"));

@@ -219,7 +219,7 @@ def main():
     with sync_playwright() as playwright, tempfile.TemporaryDirectory() as folder:
         browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")))
         token = pathlib.Path(folder, "token")
-        token.write_text(f"{TOKEN}\nread reader load/1\n")
+        token.write_text(f"admin {TOKEN}\nread reader load/1\n")
         token.chmod(0o600)
         for words, story in [((), check), (("--token-file", str(token)), check_token)]:
             home = tempfile.mkdtemp(dir=folder)

@@ -10,6 +10,7 @@ mod common;
 
 mod a_backup_is_tried;
 mod all_masters_lost;
+mod authentication;
 mod backups;
 mod behind_a_mapped_port;
 mod clear;

@@ -112,7 +112,9 @@ fn tokens_certificates_and_the_authority_change_under_load() {
             }
         });
         let a_whole_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
-        for (step, text) in [format!("{old}\nnew"), format!("new\n{old}"), "new".into()].iter().enumerate() {
+        for (step, text) in
+            [format!("{old}\nadmin new"), format!("admin new\n{old}"), "admin new".into()].iter().enumerate()
+        {
             replace("catstore-token", text);
             reloaded("catstore-token", step + 1);
             *token.lock().expect("a token") = "new".into();

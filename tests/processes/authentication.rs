@@ -1,0 +1,37 @@
+//! Mistakes in the token file grant nothing, and failed logins are visible to the operator.
+
+use crate::common::{Home, free_port};
+use std::fs;
+
+const ADMIN: &str = "0123456789abcdef0123456789abcdef";
+
+#[test]
+fn a_stray_word_in_the_token_file_is_not_a_token() {
+    let home = Home::new();
+    let path = home.path("here/tokens");
+    let arguments = ["--token-file", "tokens"];
+    for stray in [
+        "oops",
+        "photos/",
+        "customers/acme/production/europe-west-1/",
+        "customer-acme-production-europe-west-1",
+        "read reader\nfedcba9876543210fedcba9876543210",
+        "write",
+        "write photos/",
+        "read session:",
+        "admin read",
+        "admin #todo",
+    ] {
+        fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();
+        let error = home.launch("master", free_port(), &arguments).refuse().err;
+        assert!(error.contains(&format!("line {}", 1 + stray.lines().count())), "{stray}: {error}");
+    }
+
+    fs::write(&path, format!("{ADMIN}\n")).unwrap();
+    let master = home.start("master", &arguments);
+    fs::write(&path, format!("{ADMIN}\noops\n")).unwrap();
+    master.logs("line 2");
+    master.ask("GET", "/cluster", &[("Authorization", "Bearer oops")], None).must_be(401);
+    master.ask("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None).must_be(200);
+    assert!(!master.log().contains("oops"), "a rejected line may be a secret");
+}
