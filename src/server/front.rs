@@ -124,10 +124,10 @@ async fn converse<H>(
     let connection = HttpConnection { socket: second, busy: Cell::new(false), used: Cell::new(true) };
     connections.borrow_mut().insert(number, Rc::new(connection));
     let served = match Box::pin(open(&handler.node, socket, limits)).await {
-        Ok((stream, true)) => http.call((Socket { stream, number }, peer)).await,
+        Ok((stream, true)) => http.call((Socket { stream, number, peer }, peer)).await,
         Ok((stream, false)) => {
             connections.borrow_mut().remove(&number);
-            return Box::pin(redis::converse(Rc::clone(handler), Socket { stream, number })).await;
+            return Box::pin(redis::converse(Rc::clone(handler), Socket { stream, number, peer })).await;
         }
         Err(error) => Err(error.into()),
     };

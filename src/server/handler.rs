@@ -147,7 +147,12 @@ impl Handler {
     fn admit<'a>(&self, request: &'a HttpRequest) -> Result<(&'static Endpoint, &'a str, Grant)> {
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION))?;
+        let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {
+            // A request without credentials is not a login attempt: every browser starts with one.
+            if headers.contains_key(AUTHORIZATION) {
+                self.node.failed_logins.record("HTTP", request.peer_addr());
+            }
+        })?;
         bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {
             // While it starts, what it will serve may be of another cluster.

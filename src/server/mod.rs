@@ -21,6 +21,7 @@
 pub mod batch;
 mod body;
 mod error;
+mod failed_logins;
 mod front;
 #[cfg(test)]
 mod front_tests;

@@ -5,6 +5,7 @@
 //! closed store keeps its folder, and with it the folder's lock, so that nobody else opens it.
 
 use super::body::Budget;
+use super::failed_logins::FailedLogins;
 use super::guard::{Guard, host_of};
 use super::master::Master;
 use super::metrics::Metrics;
@@ -70,6 +71,7 @@ pub enum NodeRole {
 pub struct Node {
     pub member: NodeRole,
     pub guard: Guard,
+    pub failed_logins: FailedLogins,
     pub tls: Option<Arc<NodeTls>>,
     /// Where this node is, once it is known.
     pub place: OnceLock<NodeInfo>,
@@ -135,6 +137,7 @@ impl Node {
             place: OnceLock::new(),
             wire,
             guard: Guard::new(options.tokens.clone(), options.names()),
+            failed_logins: FailedLogins::default(),
             tls: options.tls.clone(),
             metrics: Metrics::default(),
             budget: Arc::default(),

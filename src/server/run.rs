@@ -102,6 +102,7 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
             Err(RecvTimeoutError::Timeout) => {}
         }
         system::catch_up();
+        node.failed_logins.tick();
         node.guard.tokens.iter().for_each(|tokens| tokens.reload());
         node.tls.iter().for_each(|tls| tls.certificate.reload());
         if Instant::now() > next_warning && !node.address().is_empty() {

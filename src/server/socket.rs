@@ -9,6 +9,7 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::path::Path;
 use std::pin::Pin;
@@ -68,6 +69,8 @@ pub struct Socket {
     pub stream: Pin<Box<dyn Duplex>>,
     /// By which the front knows the connection.
     pub number: RawFd,
+    /// The client's address.
+    pub peer: Option<SocketAddr>,
 }
 
 impl AsyncRead for Socket {

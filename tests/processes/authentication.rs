@@ -1,5 +1,6 @@
 //! Mistakes in the token file grant nothing, and failed logins are visible to the operator.
 
+use crate::common::redis::Redis;
 use crate::common::{Home, free_port};
 use std::fs;
 
@@ -34,4 +35,24 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
     master.ask("GET", "/cluster", &[("Authorization", "Bearer oops")], None).must_be(401);
     master.ask("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None).must_be(200);
     assert!(!master.log().contains("oops"), "a rejected line may be a secret");
+}
+
+#[test]
+fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
+    let home = Home::new();
+    fs::write(home.path("here/tokens"), ADMIN).unwrap();
+    let master = home.start("master", &["--token-file", "tokens"]);
+    for command in ["AUTH hunter2", "HELLO 3 AUTH hunter2 hunter2"] {
+        let mut redis = Redis::connect(master.port).unwrap();
+        redis.ask("RESET").and_then(|_| redis.ask(command)).unwrap();
+        master.logs(&format!("failed login from {} over Redis", redis.0.get_ref().local_addr().unwrap()));
+    }
+    for _ in 0..200 {
+        master.ask("GET", "/cluster", &[("Authorization", "Bearer hunter2")], None).must_be(401);
+    }
+    master.logs("more failed logins");
+    let log = master.log();
+    let lines = log.lines().filter(|line| line.contains("from 127.0.0.1:") && line.contains("over HTTP"));
+    assert!((1..30).contains(&lines.count()), "{log}");
+    assert!(!log.contains("hunter2"), "{log}");
 }

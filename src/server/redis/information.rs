@@ -32,7 +32,7 @@ pub(super) fn ping(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult
 
 pub(super) fn reset(session: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
     let out = std::mem::take(&mut session.out);
-    *session = RespSession { id: session.id, out, ..RespSession::new(session.handler.clone()) };
+    *session = RespSession { id: session.id, out, ..RespSession::new(session.handler.clone(), session.peer) };
     Ok(RespValue::Simple("RESET"))
 }
 
@@ -64,6 +64,9 @@ pub(super) fn auth(session: &mut RespSession, request: &RespRequest<'_>) -> Resp
 
 fn log_in(session: &mut RespSession, password: &[u8]) -> RespResult {
     let grant = session.handler.node.guard.grant(password);
+    if grant.is_none() {
+        session.handler.node.failed_logins.record("Redis", session.peer);
+    }
     session.grant = Some(grant.ok_or("WRONGPASS invalid username-password pair or user is disabled.")?);
     session.token = password.to_vec();
     Ok(OK)

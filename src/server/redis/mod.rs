@@ -31,6 +31,7 @@ use information::RespResult;
 use parser::{Parser, Words};
 use pipeline::Pipeline;
 use reply::{OK, RespValue};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -77,6 +78,8 @@ struct RespSession {
     handler: Rc<Handler>,
     /// Requests between nodes are made as if they came from one with this head.
     head: HttpRequest,
+    /// The client's address.
+    peer: Option<SocketAddr>,
     id: i64,
     name: Bytes,
     database: u8,
@@ -98,7 +101,7 @@ struct RespSession {
 pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
     let node = std::sync::Arc::clone(&handler.node);
 
-    let (mut session, mut parser) = (RespSession::new(handler), Parser::default());
+    let (mut session, mut parser) = (RespSession::new(handler, socket.peer), Parser::default());
     let (mut stopping, mut stopped) = (node.stopping.subscribe(), false);
     let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
     let (mut input, mut output) = tokio::io::split(socket);
@@ -156,13 +159,14 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
 }
 
 impl RespSession {
-    fn new(handler: Rc<Handler>) -> RespSession {
+    fn new(handler: Rc<Handler>, peer: Option<SocketAddr>) -> RespSession {
         RespSession {
             head: TestRequest::default().to_http_request(),
             id: handler.node.metrics.sessions.fetch_add(1, Ordering::Relaxed) as i64 + 1,
             token: Vec::new(),
             grant: handler.node.guard.grant(b""),
             handler,
+            peer,
             name: Bytes::new(),
             database: 0,
             resp3: false,
