@@ -22,6 +22,11 @@ impl<T> Reloadable<T> {
         Ok(Reloadable { paths, parse, text: Mutex::new(Some(text)), current: RwLock::new(Arc::new(current)) })
     }
 
+    /// The files that the value is read from.
+    pub fn paths(&self) -> &[PathBuf] {
+        &self.paths
+    }
+
     /// The current value. Touches no file.
     pub fn get(&self) -> Arc<T> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()

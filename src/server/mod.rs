@@ -51,6 +51,7 @@ mod respond_tests;
 mod route;
 mod routing;
 mod run;
+mod secret_files;
 mod socket;
 mod status;
 mod tokens;

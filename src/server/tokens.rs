@@ -117,15 +117,29 @@ impl Tokens {
     pub fn of_node(path: &Path) -> Result<TokenFile> {
         let parse = |text: &str| {
             let tokens = Tokens::parse(text)?;
-            let has_admin = tokens.grants.values().any(|grant| grant.role == TokenRole::Admin);
-            if has_admin { Ok(tokens) } else { Err(wrong("a node needs a token of the role admin")) }
+            if tokens.has_admin() { Ok(tokens) } else { Err(wrong("a node needs a token of the role admin")) }
         };
         Reloadable::open(vec![path.to_owned()], parse).map(Arc::new)
+    }
+
+    fn has_admin(&self) -> bool {
+        self.grants.values().any(|grant| grant.role == TokenRole::Admin)
     }
 
     pub(super) fn grant(&self, token: &[u8]) -> Option<Grant> {
         self.grants.get(&blake3::hash(token)).cloned()
     }
+}
+
+/// Guesses whether `text` is the token file of any node or client. The lengths exclude ordinary text such as
+/// `read me`, and data that is one long word.
+pub(super) fn looks_like_token_file(text: &str) -> bool {
+    let has_role_and_token = |line: &str| {
+        line.contains(char::is_whitespace)
+            && parse_line(line, false).is_ok_and(|(token, _)| token.len() >= 16)
+    };
+    entries(text).any(|(_, line)| has_role_and_token(line))
+        || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
 }
 
 /// The lines that are neither empty nor comments, with their numbers.

@@ -14,7 +14,7 @@ use super::respond::shown;
 use super::route::{Call, other_methods};
 use super::values::{self, PutRequest, check_value, reader, stored, write};
 use super::worker::Worker;
-use super::{blocking, random, respond};
+use super::{blocking, random, respond, secret_files};
 use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
 use crate::replica::command::{Command, FinishUpload, Put, PutPart};
@@ -111,7 +111,8 @@ pub async fn put_file(mut it: Call<'_>) -> Result<HttpResponse> {
             .hint("ask a worker: catstore status lists them"));
     };
     let data = context.node.place.get().map(|place| place.data.clone()).unwrap_or_default();
-    let file = LocalFile::open(worker, data, path).await?;
+    let token_files = context.node.guard.tokens.iter().flat_map(|file| file.paths()).cloned().collect();
+    let file = LocalFile::open(worker, data, token_files, path).await?;
     let options = PutRequest::new(&mut it, key, file.content_type.to_owned())?;
     let length = Some(file.length);
     put(context, Intake::new(context.node, file.into_payload(), length), options).await
@@ -231,12 +232,17 @@ struct LocalFile {
 impl LocalFile {
     /// Opens the file at `path` below the folder that `worker` may read, and not below `data`. Errors: `Forbidden`, `NotFound`,
     /// `BadRequest`.
-    async fn open(worker: &Worker, data: PathBuf, path: Vec<u8>) -> Result<LocalFile> {
+    async fn open(
+        worker: &Worker,
+        data: PathBuf,
+        token_files: Vec<PathBuf>,
+        path: Vec<u8>,
+    ) -> Result<LocalFile> {
         let root = worker.files.clone().ok_or_else(|| {
             Error::new(Kind::Forbidden, "this worker reads no files: it was started without --files")
                 .hint("start it with --files DIR, or use PUT /kv/KEY")
         })?;
-        blocking(move || open_below(&root, &data, &path)).await
+        blocking(move || open_below(&root, &data, &token_files, &path)).await
     }
 
     /// Its bytes, as if a client sent them.
@@ -253,17 +259,23 @@ impl LocalFile {
     }
 }
 
-fn open_below(root: &Path, data: &Path, path: &[u8]) -> Result<LocalFile> {
+fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]) -> Result<LocalFile> {
     check_parts(path)?;
     let asked = root.join(OsStr::from_bytes(path));
     // Never wait for a pipe.
     let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&asked);
     let file = file.map_err(|error| unreadable(path, error))?;
     let real = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-    check_place(root, data, &real.map_err(|error| unreadable(path, error))?, path)?;
+    let real = real.map_err(|error| unreadable(path, error))?;
+    check_place(root, data, &real, path)?;
     let metadata = file.metadata().map_err(|error| unreadable(path, error))?;
     if !metadata.is_file() {
         return Err(Error::new(Kind::Forbidden, format!("{} is not a regular file", shown(path))));
+    }
+    let reason = secret_files::reason_to_reject(&file, &real, token_files);
+    if let Some(reason) = reason.map_err(|error| unreadable(path, error))? {
+        return Err(Error::new(Kind::Forbidden, format!("{} may not be read: {reason}", shown(path)))
+            .hint("to store it anyway, upload it with `catstore put-file` or PUT /kv/KEY"));
     }
     Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&asked) })
 }
@@ -330,7 +342,7 @@ mod tests {
         symlink(root.join("sub/cat.jpg"), root.join("cat.png")).unwrap();
         symlink("loop", root.join("loop")).unwrap();
         let load = |path: &[u8]| {
-            let (mut file, mut bytes) = (open_below(&root, &data, path)?, Vec::new());
+            let (mut file, mut bytes) = (open_below(&root, &data, &[], path)?, Vec::new());
             file.file.read_to_end(&mut bytes).unwrap();
             Ok::<_, Error>((bytes, file.content_type))
         };
@@ -367,7 +379,7 @@ mod tests {
         let root = folder.path().canonicalize().unwrap();
         let made = std::process::Command::new("mkfifo").arg(root.join("pipe")).status();
         if made.is_ok_and(|status| status.success()) {
-            let opened = open_below(&root, Path::new("/none"), b"pipe");
+            let opened = open_below(&root, Path::new("/none"), &[], b"pipe");
             assert_eq!(opened.unwrap_err().kind(), Kind::Forbidden);
         }
     }

@@ -86,6 +86,11 @@ impl Folder {
         Ok(Folder { path, identity, lock, counted: false })
     }
 
+    /// Returns true if `path` is the data directory of any node, or a copy of one.
+    pub fn is_data_directory(path: &Path) -> bool {
+        path.join(identity::NAME).exists() && [LOG, STATE].iter().any(|name| path.join(name).is_dir())
+    }
+
     /// Its absolute path.
     pub fn path(&self) -> &Path {
         &self.path

@@ -43,6 +43,7 @@ mod nothing_acknowledged_is_lost;
 mod old_copy_beside_the_new;
 mod one_sync_for_many;
 mod promote;
+mod put_file_secrets;
 mod redis_history;
 mod redis_limits;
 mod redis_nonsense;

@@ -1,0 +1,54 @@
+//! `/put_file` does not expose secrets that happen to be below `--files`.
+
+use crate::common::{Home, free_port};
+use std::fs;
+use std::os::unix::fs::symlink;
+
+#[test]
+fn keys_tokens_and_data_directories_are_not_readable() {
+    let home = Home::new();
+    let path = |name: &str| home.path("here").join(name);
+    home.run(&["token", "--tls", "cat"]).exits(0);
+    let client = home.run(&["token", "--role", "read", "--for", "a/"]).exits(0).text();
+    fs::write(path("client.txt"), client).unwrap();
+    home.run(&["token", "other-cluster"]).exits(0);
+    fs::write(path("tokens"), "admin secret").unwrap();
+    let master = home.launch("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).serve();
+    let worker = home.worker_with(&master, &["--token-file", "tokens", "--files", "/"]);
+    // The node keeps using the old tokens, although the file is no longer recognizable.
+    fs::write(path("tokens"), "admin secret oops").unwrap();
+
+    fs::write(
+        path("bundle.txt"),
+        [fs::read(path("cat.pem")).unwrap(), fs::read(path("cat.key")).unwrap()].concat(),
+    )
+    .unwrap();
+    symlink("m", path("symlink")).unwrap();
+    fs::write(path("m/linked"), "data").unwrap();
+    fs::hard_link(path("m/linked"), path("hardlink")).unwrap();
+    fs::write(path("notes.txt"), "read me").unwrap();
+
+    let token = [("Authorization", "Bearer secret")];
+    let put_file = |path: &str| worker.ask("GET", &format!("/put_file/F{path}"), &token, None);
+    for name in [
+        "cat.key",
+        "catstore-ca.key",
+        "bundle.txt",
+        "tokens",
+        "catstore-token",
+        "other-cluster",
+        "client.txt",
+        "m/identity.json",
+        "symlink/identity.json",
+        "hardlink",
+    ] {
+        for path in [path(name).display().to_string(), format!("/proc/self/cwd/{name}")] {
+            assert_eq!(put_file(&path).status, 403, "{path}");
+        }
+    }
+    put_file("/proc/self/environ").must_be(403);
+    for name in ["notes.txt", "cat.pem"] {
+        put_file(&path(name).display().to_string()).must_be(200);
+        assert_eq!(worker.ask("GET", "/kv/F", &token, None).body, fs::read(path(name)).unwrap());
+    }
+}
