@@ -2,7 +2,9 @@
 //! so that `tar` takes them without a word: the content type, when the key expires, and a checksum of all that and the value. The
 //! last member is [`INDEX`]: an archive without it is not whole.
 
+use super::text;
 use crate::error::{Error, Kind, Result};
+use crate::server::MOST_BYTES;
 use crate::server::params::{UNKNOWN, decode};
 use serde::Serialize;
 use std::cell::Cell;
@@ -16,6 +18,8 @@ const INDEX: &str = "%index.json";
 const LONGEST: usize = 255;
 /// The longest name that a header has room for; a longer one stands in a record.
 const SHORT: usize = 100;
+/// Maximum size of the headers of one member. The `tar` crate reads them into memory.
+const MAX_HEADER_BYTES: u64 = 64 << 10;
 
 const KEY: &str = "SCHILY.xattr.user.catstore.key";
 const CHECK: &str = "SCHILY.xattr.user.catstore.check";
@@ -80,12 +84,20 @@ impl<W: Write> Write for ArchiveWriter<W> {
     }
 }
 
-/// Keeps the CRC-32 of all that was read.
-struct SummingReader<'a, R>(R, &'a Cell<u32>);
+/// Computes the CRC-32 of all that was read, and fails instead of reading more than `allowance` bytes.
+struct SummingReader<'a, R> {
+    reader: R,
+    sum: &'a Cell<u32>,
+    allowance: &'a Cell<u64>,
+}
 
 impl<R: Read> Read for SummingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).inspect(|count| self.1.set(extend(self.1.get(), &buffer[..*count])))
+        let count = self.reader.read(buffer)?;
+        let too_long = || io::Error::other(format!("a member's headers exceed {MAX_HEADER_BYTES} bytes"));
+        self.allowance.set(self.allowance.get().checked_sub(count as u64).ok_or_else(too_long)?);
+        self.sum.set(extend(self.sum.get(), &buffer[..count]));
+        Ok(count)
     }
 }
 
@@ -162,25 +174,40 @@ impl<W: Write> ArchiveWriter<W> {
 }
 
 /// Reads all members of an archive. `take` gets each with its value, which it has to read to its end; then it is given the checksum of
-/// what it read, and answers whether that is right by [`MemberReader`].
+/// what it read, and answers whether that is right by [`MemberReader`]. `length` is the size of the archive, if it is known.
 ///
 /// Errors: `Damaged` if the archive is cut, changed, or none of ours; those of `take`.
 pub fn read(
     reader: impl Read,
+    length: Option<u64>,
     mut take: impl FnMut(&ArchiveMember, &mut MemberReader<'_>) -> Result<()>,
 ) -> Result<ArchiveIndex> {
     let broken = |error: io::Error| damaged(&format!("it breaks off, or is no tar: {error}"));
-    let sum = Cell::new(0);
-    let (mut archive, mut found) = (tar::Archive::new(SummingReader(reader, &sum)), ArchiveIndex::default());
+    let (sum, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
+    let mut archive = tar::Archive::new(SummingReader { reader, sum: &sum, allowance: &allowance });
+    let mut found = ArchiveIndex::default();
     for entry in archive.entries().map_err(broken)? {
         let mut entry = entry.map_err(broken)?;
-        let (name, size) = (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), entry.size());
-        if name == INDEX {
+        let (path, size) = (entry.path_bytes().into_owned(), entry.size());
+        let name = text::escape(&path[..path.len().min(LONGEST)]);
+        // A sparse member expands to any size that it claims, before its checksum can be verified.
+        if entry.header().entry_type() != EntryType::Regular {
+            return Err(damaged(&format!("{name} is not a regular file, so this is not a catstore backup")));
+        }
+        if path == INDEX.as_bytes() {
             break;
         }
+        if size > MOST_BYTES {
+            return Err(damaged(&format!("{name} claims {size} bytes; a value has at most {MOST_BYTES}")));
+        }
+        if length.is_some_and(|length| size > length.saturating_sub(entry.raw_file_position())) {
+            return Err(damaged(&format!("it ends within {name}, which claims {size} bytes")));
+        }
+        // This value, and the headers of the next member.
+        allowance.set(size + MAX_HEADER_BYTES);
         let (mut member, mut check) = (ArchiveMember { size, ..ArchiveMember::default() }, String::new());
         let wrong = || damaged(&format!("what it says of {name} is not readable"));
-        let (mut key, mut encoding) = (name.clone(), String::new());
+        let (mut key, mut encoding) = (String::from_utf8_lossy(&path).into_owned(), String::new());
         for record in entry.pax_extensions().map_err(broken)?.into_iter().flatten() {
             let record = record.map_err(broken)?;
             let text = record.value().map_err(|_| wrong())?.to_owned();
@@ -306,7 +333,7 @@ mod tests {
 
     fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveMember, Vec<u8>)>> {
         let mut members = Vec::new();
-        read(archive, |member, value| {
+        read(archive, None, |member, value| {
             let mut bytes = Vec::new();
             value.read_to_end(&mut bytes).map_err(|error| damaged(&error.to_string()))?;
             value.check(member)?;

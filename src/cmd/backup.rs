@@ -290,14 +290,15 @@ impl RestoreArgs {
         let name = path.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
         let opened =
             path.map_or_else(|| io::stdin().as_fd().try_clone_to_owned().map(File::from), File::open);
-        let opened = opened.and_then(|file| file.metadata().map(|metadata| (file, metadata.len())));
-        let (file, length) =
+        let opened = opened.and_then(|file| file.metadata().map(|metadata| (file, metadata)));
+        let (file, metadata) =
             opened.map_err(|error| Error::new(Kind::Usage, format!("{name} cannot be read")).cause(error))?;
-        let bar = progress::bar(&name, length);
+        let bar = progress::bar(&name, metadata.len());
+        let length = metadata.is_file().then_some(metadata.len());
         let reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
         let (index, expired) = match self.dry_run {
-            true => (archive::read(reader, check)?, 0),
-            false => self.restore(reader)?,
+            true => (archive::read(reader, length, check)?, 0),
+            false => self.restore(reader, length)?,
         };
         bar.finish_and_clear();
         let ArchiveIndex { keys, bytes, .. } = index;
@@ -308,7 +309,7 @@ impl RestoreArgs {
     }
 
     /// Puts what `reader` has while it is read. How much there was, and how many keys of it have expired.
-    fn restore(&self, reader: impl Read) -> Result<(ArchiveIndex, u64)> {
+    fn restore(&self, reader: impl Read, length: Option<u64>) -> Result<(ArchiveIndex, u64)> {
         let client = self.client.client()?;
         let (puts, taken) = sync_channel::<PendingPut>(AT_ONCE);
         let (taken, failed, done) = (Mutex::new(taken), OnceLock::new(), AtomicU64::new(0));
@@ -328,7 +329,7 @@ impl RestoreArgs {
         };
         let (mut read, mut sent, mut last, mut expired) = (Ok(ArchiveIndex::default()), 0, Vec::new(), 0);
         at_once_while(&[(); AT_ONCE], put, || {
-            read = archive::read(reader, |member, value| {
+            read = archive::read(reader, length, |member, value| {
                 if let Some(error) = failed.get().cloned() {
                     return Err(error);
                 }

@@ -30,6 +30,7 @@ mod groups_come_and_go;
 mod guards;
 mod interrupted;
 mod leaders_die_while_slots_move;
+mod malicious_archives;
 mod many_deletes;
 mod masters_down;
 mod members_killed;

@@ -1,0 +1,43 @@
+//! `restore` trusts neither the sizes nor the names in an archive.
+
+use crate::common::Cluster;
+use std::fs;
+use tar::{Builder, EntryType, Header};
+
+/// The start of an archive: the header of one member, which has a checksum record like those of a backup.
+fn archive(name: &str, kind: EntryType, size: u64) -> Vec<u8> {
+    let mut builder = Builder::new(Vec::new());
+    let records = [("path", name.as_bytes()), ("SCHILY.xattr.user.catstore.check", b"00000000")];
+    builder.append_pax_extensions(records).unwrap();
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    if kind == EntryType::GNUSparse {
+        header.set_size(0);
+        let gnu = header.as_gnu_mut().unwrap();
+        gnu.sparse[0].set_offset(size);
+        gnu.sparse[0].set_length(0);
+        gnu.set_real_size(size);
+    } else {
+        header.set_size(size);
+    }
+    header.set_cksum();
+    [&builder.get_ref()[..], header.as_bytes(), &[0; 1024]].concat()
+}
+
+#[test]
+fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
+    let cluster = Cluster::start();
+    for (archive, reason) in [
+        (archive("k", EntryType::GNUSparse, 64 << 20), "not a regular file"),
+        (archive("k", EntryType::Symlink, 0), "not a regular file"),
+        (archive("k", EntryType::Regular, 1 << 30), "claims 1073741824 bytes"),
+        (archive("k", EntryType::Regular, 1 << 60), "a value has at most"),
+        (archive(&"k".repeat(1 << 20), EntryType::Regular, 0), "headers exceed"),
+    ] {
+        fs::write(cluster.home.path("here/evil.tar"), archive).unwrap();
+        for command in [&["restore", "evil.tar"][..], &["restore", "evil.tar", "--dry-run"]] {
+            let error = cluster.run(command).exits(5).err;
+            assert!(error.contains(reason), "{reason}: {error}");
+        }
+    }
+}
