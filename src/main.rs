@@ -1,6 +1,6 @@
 //! catstore: parse, log, run, exit code.
 
-use catstore::cmd::{Cli, output};
+use catstore::cmd::{Cli, output, text};
 use catstore::error::{Error, Kind};
 use catstore::stderr;
 use clap::Parser;
@@ -67,12 +67,14 @@ fn start_log(is_node: bool) {
     // A line of progress may stand there that is written over.
     let begin = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
     builder.format(move |out, record| {
+        // Messages may quote what a client sent, which must not control a terminal or forge a line.
+        let message = text::printable(&record.args().to_string());
         if !is_node {
-            return writeln!(out, "catstore: {}", record.args());
+            return writeln!(out, "catstore: {message}");
         }
         let now = OffsetDateTime::now_utc().truncate_to_second().format(&Rfc3339).unwrap_or_default();
         let (level, style) = (record.level(), out.default_level_style(record.level()));
-        writeln!(out, "{begin}[{now} {style}{level:<5}{style:#} {}] {}", record.target(), record.args())
+        writeln!(out, "{begin}[{now} {style}{level:<5}{style:#} {}] {message}", record.target())
     });
     builder.target(env_logger::Target::Pipe(Box::new(stderr::Lines))).init();
 }

@@ -85,7 +85,7 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
         match listed {
             Ok(listed) => {
                 text += if last.is_none() { "\n" } else { ",\n" };
-                text += &json!(listed).to_string();
+                text += &text::printable_json(&json!(listed).to_string());
                 last = Some(listed.key);
             }
             Err(error) => {
@@ -103,7 +103,7 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
     }
     text.push(']');
     if let (Some(last), Some(Ok(_))) = (last, keys.next()) {
-        text += &format!(",\"after\":{}", json!(last));
+        text += &format!(",\"after\":{}", text::printable_json(&json!(last).to_string()));
     }
     output::write((text + "}\n").as_bytes())
 }

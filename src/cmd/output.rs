@@ -39,7 +39,7 @@ pub fn is_written() -> bool {
 pub fn json(document: &impl serde::Serialize) -> Result<()> {
     let text = serde_json::to_string_pretty(document)
         .map_err(|error| Error::new(Kind::System, "the answer cannot be written as JSON").cause(error))?;
-    write((text + "\n").as_bytes())
+    write((text::printable_json(&text) + "\n").as_bytes())
 }
 
 /// A remark for the person at the terminal; nothing where standard error is no terminal.
@@ -65,9 +65,9 @@ pub fn one_line(text: &str) -> String {
     }
 }
 
-/// A line on standard error, terminal or not.
+/// A line on standard error, terminal or not. Control characters other than line breaks are escaped.
 pub fn note(text: impl fmt::Display) {
-    stderr::write(format!("{text}\n"));
+    stderr::write(text.to_string().split('\n').map(|line| text::printable(line) + "\n").collect::<String>());
 }
 
 /// Asks `question` on the terminal; errors unless the answer is yes. Without a terminal, whoever wrote the script of `command` must have

@@ -26,6 +26,34 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// Escapes the characters of `line` that a terminal would interpret, including line breaks. Unlike [`escape`] it leaves
+/// backslashes alone, so it can be applied to a message whose parts are already escaped.
+pub fn printable(line: &str) -> String {
+    let mut text = String::with_capacity(line.len());
+    for c in line.chars() {
+        if c.is_control() || is_invisible(c) {
+            hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes());
+        } else {
+            text.push(c);
+        }
+    }
+    text
+}
+
+/// Escapes the characters that JSON allows in strings but a terminal would interpret. The document's value is unchanged.
+pub fn printable_json(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for c in json.chars() {
+        if ('\u{7f}'..='\u{9f}').contains(&c) || is_invisible(c) {
+            // Writing to a String cannot fail.
+            let _ = write!(text, "\\u{:04x}", u32::from(c));
+        } else {
+            text.push(c);
+        }
+    }
+    text
+}
+
 /// Characters that reorder or hide text on a terminal.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')

@@ -41,3 +41,24 @@ fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
         }
     }
 }
+
+#[test]
+fn names_and_keys_cannot_control_the_terminal() {
+    const NAME: &str = "a\x1b]0;title\x07\u{9b}2J\u{202e}";
+    let assert_printable = |text: &str| {
+        assert!(text.contains("title") && !text.contains(['\x1b', '\x07', '\u{9b}', '\u{202e}']), "{text:?}");
+    };
+    let cluster = Cluster::start();
+    // The `tar` crate quotes the name in its own error about a malformed header.
+    let mut malformed = [0; 512];
+    malformed[..NAME.len()].copy_from_slice(NAME.as_bytes());
+    malformed[148] = b'x';
+    for archive in [&archive(NAME, EntryType::Regular, 0)[..], &malformed] {
+        assert_printable(&cluster.home.run_with_input(&cluster.master, &["restore"], archive).exits(5).err);
+    }
+    cluster.worker.put(NAME, "x");
+    assert_printable(&cluster.run(&["list"]).exits(0).text());
+    let listing = cluster.run(&["list", "--json"]).exits(0);
+    assert_printable(&listing.text());
+    assert_eq!(listing.json()["keys"][0]["key"], NAME);
+}
