@@ -9,9 +9,15 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
     parse: fn(&str) -> Result<T>,
-    /// The text as it was last read, whether it made sense or not; none if it could not be read.
-    text: Mutex<Option<String>>,
+    last_read: Mutex<LastRead<T>>,
     current: RwLock<Arc<T>>,
+}
+
+struct LastRead<T> {
+    /// The text of the files, valid or not; `None` if they could not be read.
+    text: Option<String>,
+    /// The value of `text`, if it was parsed but failed the check of [`Reloadable::reload_checked`].
+    rejected: Option<T>,
 }
 
 impl<T> Reloadable<T> {
@@ -19,7 +25,8 @@ impl<T> Reloadable<T> {
     pub fn open(paths: Vec<PathBuf>, parse: fn(&str) -> Result<T>) -> Result<Reloadable<T>> {
         let text = read(&paths)?;
         let current = parse(&text).map_err(|error| error.within(&names(&paths)))?;
-        Ok(Reloadable { paths, parse, text: Mutex::new(Some(text)), current: RwLock::new(Arc::new(current)) })
+        let last_read = Mutex::new(LastRead { text: Some(text), rejected: None });
+        Ok(Reloadable { paths, parse, last_read, current: RwLock::new(Arc::new(current)) })
     }
 
     /// The files that the value is read from.
@@ -34,18 +41,34 @@ impl<T> Reloadable<T> {
 
     /// Reads the files again. Files that are missing or make no sense change nothing, and are logged once.
     pub fn reload(&self) {
-        let mut last = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        self.reload_checked(|_| Ok(()));
+    }
+
+    /// Like [`Reloadable::reload`], but uses a new value only once it passes `check`. A rejected value is checked again
+    /// on every call, because the result may depend on the time or on other files.
+    pub fn reload_checked(&self, check: impl Fn(&T) -> Result<()>) {
+        let warn = |error| log::warn!("{self:?} not reloaded, what was read before stays in use: {error}");
+        let mut last = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
         let text = read(&self.paths);
-        if text.as_ref().ok() == last.as_ref() {
-            return;
-        }
-        *last = text.clone().ok();
-        match text.and_then(|text| (self.parse)(&text)) {
-            Ok(new) => {
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        let changed = text.as_ref().ok() != last.text.as_ref();
+        let candidate = if changed {
+            *last = LastRead { text: text.clone().ok(), rejected: None };
+            text.and_then(|text| (self.parse)(&text)).map_err(warn).ok()
+        } else {
+            last.rejected.take()
+        };
+        let Some(candidate) = candidate else { return };
+        match check(&candidate) {
+            Ok(()) => {
+                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(candidate);
                 log::info!("reloaded {self:?}");
             }
-            Err(error) => log::warn!("{self:?} not reloaded, what was read before stays in use: {error}"),
+            Err(error) => {
+                last.rejected = Some(candidate);
+                if changed {
+                    warn(error);
+                }
+            }
         }
     }
 }

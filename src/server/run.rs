@@ -7,6 +7,7 @@
 //! it: so they are taken out to the last and told that nothing was done, instead of being left to wonder.
 
 use super::front::{self, Limits};
+use super::guard::host_of;
 use super::node::{Event, Node};
 use super::options::NodeOptions;
 use super::{error, spawn};
@@ -104,7 +105,10 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
         system::catch_up();
         node.failed_logins.tick();
         node.guard.tokens.iter().for_each(|tokens| tokens.reload());
-        node.tls.iter().for_each(|tls| tls.certificate.reload());
+        // A new certificate cannot be checked before the node knows its own address.
+        if !node.address().is_empty() {
+            node.tls.iter().for_each(|tls| tls.reload(host_of(node.address())));
+        }
         if Instant::now() > next_warning && !node.address().is_empty() {
             next_warning += Duration::from_secs(3600);
             if let Err(error) = node.check_certificate(node.address(), 30) {

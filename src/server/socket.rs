@@ -23,7 +23,7 @@ use tokio_rustls::{Accept, TlsAcceptor};
 #[derive(Debug)]
 pub struct NodeTls {
     /// Its certificate with those that lead to an authority, and what accepts connections with them.
-    pub certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
+    certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
     /// Who vouches for the other nodes.
     pub authorities: Arc<Authorities>,
 }
@@ -46,10 +46,18 @@ impl NodeTls {
 
     /// Errors: why others would refuse this node under the name `host`, so many `days` from now.
     pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
+        self.verify(&self.certificate.get().0, host, days)
+    }
+
+    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`.
+    pub(super) fn reload(&self, host: &str) {
+        self.certificate.reload_checked(|(chain, _)| self.verify(chain, host, 0));
+    }
+
+    fn verify(&self, chain: &[CertificateDer<'_>], host: &str, days: u64) -> Result<()> {
         let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 86_400));
         let name = host.try_into().map_err(|_| Error::new(Kind::Usage, "no certificate has such a name"))?;
         // rustls took the chain, so it is not empty.
-        let chain = &self.certificate.get().0;
         let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
         verified.map(drop).map_err(|error| refusal(&error))
     }

@@ -13,6 +13,7 @@ mod all_masters_lost;
 mod authentication;
 mod backups;
 mod behind_a_mapped_port;
+mod certificate_validation;
 mod clear;
 mod clones;
 mod close_and_open;

@@ -1,0 +1,52 @@
+//! A node does not use a certificate that others would reject, and explains what is wrong with it.
+
+use crate::common::{Home, Outcome, PROGRAM, finish, until};
+
+const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
+
+fn shell(home: &Home, script: &str) -> Outcome {
+    let mut command = home.command("sh");
+    command.args(["-ec", script]).env("CATSTORE", PROGRAM);
+    finish(command, &[])
+}
+
+/// A command that replaces `cat.pem` with a certificate for the same key, signed by the cluster's authority.
+fn sign(name: &str) -> String {
+    format!(
+        "openssl x509 -req -in cat.csr -CA catstore-ca.pem -CAkey catstore-ca.key -days 30 -out next.pem \
+         -extfile {name}.ext; mv next.pem cat.pem"
+    )
+}
+
+fn home_with_certificate() -> Home {
+    let home = Home::new();
+    let script = "$CATSTORE token --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
+        echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
+    shell(&home, script).exits(0);
+    home
+}
+
+#[test]
+fn a_bad_certificate_does_not_replace_a_good_one() {
+    let home = home_with_certificate();
+    let master = home.start("master", &TLS);
+    let connects = |ca: &str| {
+        shell(&home, &format!("curl -fsS --cacert {ca} https://{}/cluster", master.address())).code == 0
+    };
+    let other_authority = "mkdir new; $CATSTORE token new/token --tls cat; cp new/cat.pem new/cat.key .";
+    for (script, reason) in [
+        (sign("wrong"), "wrong name"),
+        (format!("faketime -f -60d {}", sign("right")), "has expired"),
+        (other_authority.to_owned(), "another authority"),
+    ] {
+        shell(&home, &script).exits(0);
+        until(reason, || {
+            assert!(connects("catstore-ca.pem"), "{reason}: {}", master.log());
+            master.log().contains(reason).then_some(())
+        });
+        assert!(connects("catstore-ca.pem"), "{reason}");
+    }
+    // The last certificate becomes valid without changing.
+    shell(&home, "cat new/catstore-ca.pem >> catstore-ca.pem").exits(0);
+    until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
+}
