@@ -93,20 +93,58 @@ impl ServerCertVerifier for Authorities {
 
 /// Why a certificate or a handshake was refused, and what to do; of the kind `Unreachable`.
 pub fn refusal(error: &rustls::Error) -> Error {
-    use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidForNameContext, UnknownIssuer};
+    use rustls::CertificateError::{
+        BadEncoding, BadSignature, ExpiredContext, InvalidPurposeContext, NotValidForNameContext,
+        NotValidYetContext, Other, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
+        UnsupportedSignatureAlgorithmForPublicKeyContext,
+    };
     use rustls::Error::{InvalidCertificate, InvalidMessage};
+    use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
+    const ADD_NAMES: &str = "issue it with the extension subjectAltName=DNS:NAME,IP:ADDRESS, \
+        or use `catstore token --tls NAME`";
     let (detail, hint) = match error {
         InvalidCertificate(ExpiredContext { .. }) => {
             ("its certificate has expired".into(), "`catstore token --tls NAME` renews one")
         }
-        InvalidCertificate(UnknownIssuer | BadSignature) => {
-            ("its certificate is from another authority".into(), "name the cluster's own with --ca")
+        InvalidCertificate(UnknownIssuer | BadSignature) => (
+            "its certificate is from another authority".into(),
+            "name the cluster's own with --ca; intermediate certificates must follow the node's own in --tls-cert",
+        ),
+        InvalidCertificate(NotValidYetContext { .. }) => {
+            ("its certificate is not valid yet".into(), "check the clocks of this machine and of the issuer")
+        }
+        InvalidCertificate(Other(why)) if why.0.downcast_ref() == Some(&CaUsedAsEndEntity) => (
+            "its certificate is marked as a CA (CA:TRUE), so it cannot identify a server".into(),
+            "give `openssl req -x509` the options `-addext basicConstraints=critical,CA:FALSE -addext \
+             subjectAltName=DNS:NAME,IP:ADDRESS`, or use `catstore token --tls NAME`",
+        ),
+        InvalidCertificate(Other(why)) if why.0.downcast_ref() == Some(&UnsupportedCertVersion) => {
+            ("its certificate is X.509 version 1, which is not supported".into(), ADD_NAMES)
+        }
+        InvalidCertificate(NotValidForNameContext { presented, .. }) if presented.is_empty() => {
+            ("its certificate has no subjectAltName, and the common name (CN) is ignored".into(), ADD_NAMES)
+        }
+        InvalidCertificate(InvalidPurposeContext { .. }) => {
+            ("its certificate is not for servers".into(), "issue it with extendedKeyUsage=serverAuth")
+        }
+        InvalidCertificate(
+            UnsupportedSignatureAlgorithmContext { .. }
+            | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => (
+            "its certificate is signed with an unsupported algorithm".into(),
+            "sign it with Ed25519, or with SHA-256 or SHA-384 and an RSA, P-256 or P-384 key",
+        ),
+        InvalidCertificate(BadEncoding) => {
+            ("its certificate is malformed".into(), "inspect it with `openssl x509 -text -in FILE`")
         }
         InvalidCertificate(why @ NotValidForNameContext { .. }) => {
             (format!("wrong name: {why}"), "--master and --advertise need a name that is in the certificate")
         }
         InvalidMessage(_) => ("it does not speak TLS".into(), "start it with --tls-cert, or leave out --ca"),
-        _ => (format!("TLS failed: {error}"), "check its certificate, and the time of day"),
+        _ => (
+            format!("TLS failed: {error}"),
+            "inspect its certificate, or make a new one with `catstore token --tls NAME`",
+        ),
     };
     Error::new(Kind::Unreachable, detail).hint(hint)
 }

@@ -31,16 +31,7 @@ pub struct NodeTls {
 impl NodeTls {
     /// Reads three PEM files. Errors: `Usage`, also if the key is not that of the certificate.
     pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<Arc<NodeTls>> {
-        let parse = |text: &str| {
-            let wrong = Error::new(Kind::Usage, "these are not a certificate and its key in PEM form");
-            let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
-            let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| wrong.clone())?;
-            let config =
-                ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-            let config = config.and_then(|it| it.with_no_client_auth().with_single_cert(chain.clone(), key));
-            Ok((chain, Arc::new(config.map_err(|error| wrong.cause(error))?).into()))
-        };
-        let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse)?;
+        let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse_certificate)?;
         Ok(Arc::new(NodeTls { certificate, authorities: Authorities::open(ca)? }))
     }
 
@@ -65,6 +56,42 @@ impl NodeTls {
     pub(super) fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
         self.certificate.get().1.accept(tcp)
     }
+}
+
+/// Parses a certificate chain and its private key from PEM text.
+fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcceptor)> {
+    let usage = |detail: &str, hint: &str| Error::new(Kind::Usage, detail).hint(hint);
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
+    if chain.is_empty() {
+        return Err(usage("no PEM certificate found", "--tls-cert needs a BEGIN CERTIFICATE block"));
+    }
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+        if text.contains("ENCRYPTED") {
+            usage("encrypted private keys are not supported", "decrypt it with `openssl pkey -in FILE`")
+        } else {
+            usage("no PEM private key found", "--tls-key needs a BEGIN PRIVATE KEY block")
+        }
+    })?;
+    provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
+        usage(
+            "the private key is malformed or of an unsupported type",
+            "use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
+        )
+    })?;
+    let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config =
+        config.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), key));
+    let config = config.map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => usage(
+            "the certificate and its key do not match",
+            "use the key that it was issued for, and put the node's certificate first in the file",
+        ),
+        error => {
+            let reason = refusal(&error);
+            usage(reason.detail(), reason.hint_text().unwrap_or_default())
+        }
+    })?;
+    Ok((chain, Arc::new(config).into()))
 }
 
 /// Bytes in both directions.

@@ -1,6 +1,6 @@
 //! A node does not use a certificate that others would reject, and explains what is wrong with it.
 
-use crate::common::{Home, Outcome, PROGRAM, finish, until};
+use crate::common::{Home, Outcome, PROGRAM, finish, free_port, until};
 
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
@@ -49,4 +49,32 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
     // The last certificate becomes valid without changing.
     shell(&home, "cat new/catstore-ca.pem >> catstore-ca.pem").exits(0);
     until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
+}
+
+#[test]
+fn an_unusable_certificate_is_explained() {
+    let home = home_with_certificate();
+    let self_signed = |key: &str, options: &str| {
+        format!(
+            "openssl req -x509 -newkey {key} -keyout cat.key -out cat.pem -subj /CN=localhost {options}
+             cp cat.pem catstore-ca.pem"
+        )
+    };
+    let p256 = "ec -pkeyopt ec_paramgen_curve:P-256";
+    let leaf = "-nodes -addext basicConstraints=critical,CA:FALSE";
+    for (script, reason) in [
+        (format!("faketime -f +9d {}", sign("right")), "not valid yet"),
+        (sign("right").replace("-extfile right.ext", ""), "subjectAltName"),
+        (self_signed(p256, "-nodes"), "CA:FALSE"),
+        (self_signed(p256, leaf), "has no subjectAltName"),
+        (self_signed(p256, "-passout pass:secret"), "encrypted"),
+        (self_signed("ec -pkeyopt ec_paramgen_curve:P-521", leaf), "unsupported type"),
+    ] {
+        shell(&home, &script).exits(0);
+        let error = home.launch("master", free_port(), &TLS).refuse().err;
+        assert!(error.contains(reason), "{reason}: {error}");
+    }
+    // Following the advice works.
+    shell(&home, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).exits(0);
+    home.start("master", &TLS);
 }
