@@ -19,6 +19,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{Accept, TlsAcceptor};
 
+/// How long a new certificate must remain valid to replace a good one.
+const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
+
 /// What a node speaks TLS with.
 #[derive(Debug)]
 pub struct NodeTls {
@@ -37,16 +40,26 @@ impl NodeTls {
 
     /// Errors: why others would refuse this node under the name `host`, so many `days` from now.
     pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
-        self.verify(&self.certificate.get().0, host, days)
+        self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
     }
 
-    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`.
+    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is about
+    /// to expire and the current one is not.
     pub(super) fn reload(&self, host: &str) {
-        self.certificate.reload_checked(|(chain, _)| self.verify(chain, host, 0));
+        let lasts = |chain: &[CertificateDer<'_>]| self.verify(chain, host, MIN_REMAINING_VALIDITY).is_ok();
+        self.certificate.reload_checked(|(chain, _)| {
+            self.verify(chain, host, Duration::ZERO)?;
+            if !lasts(chain) && lasts(&self.certificate.get().0) {
+                let detail = format!("the certificate will have expired in {MIN_REMAINING_VALIDITY:?}");
+                return Err(Error::new(Kind::Usage, detail).hint("issue one that is valid for longer"));
+            }
+            Ok(())
+        });
     }
 
-    fn verify(&self, chain: &[CertificateDer<'_>], host: &str, days: u64) -> Result<()> {
-        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + days * 86_400));
+    /// Verifies `chain` as another node would after `delay`.
+    fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
+        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
         let name = host.try_into().map_err(|_| Error::new(Kind::Usage, "no certificate has such a name"))?;
         // rustls took the chain, so it is not empty.
         let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);

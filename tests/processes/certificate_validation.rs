@@ -37,6 +37,8 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),
+        // Valid for 30 days, of which 50 seconds remain.
+        (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "will have expired"),
         (other_authority.to_owned(), "another authority"),
     ] {
         shell(&home, &script).exits(0);
