@@ -3,7 +3,7 @@
 //! seconds, or next to nothing for longer, is cut off. A body that ends early changes nothing.
 
 use super::handler::Context;
-use super::node::Node;
+use super::node::{Node, lock};
 use crate::error::{Error, Kind, Result};
 use crate::system::budget;
 use actix_web::dev::Payload;
@@ -11,13 +11,18 @@ use actix_web::error::PayloadError;
 use actix_web::http::header::CONTENT_LENGTH;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The bytes of bodies that a node with plenty of memory holds at most.
 const TOTAL: usize = 256 << 20;
+/// A read or write token may hold this many bytes for each one that is still free: two thirds of the budget if
+/// it is alone. Some memory is therefore left for others, however many tokens are greedy. This is the dynamic
+/// threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
+const TOKEN_RATIO: usize = 2;
 /// How long a body may make no progress.
 pub const SILENCE: Duration = Duration::from_secs(10);
 /// After this time a body must have come with at least [`PACE`] bytes per second.
@@ -28,7 +33,15 @@ const LAST_CALL: Duration = Duration::from_millis(400);
 
 /// The bytes that a node holds now, of bodies or of answers.
 #[derive(Default)]
-pub struct Budget(AtomicUsize);
+pub struct Budget {
+    /// Bytes held through this budget and all of its per-token views.
+    total: Arc<AtomicUsize>,
+    /// Bytes held through this budget or view alone.
+    own: AtomicUsize,
+    /// Whether this is the view of a token, to which [`TOKEN_RATIO`] applies.
+    has_quota: bool,
+    views: Mutex<HashMap<u64, Arc<Budget>>>,
+}
 
 /// A share of the budget, given back when it is dropped.
 pub struct BudgetShare {
@@ -44,6 +57,24 @@ pub struct Body {
 }
 
 impl Budget {
+    /// The view of this budget for the token with `quota_id`; the budget itself for a token without a quota.
+    pub fn for_token(self: &Arc<Budget>, quota_id: Option<u64>) -> Arc<Budget> {
+        let Some(id) = quota_id else { return Arc::clone(self) };
+        let mut views = lock(&self.views);
+        if let Some(view) = views.get(&id) {
+            return Arc::clone(view);
+        }
+        views.retain(|_, view| Arc::strong_count(view) > 1);
+        let view = Budget { total: Arc::clone(&self.total), has_quota: true, ..Budget::default() };
+        Arc::clone(views.entry(id).or_insert(Arc::new(view)))
+    }
+
+    /// Whether `more` bytes would fit if this budget could hold `ratio` bytes for each one left free.
+    fn has_room(&self, more: usize, ratio: usize) -> bool {
+        let free = budget(TOTAL).checked_sub(self.held() + more);
+        free.is_some_and(|free| self.own.load(Ordering::Relaxed) + more <= ratio * free)
+    }
+
     /// An empty share.
     pub fn lease(self: &Arc<Budget>) -> BudgetShare {
         BudgetShare { budget: Arc::clone(self), bytes: 0 }
@@ -51,7 +82,7 @@ impl Budget {
 
     /// Bytes held now.
     pub fn held(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.total.load(Ordering::Relaxed)
     }
 
     /// True while little of it is taken, so that some can be used to be faster.
@@ -65,7 +96,7 @@ impl BudgetShare {
     /// [`Kind::Overloaded`] after a while.
     pub async fn grow_later(&mut self, more: usize) -> Result<()> {
         let began = Instant::now();
-        while self.budget.held() + more > budget(TOTAL) / 2 && began.elapsed() < SILENCE {
+        while !self.budget.has_room(more, 1) && began.elapsed() < SILENCE {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         self.grow(more)
@@ -76,21 +107,38 @@ impl BudgetShare {
         self.grow(bytes.saturating_sub(self.bytes))
     }
 
-    /// Takes `more` bytes. Errors with [`Kind::Overloaded`].
+    /// Takes `more` bytes, or none at all. Errors with [`Kind::Overloaded`].
     pub fn grow(&mut self, more: usize) -> Result<()> {
-        let before = self.budget.0.fetch_add(more, Ordering::Relaxed);
-        self.bytes += more;
-        if before + more <= budget(TOTAL) {
+        // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
+        self.grow_unchecked(more);
+        let detail = if self.budget.held() > budget(TOTAL) {
+            "too many bytes are under way to or from this node"
+        } else if self.budget.has_quota && !self.budget.has_room(0, TOKEN_RATIO) {
+            "this token has used up its share of the node's memory for requests and unread replies"
+        } else {
             return Ok(());
-        }
-        Err(Error::new(Kind::Overloaded, "too many bytes are under way to or from this node")
-            .hint("send fewer or smaller requests at once"))
+        };
+        self.shrink(more);
+        Err(Error::new(Kind::Overloaded, detail).hint("send fewer or smaller requests at once"))
+    }
+
+    /// Takes `more` bytes regardless of the limits, for memory that cannot be refused.
+    pub fn grow_unchecked(&mut self, more: usize) {
+        self.budget.total.fetch_add(more, Ordering::Relaxed);
+        self.budget.own.fetch_add(more, Ordering::Relaxed);
+        self.bytes += more;
+    }
+
+    fn shrink(&mut self, less: usize) {
+        self.budget.total.fetch_sub(less, Ordering::Relaxed);
+        self.budget.own.fetch_sub(less, Ordering::Relaxed);
+        self.bytes -= less;
     }
 }
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.shrink(self.bytes);
     }
 }
 
@@ -175,7 +223,7 @@ impl<'a> Intake<'a> {
 /// Errors: [`Kind::TooLarge`], [`Kind::TooSlow`], [`Kind::BadRequest`] (it ended early), [`Kind::Overloaded`],
 /// [`Kind::Closed`] (the node stops).
 pub async fn read(context: &Context<'_>, limit: usize) -> Result<Body> {
-    read_within(context, limit, &context.node.budget).await
+    read_within(context, limit, &context.body_budget()).await
 }
 
 /// The same, counted in another budget.

@@ -4,6 +4,7 @@
 //! bytes, and ends connections that ask for nothing. That costs a request two cells and no timer: one task per thread
 //! looks after all its connections now and then.
 
+use super::admission::{Admission, Connection};
 use super::handler::Handler;
 use super::metrics::UnderWay;
 use super::node::Node;
@@ -17,14 +18,16 @@ use actix_web::App;
 use actix_web::dev::{AppConfig, Service, ServiceFactory, fn_factory, fn_service};
 use actix_web::rt::net::TcpStream;
 use actix_web::rt::task::spawn_blocking;
-use std::cell::{Cell, RefCell};
+use rustix::net::sockopt;
+use std::cell::RefCell;
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
@@ -36,6 +39,12 @@ const GRACE: Duration = Duration::from_millis(100);
 /// A client that takes nothing of its answer for so many milliseconds is cut off by the system (TCP_USER_TIMEOUT counts
 /// bytes that are not acknowledged, also while the client's window is closed).
 const UNREAD_MS: u32 = 30_000;
+/// TCP keepalive probes start after this much silence. A peer that answers none is dropped once it has been
+/// silent for [`UNREAD_MS`], which takes the place of the probe count (tcp(7)).
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Estimated size of the TLS and protocol buffers of a connection that has started to send.
+const BUFFER_OVERHEAD: usize = 32 << 10;
 /// The first byte of a TLS client (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -54,49 +63,60 @@ impl Default for Limits {
     }
 }
 
-/// A connection of this thread.
-pub struct HttpConnection {
-    /// A second handle of its socket.
-    socket: OwnedFd,
-    /// True while a request is under way.
-    busy: Cell<bool>,
-    /// True if there was one since the last look.
-    used: Cell<bool>,
+impl Limits {
+    /// How long a connection may take to authenticate. A slow HTTP head gets its 408 first.
+    pub fn auth_timeout(self) -> Duration {
+        self.head + LAST_WORD
+    }
 }
 
-type Connections = RefCell<HashMap<RawFd, Rc<HttpConnection>>>;
+/// The connections of this thread that are closed when idle: all that do not speak the Redis protocol.
+type Connections = RefCell<HashMap<u64, Arc<Connection>>>;
 
 /// Serves accepted sockets: one such service per thread.
 pub fn service(
     node: Arc<Node>,
+    admission: Arc<Admission>,
     limits: Limits,
 ) -> impl ServiceFactory<TcpStream, Config = (), Response = (), Error = (), InitError = ()> {
     fn_factory(move || {
-        let node = Arc::clone(&node);
+        let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
         async move {
             let handler = Rc::new(Handler::new(Arc::clone(&node)));
             let own = Rc::clone(&handler);
             let app = App::new().default_service(fn_service(move |request| Rc::clone(&own).serve(request)));
             let connections = Rc::new(Connections::default());
-            let known = Rc::clone(&connections);
             // actix would set a timer for each request to end idle connections.
             let http = HttpService::build()
                 .keep_alive(KeepAlive::Os)
                 .client_request_timeout(limits.head)
                 .client_disconnect_timeout(LAST_WORD)
-                .on_connect_ext(move |socket: &Socket, data| {
-                    known.borrow().get(&socket.number).map(|it| data.insert(Rc::clone(it)));
+                .on_connect_ext(|socket: &Socket, data| {
+                    data.insert(Arc::clone(&socket.connection));
                 })
                 .h1(map_config(app, |()| AppConfig::default()));
             let http = Rc::new(http.new_service(()).await?);
             actix_web::rt::spawn(keep_a_thread());
             actix_web::rt::spawn(end_idle(node, Rc::clone(&connections), limits.idle));
-            Ok(fn_service(move |socket| {
-                let (http, handler, connections) =
-                    (Rc::clone(&http), Rc::clone(&handler), Rc::clone(&connections));
+            Ok(fn_service(move |socket: TcpStream| {
+                let (http, handler, connections, admission) =
+                    (Rc::clone(&http), Rc::clone(&handler), Rc::clone(&connections), Arc::clone(&admission));
                 async move {
                     let _open = UnderWay::begin(&handler.node.metrics.connections);
-                    converse(&*http, &handler, &connections, socket, limits).await;
+                    // This fails only if the client has already reset the connection.
+                    let peer = socket.peer_addr().map_err(drop)?;
+                    let connection = admission.register(peer);
+                    connections.borrow_mut().insert(connection.id, Arc::clone(&connection));
+                    let _registered = Registration { connection: &connection, connections: &connections };
+                    tokio::select! {
+                        biased;
+                        () = connection.aborted() => {}
+                        served = converse(&*http, &handler, &connections, &connection, socket, limits) => {
+                            if let Err(error) = served {
+                                log::debug!("a connection ended: {error}");
+                            }
+                        }
+                    }
                     Ok::<_, ()>(())
                 }
             }))
@@ -104,43 +124,70 @@ pub fn service(
     })
 }
 
+/// Unregisters a connection when its task ends, even by a panic.
+struct Registration<'a> {
+    connection: &'a Connection,
+    connections: &'a Connections,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.connections.borrow_mut().remove(&self.connection.id);
+        self.connection.release();
+    }
+}
+
 /// Serves one connection to its end.
 async fn converse<H>(
     http: &H,
     handler: &Rc<Handler>,
     connections: &Connections,
+    connection: &Arc<Connection>,
     socket: TcpStream,
     limits: Limits,
-) where
+) -> Result<(), DispatchError>
+where
     H: Service<(Socket, Option<SocketAddr>), Response = (), Error = DispatchError>,
 {
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&socket, UNREAD_MS) {
-        log::debug!("a connection keeps the system's own patience: {error}");
+    if let Err(error) = configure(&socket) {
+        log::debug!("cannot set the TCP options of a connection: {error}");
     }
-    let _ = socket.set_nodelay(true);
-    let Ok(second) = socket.as_fd().try_clone_to_owned() else { return };
-    // No other connection gets this number before the second handle is closed.
-    let (peer, number) = (socket.peer_addr().ok(), second.as_raw_fd());
-    let connection = HttpConnection { socket: second, busy: Cell::new(false), used: Cell::new(true) };
-    connections.borrow_mut().insert(number, Rc::new(connection));
-    let served = match Box::pin(open(&handler.node, socket, limits)).await {
-        Ok((stream, true)) => http.call((Socket { stream, number, peer }, peer)).await,
-        Ok((stream, false)) => {
-            connections.borrow_mut().remove(&number);
-            return Box::pin(redis::converse(Rc::clone(handler), Socket { stream, number, peer })).await;
-        }
-        Err(error) => Err(error.into()),
+    // Needs no waker of its own: closing the input wakes this task.
+    let input_closed =
+        poll_fn(|_| if connection.is_input_closed() { Poll::Ready(()) } else { Poll::Pending });
+    let (stream, speaks_http) = tokio::select! {
+        biased;
+        opened = Box::pin(open(&handler.node, connection, socket, limits)) => opened?,
+        () = input_closed => return Ok(()),
     };
-    if let Err(error) = served {
-        log::debug!("a connection ended: {error}");
+    let socket = Socket::new(stream, Arc::clone(connection), speaks_http);
+    if speaks_http {
+        return http.call((socket, Some(connection.address))).await;
     }
-    connections.borrow_mut().remove(&number);
+    connections.borrow_mut().remove(&connection.id);
+    Box::pin(redis::converse(Rc::clone(handler), socket)).await;
+    Ok(())
+}
+
+/// Disables Nagle's algorithm and makes the kernel detect peers that vanish, with or without data in flight.
+fn configure(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    Ok(sockopt::set_tcp_user_timeout(socket, UNREAD_MS)?)
 }
 
 /// Shakes hands where the node speaks TLS, and looks at the first bytes, which are left there: true if they are HTTP.
-async fn open(node: &Node, mut tcp: TcpStream, limits: Limits) -> io::Result<(Pin<Box<dyn Duplex>>, bool)> {
+async fn open(
+    node: &Node,
+    connection: &Connection,
+    mut tcp: TcpStream,
+    limits: Limits,
+) -> io::Result<(Pin<Box<dyn Duplex>>, bool)> {
     let mut first = [0; 32];
     let count = tcp.peek(&mut first).await?;
+    connection.charge(BUFFER_OVERHEAD);
     let why = match (&node.tls, first[0] == TLS_HANDSHAKE) {
         (None, false) => return Ok((Box::pin(tcp), is_http(&first[..count]))),
         (Some(tls), true) => {
@@ -171,11 +218,7 @@ async fn end_idle(node: Arc<Node>, connections: Rc<Connections>, idle: Duration)
             sleep(GRACE).await;
         }
         for connection in connections.borrow().values() {
-            let used = connection.used.replace(false) && !stops;
-            if !used && !connection.busy.get() {
-                // It fails only where the client has gone.
-                let _ = rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Read);
-            }
+            connection.close_if_idle(stops);
         }
     }
 }
@@ -186,14 +229,6 @@ async fn keep_a_thread() {
     loop {
         let _ = spawn_blocking(|| ()).await;
         sleep(Duration::from_secs(5)).await;
-    }
-}
-
-impl HttpConnection {
-    /// Notes whether a request is under way.
-    pub fn set_busy(&self, busy: bool) {
-        self.busy.set(busy);
-        self.used.set(true);
     }
 }
 

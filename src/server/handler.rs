@@ -1,20 +1,21 @@
 //! One handler for every HTTP request: it guards, finds the endpoint, answers, counts. A plain read of our own key is answered here
 //! and now; everything else goes on in a boxed future, so that the hot path carries no more than it needs.
 
+use super::admission::{Caller, Connection};
+use super::body::Budget;
 use super::error;
-use super::front::HttpConnection;
 use super::guard::check_browser;
 use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, check_protocol};
-use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER};
+use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER, QUOTA};
 use super::respond;
 use super::route::{self, Access, Call, Endpoint};
 use super::tokens::{Grant, TokenRole};
 use crate::error::{Error, Kind, Result};
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
-use actix_web::http::ConnectionType;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -23,6 +24,11 @@ use std::time::{Duration, Instant};
 
 /// Every request ends within ten seconds of the last byte of its body; this leaves time to say so.
 const LIMIT: Duration = Duration::from_millis(9000);
+
+/// A connection without a slot is closed after one response. This limits the requests pipelined behind it.
+const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
+/// Paths that monitoring and `catstore status` need. They are answered even if all client slots are taken.
+const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
 
 /// What one thread serves with.
 pub struct Handler {
@@ -58,6 +64,16 @@ impl<'a> Context<'a> {
     /// The body, as it comes; empty the second time.
     pub fn take_payload(&self) -> Payload {
         self.payload.replace(Payload::None)
+    }
+
+    /// The token that this request's memory is charged to, if it has a quota.
+    pub fn quota_id(&self) -> Option<u64> {
+        quota_id(self.request, &self.grant)
+    }
+
+    /// The part of the budget for request bodies that this request may use.
+    pub fn body_budget(&self) -> Arc<Budget> {
+        self.node.budget.for_token(self.quota_id())
     }
 
     /// The bytes of a header.
@@ -106,9 +122,18 @@ impl Handler {
         let (began, node) = (Instant::now(), &self.node);
         let (request, payload) = request.into_parts();
         let under_way = UnderWay::begin(&node.metrics.in_flight);
-        let connection = request.conn_data::<Rc<HttpConnection>>().cloned();
+        let connection = request.conn_data::<Arc<Connection>>();
+        if let Some(connection) = connection.filter(|connection| !connection.is_admitted())
+            && connection.count_request_without_slot() > MAX_REQUESTS_WITHOUT_SLOT
+        {
+            connection.abort();
+            // The connection's task drops this future.
+            return std::future::pending().await;
+        }
         connection.iter().for_each(|connection| connection.set_busy(true));
-        let (endpoint, response, owner) = match self.admit(&request) {
+        let admitted = self.admit(&request);
+        let quota = admitted.as_ref().ok().and_then(|(_, _, grant)| quota_id(&request, grant));
+        let (endpoint, response, owner) = match admitted {
             Ok((endpoint, rest, grant)) => match self.at_once(&request, endpoint, rest, &grant) {
                 Some(response) => (endpoint, Ok(response), None),
                 None => {
@@ -119,7 +144,7 @@ impl Handler {
             Err(refused) => (&route::OTHER, Err(refused), None),
         };
         let response = response.unwrap_or_else(|error| error::respond(&error));
-        let mut response = respond::hold(response, &node.answers, endpoint.changes());
+        let mut response = respond::hold(response, &node.answers.for_token(quota), endpoint.changes());
         respond::secure(&mut response, endpoint.style());
         let headers = response.headers_mut();
         if request.headers().contains_key(CLUSTER)
@@ -131,8 +156,10 @@ impl Handler {
         if let Some(owner) = owner {
             headers.insert(OWNER, owner);
         }
+        let may_stay = response.status() != StatusCode::UNAUTHORIZED
+            && connection.is_none_or(|connection| connection.is_admitted());
         // A client that offers to speak another protocol hears that the connection ends behind the answer.
-        if *node.stopping.borrow() || request.head().upgrade() {
+        if !may_stay || *node.stopping.borrow() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         // A request counts where it came in.
@@ -153,6 +180,7 @@ impl Handler {
                 self.node.failed_logins.record("HTTP", request.peer_addr());
             }
         })?;
+        take_slot(request, &grant)?;
         bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {
             // While it starts, what it will serve may be of another cluster.
@@ -203,4 +231,27 @@ impl Handler {
         let whole = record.as_ref().is_none_or(|record| record.meta.parts.is_none());
         whole.then(|| respond::found(record, &key, request, endpoint.style()))
     }
+}
+
+/// Admits the connection of an authenticated request.
+///
+/// # Errors
+///
+/// [`Kind::Overloaded`] if no slot is left, unless the request must be served without one.
+fn take_slot(request: &HttpRequest, grant: &Grant) -> Result<()> {
+    let connection = request.conn_data::<Arc<Connection>>();
+    let Some(connection) = connection.filter(|connection| !connection.is_admitted()) else { return Ok(()) };
+    let from_node = grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL);
+    let caller = match (from_node, request.headers().contains_key(FORWARDED)) {
+        (true, true) => Caller::Forwarder,
+        (true, false) => Caller::Peer,
+        (false, _) => Caller::Client(grant.quota_id),
+    };
+    let essential = matches!(caller, Caller::Peer) || MONITORING_PATHS.contains(&request.path());
+    connection.admit(caller).or_else(|error| if essential { Ok(()) } else { Err(error) })
+}
+
+/// The token that a request's memory is charged to. Nodes forward with an admin token and name the client's.
+fn quota_id(request: &HttpRequest, grant: &Grant) -> Option<u64> {
+    grant.quota_id.or_else(|| request.headers().get(QUOTA)?.to_str().ok()?.parse().ok())
 }

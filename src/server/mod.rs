@@ -18,6 +18,7 @@
 //!
 //! Left out: what commands mean (`replica`), who owns what (`cluster`), the command line (`cmd`).
 
+mod admission;
 pub mod batch;
 mod body;
 mod error;

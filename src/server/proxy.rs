@@ -68,6 +68,8 @@ pub const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
 /// `Catstore-Owner`, in answers between nodes: the slot that the group of the answering worker does not own, and the group
 /// that it gave it to, if it knows: `SLOT` or `SLOT:GROUP`.
 pub const OWNER: HeaderName = HeaderName::from_static("catstore-owner");
+/// `Catstore-Quota`, in forwarded requests: the id of the client's token, if that has a memory quota.
+pub const QUOTA: HeaderName = HeaderName::from_static("catstore-quota");
 /// `Catstore-Node`: the address in its cluster of the node that a request is about.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 
@@ -426,6 +428,9 @@ impl<'a> Proxy<'a> {
         }
         if let Some(authorization) = authorization {
             headers.insert(AUTHORIZATION, authorization);
+        }
+        if let Some(quota) = context.quota_id() {
+            headers.insert(QUOTA, HeaderValue::from(quota));
         }
         headers.insert(PROTOCOL, HeaderValue::from_static(PROTOCOL_VERSION));
         headers.insert(CLUSTER, cluster.clone());

@@ -210,9 +210,9 @@ pub fn hold(response: HttpResponse, budget: &Arc<Budget>, done: bool) -> HttpRes
         Err(body) => return head.set_body(body),
     };
     let (mut lease, length) = (budget.lease(), bytes.len());
-    if let Err(full) = lease.grow(length)
-        && !done
-    {
+    if done {
+        lease.grow_unchecked(length);
+    } else if let Err(full) = lease.grow(length) {
         return error::respond(&full);
     }
     let pieces = std::iter::from_fn(move || {
@@ -264,7 +264,8 @@ pub async fn in_parts(
         return Ok(response);
     }
     let length = left.end - left.start;
-    let (parts, key, budget) = (Arc::new(parts), shown(key), context.node.answers.clone());
+    let (parts, key, budget) =
+        (Arc::new(parts), shown(key), context.node.answers.for_token(context.quota_id()));
     let mut download = ValueStream { parts, key, budget, left, part: None, next_part: None };
     let first = stream::iter(download.next().await?.map(Ok::<_, io::Error>));
     let rest = stream::try_unfold(download, |mut download| async move {

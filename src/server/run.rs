@@ -6,6 +6,7 @@
 //! dropped), then the replica is closed, all within five seconds. A listening socket that is closed resets the connections that wait in
 //! it: so they are taken out to the last and told that nothing was done, instead of being left to wonder.
 
+use super::admission::Admission;
 use super::front::{self, Limits};
 use super::guard::host_of;
 use super::node::{Event, Node};
@@ -45,8 +46,10 @@ const PAUSE: Duration = Duration::from_millis(10);
 const QUIET: u32 = 10;
 /// How often the main thread looks after the replica, and whether tokens or the certificate were replaced.
 const LOOK: Duration = Duration::from_millis(100);
-/// So many connections a node holds at most.
+/// The maximum number of client connections.
 const CONNECTIONS: usize = 50_000;
+/// Connections that are accepted beyond the capacity. Each of them causes an eviction.
+const ACCEPT_HEADROOM: usize = 8;
 
 /// A server that runs.
 pub struct Serving {
@@ -200,19 +203,24 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     let port = port.map_or(options.port, |address| address.port());
     let threads = options.threads.or_else(|| thread::available_parallelism().ok().map(Into::into));
     let threads = threads.unwrap_or(2).max(1);
+    let auth_timeout = node.guard.tokens.is_some().then(|| limits.auth_timeout());
+    let admission = Arc::new(Admission::new(most_connections(open_files()), auth_timeout));
     let mut server = Server::build()
         .workers(threads)
-        .max_concurrent_connections((most_connections(open_files()) / threads).max(1))
+        .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
         .disable_signals();
     for listener in &listeners {
         let (node, listener) = (Arc::clone(node), listener.try_clone().map_err(failed)?);
-        let service = move || front::service(Arc::clone(&node), limits);
+        let admission = Arc::clone(&admission);
+        let service = move || front::service(Arc::clone(&node), Arc::clone(&admission), limits);
         server = server.listen("http", listener, service).map_err(failed)?;
     }
     let (server, node) = (server.run(), Arc::clone(node));
     let handle = server.handle();
     let thread = spawn("http", move || {
-        if let Err(error) = System::new().block_on(server) {
+        let system = System::new();
+        system.runtime().spawn(admission.enforce());
+        if let Err(error) = system.block_on(server) {
             log::error!("the HTTP server: {error}");
         }
         let _ = node.events.send(Event::ServerEnded);
@@ -253,9 +261,8 @@ fn listen_for_signals(node: &Node) -> Result<()> {
     spawn("signals", listen).map(drop)
 }
 
-/// How many connections a node holds that may open so many files: a third as many. A
-/// connection has two handles; the others are for requests that it sends on, each with a connection of its own, and for what the store
-/// opens.
+/// The number of client slots for a limit of open files: a third of it. Reserved slots take another sixth. The
+/// other half is for the store and for outgoing connections.
 fn most_connections(files: Option<u64>) -> usize {
     let third = files.and_then(|files| usize::try_from(files / 3).ok());
     third.map_or(CONNECTIONS, |third| third.min(CONNECTIONS))

@@ -1,5 +1,6 @@
 //! An accepted connection, plain or under TLS, and the certificate that a node shows. A node speaks one of the two, never both.
 
+use super::admission::Connection;
 use crate::error::{Error, Kind, Result};
 use crate::reload::Reloadable;
 use crate::tls::{Authorities, provider, refusal};
@@ -9,8 +10,6 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::RawFd;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -114,19 +113,37 @@ impl<T: AsyncRead + AsyncWrite> Duplex for T {}
 
 /// What HTTP and the Redis protocol read and write. What is written has left only once it is flushed.
 pub struct Socket {
-    pub stream: Pin<Box<dyn Duplex>>,
-    /// By which the front knows the connection.
-    pub number: RawFd,
-    /// The client's address.
-    pub peer: Option<SocketAddr>,
+    stream: Pin<Box<dyn Duplex>>,
+    pub connection: Arc<Connection>,
+    /// Whether reading pauses while the client is not accepting output.
+    backpressure: bool,
+    write_blocked: bool,
+}
+
+impl Socket {
+    /// HTTP needs `backpressure`: actix buffers any number of pipelined responses that have no body. The Redis
+    /// protocol must keep reading, and limits its own output.
+    pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<Connection>, backpressure: bool) -> Socket {
+        Socket { stream, connection, backpressure, write_blocked: false }
+    }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context, to: &mut ReadBuf) -> Poll<io::Result<()>> {
+        if self.write_blocked {
+            // `poll_write` wakes the task when output flows again.
+            return Poll::Pending;
+        }
+        let before = to.filled().len();
         match self.stream.as_mut().poll_read(cx, to) {
-            // An end without TLS' close_notify, as the front makes it, must not break off the answers that are under way. Both
+            // An end without TLS' close_notify must not break off the answers that are under way. Both
             // protocols notice by themselves when a request was cut.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            Poll::Pending if self.connection.is_input_closed() => Poll::Ready(Ok(())),
+            Poll::Ready(Ok(())) => {
+                self.connection.charge(to.filled().len() - before);
+                Poll::Ready(Ok(()))
+            }
             read => read,
         }
     }
@@ -134,7 +151,12 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.stream.as_mut().poll_write(cx, bytes)
+        let written = self.stream.as_mut().poll_write(cx, bytes);
+        if self.write_blocked && written.is_ready() {
+            cx.waker().wake_by_ref();
+        }
+        self.write_blocked = self.backpressure && written.is_pending();
+        written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {

@@ -37,12 +37,14 @@ pub struct Grant {
     pub role: TokenRole,
     /// Only keys that begin with this.
     prefix: Bytes,
+    /// Identifies a read or write token in per-token limits. Admin tokens have no such limits.
+    pub quota_id: Option<u64>,
 }
 
 impl Grant {
     /// Where a node asks for no token.
     pub const fn all() -> Grant {
-        Grant { role: TokenRole::Admin, prefix: Bytes::new() }
+        Grant { role: TokenRole::Admin, prefix: Bytes::new(), quota_id: None }
     }
 
     /// Errors: `Forbidden`.
@@ -171,7 +173,10 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<(&str, Grant), &'st
         return Err("a token is printable ASCII, is not the name of a role, and does not start with `#`");
     }
     let prefix = decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
-    Ok((token, Grant { role, prefix: prefix.into() }))
+    let digest = blake3::hash(token.as_bytes());
+    let quota_id = digest.as_bytes().first_chunk().filter(|_| role < TokenRole::Admin);
+    let quota_id = quota_id.copied().map(u64::from_le_bytes);
+    Ok((token, Grant { role, prefix: prefix.into(), quota_id }))
 }
 
 fn is_token(word: &str) -> bool {
@@ -201,7 +206,8 @@ pub(super) mod tests {
         let tokens =
             Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w").unwrap();
         assert_eq!(tokens.own, "first");
-        assert_eq!(tokens.grant(b"r"), Some(Grant { role: TokenRole::Read, prefix: "a b/".into() }));
+        let read = tokens.grant(b"r").unwrap();
+        assert_eq!((read.role, &read.prefix[..]), (TokenRole::Read, &b"a b/"[..]));
         assert_eq!(tokens.grant(b"second"), Some(Grant::all()));
         assert_eq!(tokens.grant(b"read"), None);
     }

@@ -48,7 +48,7 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
     let limit = context.node.as_worker().map_or(MOST_BYTES, |worker| worker.max_value);
     check_value(body.announced.unwrap_or(0), limit)?;
     let first = body.announced.map_or(SHORT, |length| length.min(SHORT as u64) as usize);
-    let mut room = context.node.budget.lease();
+    let mut room = context.body_budget().lease();
     room.grow(first)?;
     let mut part = Vec::with_capacity(first);
     body.fill(&mut part, SHORT).await?;
@@ -65,7 +65,7 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
         if first.is_none() && body.is_over().await? {
             return Ok(None);
         }
-        let (mut part, mut room) = first.unwrap_or_else(|| (Vec::new(), context.node.budget.lease()));
+        let (mut part, mut room) = first.unwrap_or_else(|| (Vec::new(), context.body_budget().lease()));
         if part.is_empty() {
             room.grow_later(PART).await?;
             body.fill(&mut part, PART).await?;

@@ -18,6 +18,7 @@ mod clear;
 mod clones;
 mod close_and_open;
 mod command_line;
+mod connection_limits;
 mod cross_site_requests;
 mod cut_off_leader;
 mod damage;

@@ -9,6 +9,7 @@ use super::{RespSession, Silent, scripts};
 use crate::cluster::slots::{SLOTS, slot};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::replica::wall_clock;
+use crate::server::admission::Caller;
 use crate::server::metrics::resident;
 use std::sync::atomic::Ordering;
 
@@ -32,7 +33,11 @@ pub(super) fn ping(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult
 
 pub(super) fn reset(session: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
     let out = std::mem::take(&mut session.out);
-    *session = RespSession { id: session.id, out, ..RespSession::new(session.handler.clone(), session.peer) };
+    *session = RespSession {
+        id: session.id,
+        out,
+        ..RespSession::new(session.handler.clone(), session.connection.clone())
+    };
     Ok(RespValue::Simple("RESET"))
 }
 
@@ -65,9 +70,14 @@ pub(super) fn auth(session: &mut RespSession, request: &RespRequest<'_>) -> Resp
 fn log_in(session: &mut RespSession, password: &[u8]) -> RespResult {
     let grant = session.handler.node.guard.grant(password);
     if grant.is_none() {
-        session.handler.node.failed_logins.record("Redis", session.peer);
+        session.handler.node.failed_logins.record("Redis", Some(session.connection.address));
     }
-    session.grant = Some(grant.ok_or("WRONGPASS invalid username-password pair or user is disabled.")?);
+    let grant = grant.ok_or("WRONGPASS invalid username-password pair or user is disabled.")?;
+    if let Err(full) = session.connection.admit(Caller::Client(grant.quota_id)) {
+        session.closing = true;
+        return Err(format!("ERR {full}").into());
+    }
+    session.grant = Some(grant);
     session.token = password.to_vec();
     Ok(OK)
 }

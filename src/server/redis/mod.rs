@@ -15,6 +15,7 @@
 //! What a client asks at once is one unit of work: the operations of all its commands go to their groups together, and are
 //! answered in order. `MULTI` is the same, but that nothing may come in between.
 
+use super::admission::{Caller, Connection};
 use super::body::BudgetShare;
 use super::handler::{Context, Handler};
 use super::operate::{too_many_bytes, too_many_keys};
@@ -31,9 +32,9 @@ use information::RespResult;
 use parser::{Parser, Words};
 use pipeline::Pipeline;
 use reply::{OK, RespValue};
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use strings::{RespError, RespRequest, database_of, printable, wrong_number};
@@ -62,6 +63,9 @@ const ROOM: usize = 1024;
 /// How long half a request may make no progress, and how long a client has for its last answers.
 const SILENCE: Duration = Duration::from_secs(30);
 const FAREWELL: Duration = Duration::from_secs(2);
+/// Bytes of requests and replies that a connection may exchange before it authenticates. At most [`SMALL`], so
+/// that such a connection never takes memory from the shared budget.
+const MAX_UNAUTHENTICATED_BYTES: usize = SMALL;
 const NO_AUTH: RespError = RespError::Borrowed("NOAUTH Authentication required.");
 
 /// Which answers a client does without (`CLIENT REPLY`).
@@ -76,10 +80,9 @@ enum Silent {
 /// A client's connection.
 struct RespSession {
     handler: Rc<Handler>,
+    connection: Arc<Connection>,
     /// Requests between nodes are made as if they came from one with this head.
     head: HttpRequest,
-    /// The client's address.
-    peer: Option<SocketAddr>,
     id: i64,
     name: Bytes,
     database: u8,
@@ -99,9 +102,13 @@ struct RespSession {
 
 /// Serves a connection until it ends.
 pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
-    let node = std::sync::Arc::clone(&handler.node);
-
-    let (mut session, mut parser) = (RespSession::new(handler, socket.peer), Parser::default());
+    let (node, connection) = (Arc::clone(&handler.node), Arc::clone(&socket.connection));
+    let (mut session, mut parser) = (RespSession::new(handler, Arc::clone(&connection)), Parser::default());
+    // If the node requires a token, `AUTH` takes the slot.
+    if session.grant.is_some() && connection.admit(Caller::Client(None)).is_err() {
+        session.fail("ERR max number of clients reached");
+    }
+    let mut unauthenticated_bytes = 0;
     let (mut stopping, mut stopped) = (node.stopping.subscribe(), false);
     let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
     let (mut input, mut output) = tokio::io::split(socket);
@@ -110,20 +117,41 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
     loop {
         session.work(&mut parser).await;
         let unsent = session.out.len() - sent;
+        if session.grant.is_none() && !session.closing {
+            // `RESET` or a revoked token ends the authentication.
+            if connection.is_admitted() {
+                connection.demote();
+                unauthenticated_bytes = 0;
+            }
+            if unauthenticated_bytes + unsent + parser.buffer.len() > MAX_UNAUTHENTICATED_BYTES {
+                session.fail("NOAUTH too much traffic before authentication; send AUTH first");
+            }
+        }
+        let held = parser.buffer.len() + unsent + session.transaction.bytes();
+        if held <= SMALL {
+            // An idle connection must not keep the allocation of its last large request.
+            if lease.take().is_some() {
+                parser.buffer = parser.buffer[..].into();
+            }
+        } else {
+            let quota_id = session.grant.as_ref().and_then(|grant| grant.quota_id);
+            if lease.get_or_insert_with(|| node.budget.for_token(quota_id).lease()).grow_to(held).is_err() {
+                session.fail("TRYAGAIN too many bytes are under way to or from this node");
+                // The budget does not cover these buffers, so they cannot wait for the client to read.
+                let _ = output.write_all(&session.out[sent..]).now_or_never();
+                let _ = output.shutdown().now_or_never();
+                return;
+            }
+        }
         if session.closing || stopped || unsent > TOO_MUCH {
             let rest = output.write_all(&session.out[sent..]);
             let _ = tokio::time::timeout(FAREWELL, rest).await;
             let _ = tokio::time::timeout(FAREWELL, output.shutdown()).await;
             return;
         }
-        let held = parser.buffer.len() + unsent + session.transaction.bytes();
-        if held <= SMALL {
-            lease = None;
-        } else if lease.get_or_insert_with(|| node.budget.lease()).grow_to(held).is_err() {
-            session.fail("TRYAGAIN too many bytes are under way to or from this node");
-            continue;
-        }
         parser.buffer.reserve(if parser.buffer.is_empty() { ROOM } else { SMALL });
+        // Small reads keep the replies to an unauthenticated pipeline small.
+        let mut limited = (&mut input).take(if session.grant.is_some() { u64::MAX } else { ROOM as u64 });
         // TLS keeps back what the socket does not take at once.
         let rest = &session.out[sent..];
         let send = async {
@@ -132,18 +160,21 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
         tokio::select! {
             biased;
             wrote = send, if unsent > 0 || !flushed => match wrote {
-                Ok(count) if count > 0 || unsent == 0 => (sent, flushed) = (sent + count, count == 0),
+                Ok(count) if count > 0 || unsent == 0 => {
+                    (sent, flushed) = (sent + count, count == 0);
+                    unauthenticated_bytes += count;
+                }
                 _ => return,
             },
-            read = input.read_buf(&mut parser.buffer) => match read {
+            read = limited.read_buf(&mut parser.buffer) => match read {
                 // It may still read what it asked for.
                 Ok(0) => session.closing = true,
-                Ok(_) => {}
+                Ok(count) => unauthenticated_bytes += count,
                 Err(_) => return,
             },
             // What has arrived until now is answered.
             _ = &mut stop => {
-                let _ = input.read_buf(&mut parser.buffer).now_or_never();
+                let _ = limited.read_buf(&mut parser.buffer).now_or_never();
                 stopped = true;
             }
             // A timer is set only where this is waited for.
@@ -159,14 +190,14 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
 }
 
 impl RespSession {
-    fn new(handler: Rc<Handler>, peer: Option<SocketAddr>) -> RespSession {
+    fn new(handler: Rc<Handler>, connection: Arc<Connection>) -> RespSession {
         RespSession {
             head: TestRequest::default().to_http_request(),
             id: handler.node.metrics.sessions.fetch_add(1, Ordering::Relaxed) as i64 + 1,
             token: Vec::new(),
             grant: handler.node.guard.grant(b""),
             handler,
-            peer,
+            connection,
             name: Bytes::new(),
             database: 0,
             resp3: false,

@@ -1,0 +1,365 @@
+//! Admission control: which connections a node keeps when connection slots or memory run short.
+//!
+//! A new connection is *pending*. Its first authenticated request *admits* it (without a token file, every
+//! request is authenticated). An admitted connection owns a slot and is never closed to make room.
+//!
+//! Clients can take only part of the slots. The rest is reserved for forwarded requests, for Raft and
+//! heartbeats, and for pending connections, so the node can always read one more request and find out who
+//! sent it. Health checks are answered without a slot.
+//!
+//! Pending connections are closed when they miss the authentication deadline, and evicted when there are too
+//! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
+//! that reconnects in a loop mainly displaces itself.
+
+use super::node::lock;
+use crate::error::{Error, Kind, Result};
+use crate::system::budget;
+use futures_util::task::AtomicWaker;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::future::poll_fn;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Memory for all pending connections together, on a machine with plenty of it.
+const PENDING_MEMORY: usize = 128 << 20;
+/// The most that one pending connection is charged. Neither protocol buffers more before authentication.
+const MAX_PENDING_CHARGE: usize = 256 << 10;
+/// A pending connection is not evicted before it has had this long to send its first request. New connections
+/// wait in the listen backlog meanwhile.
+const EVICTION_GRACE: Duration = Duration::from_millis(100);
+/// How often authentication deadlines are checked.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between two warnings about the limits.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A read or write token may hold this many slots for each one that is still free: 7/8 of them if it is alone.
+const TOKEN_SLOT_RATIO: usize = 7;
+
+/// Who asks for a slot.
+#[derive(Debug, Clone, Copy)]
+pub enum Caller {
+    /// A client, with the id of its token unless that is an admin token.
+    Client(Option<u64>),
+    /// Another node that forwards a client's request.
+    Forwarder,
+    /// Another node that sends Raft messages, heartbeats or snapshots.
+    Peer,
+}
+
+/// The connections of one node.
+pub struct Admission {
+    client_slots: usize,
+    /// How long a connection may stay pending; `None` if the node requires no token.
+    auth_timeout: Option<Duration>,
+    next_id: AtomicU64,
+    table: Mutex<Table>,
+    /// Wakes [`Admission::enforce`].
+    over_limit: Notify,
+}
+
+#[derive(Default)]
+struct Table {
+    /// Every connection that is open and has not been evicted.
+    entries: HashMap<u64, (Arc<Connection>, State)>,
+    /// Pending connections by source, oldest first. No set is empty.
+    pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
+    pending_bytes: usize,
+    admitted: usize,
+    admitted_by_token: HashMap<u64, usize>,
+    warned: Option<Instant>,
+}
+
+enum State {
+    Pending { since: Instant, bytes: usize },
+    Admitted { token: Option<u64> },
+}
+
+/// One accepted connection, shared by the task that serves it and those that may end it.
+pub struct Connection {
+    pub id: u64,
+    /// The client's address.
+    pub address: SocketAddr,
+    source: IpAddr,
+    admission: Arc<Admission>,
+    admitted: AtomicBool,
+    requests_without_slot: AtomicU32,
+    /// Whether an HTTP request is in flight.
+    busy: AtomicBool,
+    /// Whether there was an HTTP request since the last idle check.
+    used: AtomicBool,
+    input_closed: AtomicBool,
+    aborted: AtomicBool,
+    /// The task that serves the connection; registered by [`Connection::aborted`].
+    task: AtomicWaker,
+}
+
+impl Admission {
+    pub fn new(client_slots: usize, auth_timeout: Option<Duration>) -> Admission {
+        Admission {
+            client_slots,
+            auth_timeout,
+            next_id: AtomicU64::default(),
+            table: Mutex::default(),
+            over_limit: Notify::new(),
+        }
+    }
+
+    /// The number of open connections above which pending ones are evicted.
+    pub fn capacity(&self) -> usize {
+        self.client_slots * 3 / 2
+    }
+
+    /// `caller` is admitted while fewer connections than this are.
+    fn slots_for(&self, caller: Caller) -> usize {
+        match caller {
+            Caller::Client(_) => self.client_slots,
+            Caller::Forwarder => self.client_slots * 12 / 10,
+            Caller::Peer => self.client_slots * 13 / 10,
+        }
+    }
+
+    /// Registers a new connection as pending. The caller must call [`Connection::release`] when it ends.
+    pub fn register(self: &Arc<Admission>, address: SocketAddr) -> Arc<Connection> {
+        let connection = Arc::new(Connection {
+            id: self.next_id.fetch_add(1, Relaxed),
+            address,
+            source: source_of(address.ip()),
+            admission: Arc::clone(self),
+            admitted: AtomicBool::new(false),
+            requests_without_slot: AtomicU32::new(0),
+            busy: AtomicBool::new(false),
+            used: AtomicBool::new(true),
+            input_closed: AtomicBool::new(false),
+            aborted: AtomicBool::new(false),
+            task: AtomicWaker::new(),
+        });
+        let mut table = lock(&self.table);
+        table.insert_pending(Arc::clone(&connection));
+        self.notify_if_over_limit(&table);
+        connection
+    }
+
+    /// Closes pending connections that are overdue or over the limits. Never returns.
+    pub async fn enforce(self: Arc<Admission>) {
+        let mut next_expiry = Instant::now();
+        loop {
+            let now = Instant::now();
+            if now >= next_expiry {
+                self.expire(now);
+                next_expiry = now + EXPIRY_INTERVAL;
+            }
+            let wake_at = self.evict(now).map_or(next_expiry, |retry| retry.min(next_expiry));
+            let _ = tokio::time::timeout_at(wake_at.into(), self.over_limit.notified()).await;
+        }
+    }
+
+    fn expire(&self, now: Instant) {
+        let Some(timeout) = self.auth_timeout else { return };
+        let mut table = lock(&self.table);
+        let queues = table.pending.values();
+        let overdue = queues.flat_map(|queue| queue.iter().take_while(|(since, _)| *since + timeout <= now));
+        for id in overdue.map(|(_, id)| *id).collect::<Vec<_>>() {
+            table.abort(id);
+        }
+    }
+
+    /// Evicts until the limits hold. Returns when to continue if the next victim is still too young.
+    fn evict(&self, now: Instant) -> Option<Instant> {
+        loop {
+            // Locked once per victim, so that the network threads are not kept waiting.
+            let mut table = lock(&self.table);
+            if !self.is_over_limit(&table) {
+                return None;
+            }
+            let longest = table.pending.values().max_by_key(|queue| (queue.len(), Reverse(queue.first())));
+            let (since, id) = *longest?.first()?;
+            if now < since + EVICTION_GRACE {
+                return Some(since + EVICTION_GRACE);
+            }
+            table.warn("too many connections have not authenticated; closing the oldest");
+            table.abort(id);
+        }
+    }
+
+    fn is_over_limit(&self, table: &Table) -> bool {
+        table.entries.len() > self.capacity() || table.pending_bytes > budget(PENDING_MEMORY)
+    }
+
+    fn notify_if_over_limit(&self, table: &Table) {
+        if self.is_over_limit(table) {
+            self.over_limit.notify_one();
+        }
+    }
+}
+
+impl Table {
+    fn insert_pending(&mut self, connection: Arc<Connection>) {
+        let since = Instant::now();
+        self.pending.entry(connection.source).or_default().insert((since, connection.id));
+        self.entries.insert(connection.id, (connection, State::Pending { since, bytes: 0 }));
+    }
+
+    fn insert_admitted(&mut self, connection: Arc<Connection>, token: Option<u64>) {
+        self.admitted += 1;
+        if let Some(token) = token {
+            *self.admitted_by_token.entry(token).or_default() += 1;
+        }
+        connection.admitted.store(true, Relaxed);
+        self.entries.insert(connection.id, (connection, State::Admitted { token }));
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Arc<Connection>> {
+        let (connection, state) = self.entries.remove(&id)?;
+        match state {
+            State::Pending { since, bytes } => {
+                self.pending_bytes -= bytes;
+                let queue = self.pending.entry(connection.source).or_default();
+                queue.remove(&(since, id));
+                if queue.is_empty() {
+                    self.pending.remove(&connection.source);
+                }
+            }
+            State::Admitted { token } => {
+                self.admitted -= 1;
+                if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
+                    *count -= 1;
+                }
+                connection.admitted.store(false, Relaxed);
+            }
+        }
+        Some(connection)
+    }
+
+    fn abort(&mut self, id: u64) {
+        if let Some(connection) = self.remove(id) {
+            connection.abort();
+        }
+    }
+
+    fn warn(&mut self, message: &str) {
+        if self.warned.is_none_or(|warned| warned.elapsed() > WARNING_INTERVAL) {
+            self.warned = Some(Instant::now());
+            log::warn!("{message}");
+        }
+    }
+}
+
+impl Connection {
+    /// Whether the connection owns a slot.
+    pub fn is_admitted(&self) -> bool {
+        self.admitted.load(Relaxed)
+    }
+
+    /// Takes a slot, unless the connection already has one.
+    ///
+    /// # Errors
+    ///
+    /// [`Kind::Overloaded`] if no slot is left for `caller`.
+    pub fn admit(&self, caller: Caller) -> Result<()> {
+        if self.is_admitted() {
+            return Ok(());
+        }
+        let token = if let Caller::Client(token) = caller { token } else { None };
+        let mut table = lock(&self.admission.table);
+        let free = self.admission.slots_for(caller).saturating_sub(table.admitted);
+        let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
+        if held < TOKEN_SLOT_RATIO * free
+            && let Some(connection) = table.remove(self.id)
+        {
+            table.insert_admitted(connection, token);
+            return Ok(());
+        }
+        let slots = self.admission.client_slots;
+        let detail = match free {
+            0 => format!("max number of clients reached: all {slots} connection slots are in use"),
+            _ => {
+                format!("max number of clients reached: this token holds {held} of {slots} connection slots")
+            }
+        };
+        table.warn(&detail);
+        Err(Error::new(Kind::Overloaded, detail)
+            .hint("close idle connections, or raise the node's limit of open files"))
+    }
+
+    /// Makes an admitted connection pending again because it is no longer authenticated.
+    pub fn demote(&self) {
+        if self.is_admitted() {
+            let mut table = lock(&self.admission.table);
+            if let Some(connection) = table.remove(self.id) {
+                table.insert_pending(connection);
+            }
+        }
+    }
+
+    /// Charges a pending connection for `more` bytes of buffers.
+    pub fn charge(&self, more: usize) {
+        if self.is_admitted() {
+            return;
+        }
+        let mut table = lock(&self.admission.table);
+        if let Some((_, State::Pending { bytes, .. })) = table.entries.get_mut(&self.id) {
+            let more = more.min(MAX_PENDING_CHARGE - *bytes);
+            *bytes += more;
+            table.pending_bytes += more;
+            self.admission.notify_if_over_limit(&table);
+        }
+    }
+
+    /// Counts an HTTP request that arrived while the connection had no slot. Returns how many there were.
+    pub fn count_request_without_slot(&self) -> u32 {
+        self.requests_without_slot.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Frees whatever the connection holds.
+    pub fn release(&self) {
+        lock(&self.admission.table).remove(self.id);
+    }
+
+    /// Records whether an HTTP request is in flight.
+    pub fn set_busy(&self, busy: bool) {
+        self.busy.store(busy, Relaxed);
+        self.used.store(true, Relaxed);
+    }
+
+    /// Ends the input if no request is in flight and, unless `force` is set, none arrived since the last
+    /// call. Requests that have already arrived are still answered.
+    pub fn close_if_idle(&self, force: bool) {
+        let used = self.used.swap(false, Relaxed) && !force;
+        if !used && !self.busy.load(Relaxed) {
+            self.input_closed.store(true, Relaxed);
+            self.task.wake();
+        }
+    }
+
+    /// Whether reads must report the end of the stream instead of waiting.
+    pub fn is_input_closed(&self) -> bool {
+        self.input_closed.load(Relaxed)
+    }
+
+    /// Closes the connection without sending anything more.
+    pub fn abort(&self) {
+        self.aborted.store(true, Relaxed);
+        self.task.wake();
+    }
+
+    /// Completes after [`Connection::abort`]. The task that serves the connection must poll this throughout.
+    pub async fn aborted(&self) {
+        poll_fn(|context| {
+            self.task.register(context.waker());
+            if self.aborted.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
+
+/// Treats an IPv6 /64 network as one source, because a single host can use all of its addresses.
+fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}

@@ -1,0 +1,185 @@
+//! No client can take all of a node's connections or memory, with or without a token.
+
+use crate::common::http::{connect, request};
+use crate::common::redis::{self, Redis, Value};
+use crate::common::{Cluster, Home, Node, Reply, counter, free_port, until};
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+
+const TOKENS: &str = "admin admin-token\nread greedy-token\nwrite modest-token\n";
+const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
+/// A third of the limit of open files in `start`.
+const CLIENT_SLOTS: usize = 80;
+
+/// Starts a master, and a worker that may open 240 files.
+fn start(arguments: &[&str]) -> Cluster {
+    let home = Home::new();
+    std::fs::write(home.path("here/tokens"), TOKENS).unwrap();
+    std::fs::set_permissions(home.path("here/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    let master = home.start("master", arguments);
+    let mut launch =
+        home.launch("worker", free_port(), &[&["--master", &master.address()], arguments].concat());
+    let program = std::mem::replace(&mut launch.program, "prlimit".into());
+    launch.words.splice(..0, ["--nofile=240".to_owned(), program]);
+    Cluster { worker: launch.serve(), master, home }
+}
+
+fn ask(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
+    node.ask(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body))
+}
+
+/// Opens an authenticated Redis connection, or returns the node's error.
+fn log_in(node: &Node, token: &str) -> Result<Redis, String> {
+    let mut redis = Redis::connect(node.port).unwrap();
+    match redis.ask(&format!("AUTH default {token}")).unwrap() {
+        Value::Error(error) => Err(error),
+        _ => Ok(redis),
+    }
+}
+
+/// Opens connections until the node rejects one.
+fn take_all_slots(node: &Node, token: &str) -> Vec<Redis> {
+    let mut held = Vec::new();
+    loop {
+        match log_in(node, token) {
+            Ok(redis) => held.push(redis),
+            Err(error) => {
+                assert!(error.contains("max number of clients"), "{error}");
+                return held;
+            }
+        }
+        assert!(held.len() <= CLIENT_SLOTS);
+    }
+}
+
+/// Reads until the node closes the connection, and returns the number of bytes received.
+fn read_until_closed(mut stream: TcpStream) -> usize {
+    let mut received = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut received) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the connection stayed open");
+    }
+    received.len()
+}
+
+#[test]
+fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
+    let Cluster { worker, .. } = &start(&WITH_TOKENS);
+    let mut idle = log_in(worker, "modest-token").unwrap();
+    let mut reset = log_in(worker, "modest-token").unwrap();
+    reset.ask("RESET").unwrap();
+    let slow_body = "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nha";
+    let openings = ["", "PING\r\n", "*2\r\n$4\r\nAUTH", "GET /kv/a HT", slow_body];
+    let mut waiting = vec![reset.0.into_inner()];
+    for opening in openings {
+        let mut stream = connect(worker.port).unwrap();
+        stream.write_all(opening.as_bytes()).unwrap();
+        waiting.push(stream);
+    }
+    let http = |path| request(worker.port, "GET", path, &[], None);
+    for flood in [b"a\n".to_vec(), b"HELLO\n".to_vec(), http("/kv/a"), http("/livez")] {
+        let mut stream = connect(worker.port).unwrap();
+        // The node may close the connection before everything is sent.
+        let _ = stream.write_all(&flood.repeat(50_000));
+        assert!(read_until_closed(stream) < 128 << 10, "{}", flood.escape_ascii());
+    }
+    for stream in waiting {
+        read_until_closed(stream);
+    }
+    assert_eq!(idle.ask("PING").unwrap(), Value::Simple("PONG".into()));
+}
+
+#[test]
+fn attackers_that_reconnect_do_not_lock_out_clients() {
+    const ATTACKERS: usize = 2 * CLIENT_SLOTS;
+    let Cluster { worker, .. } = &start(&WITH_TOKENS);
+    let mut idle = log_in(worker, "modest-token").unwrap();
+    let (done, evictions) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let attack = |opening: &str| {
+        while let Some(mut stream) = connect(worker.port).ok().filter(|_| !done.load(Relaxed)) {
+            let _ = stream.write_all(opening.as_bytes());
+            let _ = stream.read_to_end(&mut Vec::new());
+            evictions.fetch_add(1, Relaxed);
+        }
+    };
+    std::thread::scope(|scope| {
+        for opening in ["", "PING\r\n", "GET / HT"].into_iter().cycle().take(ATTACKERS) {
+            scope.spawn(move || attack(opening));
+        }
+        let client = scope.spawn(|| {
+            until("the attack is in full swing", || (evictions.load(Relaxed) > ATTACKERS).then_some(()));
+            for round in 0..10 {
+                worker.get("/livez").must_be(200);
+                ask(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").must_be(201);
+                log_in(worker, "modest-token").unwrap();
+            }
+            assert_eq!(idle.ask("PING").unwrap(), Value::Simple("PONG".into()));
+        });
+        let outcome = client.join();
+        done.store(true, Relaxed);
+        worker.signal(rustix::process::Signal::KILL);
+        outcome.unwrap();
+    });
+}
+
+#[test]
+fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
+    for arguments in [&WITH_TOKENS[..], &[]] {
+        let Cluster { worker, master, home } = &start(arguments);
+        let mut held = Vec::new();
+        if !arguments.is_empty() {
+            held = take_all_slots(worker, "greedy-token");
+            // One limited token cannot take them all.
+            held.push(log_in(worker, "modest-token").unwrap());
+        }
+        held.extend(take_all_slots(worker, "admin-token"));
+        assert!(held.len() > CLIENT_SLOTS - 10, "{} clients", held.len());
+        for path in ["/health", "/livez", "/readyz", "/metrics"] {
+            ask(worker, "admin-token", "GET", path, b"").must_be(200);
+        }
+        // Forwarding, a snapshot and Raft messages all need new connections to the full worker.
+        ask(master, "admin-token", "PUT", "/kv/a", b"happy").must_be(201);
+        let clone = home.worker_with(master, &[arguments, &["--clone", "0"]].concat());
+        assert_eq!(ask(&clone, "admin-token", "GET", "/kv/a", b"").must_be(200).text(), "happy");
+        ask(worker, "admin-token", "GET", "/kv/a", b"").must_be_problem(503, "overloaded");
+        for redis in &mut held {
+            assert_eq!(redis.ask("GET a").unwrap(), Value::Bulk("happy".into()));
+        }
+        drop(held);
+        until("the slots are free again", || log_in(worker, "admin-token").ok());
+    }
+}
+
+#[test]
+fn unread_replies_of_one_token_leave_memory_for_others() {
+    let Cluster { worker, .. } = &start(&WITH_TOKENS);
+    ask(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).must_be(201);
+    let metrics = || ask(worker, "admin-token", "GET", "/metrics", b"").text();
+    // Each connection asks for 15 MB; together that is well over the budget of 256 MiB.
+    let mut greedy = Vec::new();
+    for _ in 0..40 {
+        let mut redis = log_in(worker, "greedy-token").unwrap();
+        redis.send(&redis::request(&["GET", "big"]).repeat(250)).unwrap();
+        // Replies have started to arrive, or the connection was closed.
+        let _ = redis.0.get_ref().peek(&mut [0]);
+        greedy.push(redis);
+        let held = counter(&metrics(), "catstore_body_bytes_held");
+        assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
+    }
+    ask(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).must_be(201);
+}
+
+#[test]
+fn accepted_connections_have_a_keepalive_timer() {
+    let Cluster { worker, .. } = &Cluster::start();
+    let redis = log_in(worker, "any").unwrap();
+    let client_port = redis.0.get_ref().local_addr().unwrap().port();
+    let ends = [worker.port, client_port].map(|port| format!("0100007F:{port:04X}"));
+    until("the node's end of the connection has a keepalive timer", || {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        // The sixth column names the pending timer; 2 is keepalive.
+        rows.any(|row| row[1..3] == ends && row[5].starts_with("02:")).then_some(())
+    });
+}
