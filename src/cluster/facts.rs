@@ -23,7 +23,7 @@ pub struct WorkerFacts {
     pub address: String,
     /// Its data folder.
     pub data: String,
-    /// `open`, `closed` or `failed`.
+    /// `open`, `stalled`, `closed` or `failed`.
     pub state: String,
     /// `leader`, `follower`, `candidate` or `learner`; empty when it is not open.
     pub role: String,

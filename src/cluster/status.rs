@@ -64,7 +64,7 @@ pub struct MasterStatus {
     pub cluster: String,
     /// The topology's epoch.
     pub epoch: u64,
-    /// `open`, `closed` or `failed`.
+    /// `open`, `stalled`, `closed` or `failed`.
     pub state: String,
     /// Where this master serves.
     pub address: String,
@@ -111,7 +111,7 @@ pub struct MasterStatusEntry {
     pub dead: bool,
     /// For a master that is down, or may be: the command that starts it again.
     pub restart: Option<String>,
-    /// Added: `open`, `starting`, `joining`, `closed`, `failed`, or `silent` if it did not answer.
+    /// Added: `open`, `starting`, `joining`, `stalled`, `closed`, `failed`, or `silent` if it did not answer.
     pub state: Option<String>,
     /// Added: `leader`, `follower`, `candidate` or `learner`; none unless it is open.
     pub role: Option<String>,
@@ -136,6 +136,7 @@ impl WorkerStatus {
             _ if !self.alive => "is down",
             Some("open") => "is copying",
             Some("closed") => "is closed",
+            Some("stalled") => "is stalled: check its disk",
             _ => "does not serve: see its log",
         };
         format!("worker {} {what}", self.index)
@@ -152,7 +153,10 @@ impl GroupStatus {
             let facts = facts.filter_map(|member| member.facts.as_ref());
             facts.filter(|facts| facts.belongs(group.group, group.incarnation))
         };
-        let leader = leading(heard(true)).filter(|index| group.member(*index).is_some());
+        // Followers go on naming a stalled leader until they elect another, and learners do so forever.
+        let is_stalled = |index| heard(true).any(|facts| facts.index == index && facts.state == "stalled");
+        let leader =
+            leading(heard(true)).filter(|index| group.member(*index).is_some() && !is_stalled(*index));
         let newest = newest(heard(false));
         let voters = match (newest, members.as_slice()) {
             (Some(facts), _) => ascending(&facts.voters),

@@ -126,6 +126,9 @@ fn masters(status: &MasterStatus) -> String {
         if let Some(restart) = restart {
             out += &format!("master {index} does not answer\n  start it again: {restart}\n");
         }
+        if is(master, "stalled") {
+            out += &format!("master {index} is stalled: check its disk\n");
+        }
         if is(master, "closed") {
             out += &format!("master {index} is closed: catstore open --master {address}\n");
         }

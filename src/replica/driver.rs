@@ -379,6 +379,7 @@ where
         let refused = if takes { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
         let mut host = DriverHost { shared: &*self.inbox.shared, transport: &mut self.transport };
         let outputs = self.member.run(now, &mut host)?;
+        self.inbox.shared.watchdog.step_completed(self.member.core().log().syncs());
         // Before the replies leave: a follower that hears less than what was acknowledged would count as fresh.
         self.transport.set_commit(self.member.core().commit());
         if outputs.commands > 0 {

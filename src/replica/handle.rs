@@ -147,10 +147,11 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Who orders the writes.
+    /// Who orders the writes. A member whose thread is stuck cannot know.
     pub fn lead(&self) -> Lead {
         match self.shared.status().leader {
             0 => Lead::Nobody,
+            _ if self.is_thread_stuck() => Lead::Nobody,
             leader if leader == self.shared.id => Lead::Here,
             leader => index_of(leader).map_or(Lead::Nobody, Lead::There),
         }
@@ -205,6 +206,12 @@ impl<M: Machine> Replica<M> {
         *lock(&self.shared.copying)
     }
 
+    /// Whether this member is receiving a snapshot, or has not yet caught up with a leader since it was opened.
+    pub fn is_catching_up(&self) -> bool {
+        let never_current = self.shared.fresh_at.load(Ordering::Acquire) == 0;
+        !self.shared.leads() && (never_current || self.copying().is_some_and(|copy| !copy.done))
+    }
+
     /// How often the folder was opened, this time included; 0 once it is closed.
     pub fn starts(&self) -> u64 {
         lock(&self.folder).as_ref().map_or(0, |folder| folder.identity().starts)
@@ -254,12 +261,13 @@ impl<M: Machine> Replica<M> {
         lock(&self.folder).as_mut().map_or(Ok(()), Folder::confirm_start)
     }
 
-    fn own_numbers(&self) -> Numbers {
-        let status = self.shared.status();
+    /// The numbers that do not depend on the state machine.
+    pub fn own_numbers(&self) -> Numbers {
+        let (status, stalled) = (self.shared.status(), self.is_stalled());
         Numbers {
-            role: status.role.word(),
+            role: if stalled { "stalled" } else { status.role.word() },
             term: status.term,
-            leader: index_of(status.leader),
+            leader: index_of(status.leader).filter(|_| !stalled),
             incarnation: self.incarnation,
             queue: self.shared.waiting.load(Ordering::Relaxed),
             ..lock(&self.shared.numbers).clone()

@@ -113,6 +113,7 @@ pub mod topology;
 pub mod transport;
 mod verifying;
 pub mod waiting_reads;
+mod watchdog;
 
 pub use bootstrap::{
     bootstrap_master, bootstrap_worker, holds_stores, join_master, promote_worker, read_topology,

@@ -5,6 +5,7 @@ use super::digest::Digest;
 use super::inbox::Commands;
 use super::machine::Machine;
 use super::snapshot::Offer;
+use super::watchdog::Watchdog;
 use crate::cluster::migrations::SlotSet;
 use crate::cluster::view::CopyProgress;
 use crate::error::{Error, Kind, Result};
@@ -37,7 +38,7 @@ impl<M: Machine> Clone for Live<M> {
 /// Plain numbers of a replica, for facts and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Numbers {
-    /// `leader`, `follower`, `candidate` or `learner`.
+    /// `leader`, `follower`, `candidate` or `learner`; `stalled` while the replica makes no progress.
     pub role: &'static str,
     /// Raft term.
     pub term: u64,
@@ -125,6 +126,7 @@ pub struct Shared<M: Machine> {
     pub(super) copying: Mutex<Option<CopyProgress>>,
     /// The digests that were taken last, with the ids of their orders.
     pub(super) digests: Mutex<VecDeque<(u64, Digest)>>,
+    pub(super) watchdog: Watchdog,
 }
 
 impl<M: Machine> Shared<M> {
@@ -149,6 +151,7 @@ impl<M: Machine> Shared<M> {
             snapshots: Mutex::default(),
             copying: Mutex::default(),
             digests: Mutex::default(),
+            watchdog: Watchdog::new(),
         }
     }
 

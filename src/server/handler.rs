@@ -104,7 +104,9 @@ impl<'a> Context<'a> {
         if matches!(endpoint.access, Access::Read | Access::Write) {
             // A master always serves keys, by forwarding.
             self.node.as_worker().map_or(Ok(()), |worker| worker.store.replica().map(drop))?;
-        } else if let Some(address) = proxy::other_node(self) {
+        } else if !endpoint.is_public()
+            && let Some(address) = proxy::other_node(self)
+        {
             return Box::pin(proxy::relay(self, address, endpoint.changes())).await;
         }
         let query = endpoint.query(self.request.uri().query())?;
@@ -148,6 +150,7 @@ impl Handler {
         respond::secure(&mut response, endpoint.style());
         let headers = response.headers_mut();
         if request.headers().contains_key(CLUSTER)
+            && !endpoint.is_public()
             && let Some(own) = node.cluster()
         {
             headers.insert(CLUSTER, own);
@@ -172,6 +175,10 @@ impl Handler {
 
     /// Asks for the token, compares the cluster, finds the endpoint, and guards what shows values or changes something.
     fn admit<'a>(&self, request: &'a HttpRequest) -> Result<(&'static Endpoint, &'a str, Grant)> {
+        if let Some(endpoint) = route::find_public(request.method().as_str(), request.path()) {
+            // Public endpoints do not use the grant.
+            return Ok((endpoint, "", Grant::all()));
+        }
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {

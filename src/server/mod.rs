@@ -30,6 +30,7 @@ mod front_tests;
 mod group_tests;
 mod guard;
 mod handler;
+mod health;
 mod lists;
 mod master;
 mod metrics;

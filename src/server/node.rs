@@ -18,7 +18,7 @@ use super::worker::Worker;
 use crate::cluster::view::ClusterView;
 use crate::error::{Error, Kind, Result};
 use crate::replica::Folder;
-use crate::replica::handle::{Handle, Lead, Options, Replica};
+use crate::replica::handle::{Handle, Lead, Numbers, Options, Replica};
 use crate::replica::machine::Machine;
 use crate::system::budget;
 use actix_web::http::header::HeaderValue;
@@ -94,6 +94,8 @@ pub struct Node {
     pub submitting: AtomicU64,
     /// Workers that did not answer lately, and when.
     pub silent: Mutex<BTreeMap<u32, Instant>>,
+    /// When the nodes that this one forwards to were last found healthy; `None` before the probes start.
+    pub upstream_seen: Mutex<Option<Instant>>,
     /// Where the scans of Redis clients are that began here.
     pub cursors: Cursors,
     pub since: Instant,
@@ -148,6 +150,7 @@ impl Node {
             forwarding: AtomicU64::new(0),
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
+            upstream_seen: Mutex::default(),
             cursors: Cursors::default(),
             since: Instant::now(),
             stopping: watch::Sender::new(false),
@@ -293,7 +296,7 @@ pub struct Store<M: Machine> {
 
 /// What the stores of workers and masters have in common.
 pub trait Lifecycle {
-    /// The word for its mode: `starting`, `open`, `closed` or `failed`.
+    /// The word for its mode: `starting`, `open`, `stalled`, `closed` or `failed`.
     fn state(&self) -> &'static str;
     /// Opens it if it is not open; true if it was not. Blocks. Errors: `Overloaded` if somebody else opens or closes it.
     fn open(&self) -> Result<bool>;
@@ -306,6 +309,8 @@ pub trait Lifecycle {
     fn check(&self) -> Option<Error>;
     /// Errors with why this node does not serve now, if it does not.
     fn check_health(&self) -> Result<()>;
+    /// The Raft status of its replica, without key statistics; empty unless it is open.
+    fn numbers(&self) -> Numbers;
     /// Takes an envelope of another member.
     fn receive(&self, envelope: &[u8]) -> Result<()>;
     /// A chunk of a snapshot for another member.
@@ -376,6 +381,8 @@ impl<M: Machine> Store<M> {
 impl<M: Machine> Lifecycle for Store<M> {
     fn state(&self) -> &'static str {
         match self.replica().map_err(|error| error.kind()) {
+            Ok(replica) if replica.failure().is_some() => "failed",
+            Ok(replica) if replica.is_stalled() => "stalled",
             Ok(_) => "open",
             Err(Kind::NoMajority) => "starting",
             Err(Kind::Closed) => "closed",
@@ -411,6 +418,10 @@ impl<M: Machine> Lifecycle for Store<M> {
         let replica = self.replica()?;
         match replica.failure() {
             Some(failure) => Err(failure),
+            None if replica.is_stalled() => {
+                let detail = format!("this {} is stalled: its disk does not complete writes", self.role);
+                Err(Error::new(Kind::NoMajority, detail).hint("use another node, and check this node's disk"))
+            }
             None if replica.lead() == Lead::Nobody => {
                 let detail = format!("this {} knows nobody who leads its group", self.role);
                 Err(Error::new(Kind::NoMajority, detail)
@@ -418,6 +429,10 @@ impl<M: Machine> Lifecycle for Store<M> {
             }
             None => Ok(()),
         }
+    }
+
+    fn numbers(&self) -> Numbers {
+        self.replica().map(|replica| replica.own_numbers()).unwrap_or_default()
     }
 
     fn receive(&self, envelope: &[u8]) -> Result<()> {

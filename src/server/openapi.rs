@@ -54,6 +54,10 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
         "parameters": names.map(|name| component("parameters", name)).collect::<Value>(),
         "x-role": endpoint.role.word(),
     });
+    if endpoint.is_public() {
+        operation["x-role"] = "none".into();
+        operation["security"] = json!([]);
+    }
     if !matches!(endpoint.bodies.0, Shape::Empty) {
         let content = content(endpoint.bodies.0, "application/octet-stream");
         operation["requestBody"] = json!({ "required": true, "content": content });

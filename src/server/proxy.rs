@@ -261,10 +261,14 @@ impl<'a> Proxy<'a> {
             state.tried.clear();
         }
         let is_member = node.group() == Some(group);
-        if is_member && self.intent != Intent::StaleRead {
+        let is_stale_read = self.intent == Intent::StaleRead;
+        if is_member && !is_stale_read && !node.is_replica_stuck() {
             return node.route_of_member(hops);
         }
-        if is_member && let Some(own) = node.index().filter(|own| !state.tried.contains(own)) {
+        if is_member
+            && is_stale_read
+            && let Some(own) = node.index().filter(|own| !state.tried.contains(own))
+        {
             state.tried.push(own);
             if let Ok(replica) = node.worker()?.store.replica() {
                 return Ok(Route::Here(replica));

@@ -9,7 +9,7 @@ use super::openapi::{self, Shape};
 use super::params::{Query, decode, number};
 use super::tokens::TokenRole;
 use super::upload::{self, UploadRequest};
-use super::{batch, error, lists, metrics, migration, operate, peers, redis, status, values, verify};
+use super::{batch, error, health, lists, metrics, migration, operate, peers, redis, status, values, verify};
 use crate::error::{Error, Kind, Result};
 use crate::replica::reader::ListQuery;
 use Access::{Control, Look, Read, Write};
@@ -84,6 +84,8 @@ pub struct Call<'a> {
     pub style: Style,
 }
 
+/// The label of the endpoints that need no token.
+const PROBE: &str = "probe";
 const LIST: &[&str] = &["prefix", "after", "limit", "values", "consistency"];
 const FINISH: &[&str] = &["upload", "size", "checksum", "ttl"];
 const FOUND: &[u16] = &[200, 206, 304, 404, 412, 416];
@@ -185,6 +187,16 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
+    on("GET HEAD", "/livez", &[], Look, PROBE, |_| Box::pin(health::live())).does(
+        "Whether the process responds; needs no token",
+        &[200],
+        TEXT,
+    ),
+    on("GET HEAD", "/readyz", &[], Look, PROBE, |it| Box::pin(health::ready(it))).does(
+        "Whether a request to this node can succeed now; needs no token",
+        &[200],
+        TEXT,
+    ),
     on("GET HEAD", "/metrics", &[], Look, "metrics", |it| Box::pin(metrics::metrics(it))).does(
         "Counters for Prometheus",
         &[200],
@@ -207,6 +219,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     internal("POST", "/internal/operate/", Control, |it| Box::pin(operate::take(it))),
     internal("GET", "/internal/cursor/", Read, |it| Box::pin(redis::keyspace::cursor(it))),
     internal("GET", "/internal/list", Read, |it| Box::pin(list(it))),
+    internal("GET", "/internal/ready", Look, |it| Box::pin(health::ready(it))),
     internal("GET", "/internal/facts", Look, |it| Box::pin(status::facts(it))),
     internal("POST", "/internal/register", Control, |it| Box::pin(requests::register(it, false))),
     internal("POST", "/internal/register-master", Control, |it| Box::pin(requests::register(it, true))),
@@ -278,7 +291,21 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
         .hint(format!("the paths are {}", paths.join(" "))))
 }
 
+/// The endpoint of a request that needs no token, if it is one.
+pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
+    // Saves all other requests a search of the table.
+    if !path.starts_with("/livez") && !path.starts_with("/readyz") {
+        return None;
+    }
+    find(method, path).ok().map(|(endpoint, _)| endpoint).filter(|endpoint| endpoint.is_public())
+}
+
 impl Endpoint {
+    /// Whether anyone may call it. Such an endpoint reveals nothing and is never relayed to another node.
+    pub fn is_public(&self) -> bool {
+        self.label == PROBE
+    }
+
     const fn does(self, summary: &'static str, statuses: &'static [u16], bodies: (Shape, Shape)) -> Endpoint {
         Endpoint { summary, statuses, bodies, ..self }
     }

@@ -115,6 +115,8 @@ impl Node {
     pub fn route_of_member(&self, hops: u32) -> Result<Route> {
         let replica = self.worker()?.store.replica()?;
         match replica.lead() {
+            // A stuck member that is the only voter cannot have been replaced, and can still serve reads.
+            Lead::Nobody if replica.is_thread_stuck() && replica.may_read() => Ok(Route::Here(replica)),
             Lead::Here => Ok(Route::Here(replica)),
             Lead::Nobody => Ok(Route::Nobody),
             Lead::There(_) if hops >= MOST_HOPS => Err(does_not_lead()),
@@ -130,6 +132,13 @@ impl Node {
                 Ok(leader.map_or(Route::Nobody, Route::There))
             }
         }
+    }
+
+    /// Whether this worker's replica is stuck and another member may have taken over. The worker then has to
+    /// find the leader like a node outside the group.
+    pub fn is_replica_stuck(&self) -> bool {
+        let replica = self.as_worker().and_then(|worker| worker.store.replica().ok());
+        replica.is_some_and(|replica| replica.is_thread_stuck() && !replica.may_read())
     }
 
     /// The member of `group` to ask next, of those that were not `tried`: who leads, as far as is known, then voters,

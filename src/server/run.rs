@@ -11,7 +11,7 @@ use super::front::{self, Limits};
 use super::guard::host_of;
 use super::node::{Event, Node};
 use super::options::NodeOptions;
-use super::{error, spawn};
+use super::{error, health, spawn};
 use crate::error::{Error, Kind, Result};
 use crate::{stderr, system};
 use actix_web::dev::{Server, ServerHandle};
@@ -75,6 +75,7 @@ pub fn run(
         .map_err(|error| Error::new(Kind::System, "cannot start the thread log").cause(error))?;
     listen_for_signals(&node)?;
     let serving = serve(options, &node, Limits::default())?;
+    health::start_probes(&node)?;
     let (starting, port) = (Arc::clone(&node), serving.port);
     spawn("start", move || match start(&starting, port) {
         Ok(line) => {
@@ -93,6 +94,7 @@ pub fn run(
 /// Waits for the event that ends the process.
 fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
     let mut next_warning = Instant::now();
+    let mut was_stalled = false;
     loop {
         match events.recv_timeout(LOOK) {
             Ok(Event::Fatal(error)) => return Err(error),
@@ -117,6 +119,12 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
             if let Err(error) = node.check_certificate(node.address(), 30) {
                 log::warn!("30 days from now {error}");
             }
+        }
+        let stalled = node.store().state() == "stalled";
+        match (std::mem::replace(&mut was_stalled, stalled), stalled) {
+            (false, true) => log::warn!("the store is stalled: its disk does not complete writes"),
+            (true, false) => log::info!("the store is no longer stalled"),
+            _ => {}
         }
         if let Some(failure) = node.store().check() {
             log::error!("the store stopped: {failure}");

@@ -3,6 +3,7 @@
 
 use super::blocking;
 use super::handler::Context;
+use super::health;
 use super::master::requests;
 use super::node::{Node, NodeInfo, NodeRole};
 use super::proxy;
@@ -72,7 +73,7 @@ pub async fn worker(it: Call<'_>) -> Result<HttpResponse> {
     open(it.context).await?;
     let document = Described {
         facts: worker_facts(node, worker),
-        failure: node.store().check_health().err().map(|error| error.to_string()),
+        failure: health::check(node).err().map(|error| error.to_string()),
         masters: &worker.masters,
         heartbeat: worker.heartbeat.describe(),
     };
@@ -186,7 +187,7 @@ pub fn check_copy(node: &Node, address: &str) -> Result<()> {
 /// Whether this node can serve.
 pub async fn health(it: Call<'_>) -> Result<HttpResponse> {
     let node = it.context.node;
-    node.store().check_health()?;
+    health::check(node)?;
     let role = if node.as_worker().is_some() { "worker" } else { "master" };
     let (state, address) = (node.store().state(), node.address());
     let document = serde_json::json!({

@@ -30,6 +30,7 @@ mod full_disk;
 mod full_disk_on_one_member;
 mod groups_come_and_go;
 mod guards;
+mod health_checks;
 mod interrupted;
 mod leaders_die_while_slots_move;
 mod malicious_archives;

@@ -49,6 +49,8 @@ fn every_endpoint_against_every_role() {
     for (method, template) in endpoints {
         let name = template.split('/').nth(1).expect("a path");
         let (needed, has_key) = match (name, &method[..]) {
+            // These need no token; see `health_checks.rs`.
+            ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),

@@ -78,7 +78,7 @@ fn what_waits_for_another_node_is_answered_if_that_comes_back_in_time() {
             .collect();
         // It has read them all once it has answered somebody who came later, on every thread that it has.
         for _ in 0..50 {
-            cluster.master.get("/health").must_be(200);
+            cluster.master.get("/livez").must_be(200);
         }
         cluster.master.signal(Signal::TERM);
         until("it takes no more connections", || connect(port).err());

@@ -6,11 +6,14 @@ use super::reply::{OK, array};
 use super::strings::{RespError, RespRequest, SYNTAX, wrong_number};
 use super::table::{self, COMMANDS, RespCommand};
 use super::{RespSession, Silent, scripts};
+use crate::cluster::membership::raft_id;
 use crate::cluster::slots::{SLOTS, slot};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::replica::wall_clock;
 use crate::server::admission::Caller;
+use crate::server::health;
 use crate::server::metrics::resident;
+use crate::server::node::Node;
 use std::sync::atomic::Ordering;
 
 /// The version of Redis whose commands and answers these are. Clients choose by it what they send.
@@ -23,7 +26,12 @@ fn unknown_subcommand(request: &RespRequest<'_>) -> RespResult {
     Err(format!("ERR unknown subcommand '{shown}'. Try {} HELP.", request.name().to_ascii_uppercase()).into())
 }
 
-pub(super) fn ping(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
+/// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does.
+pub(super) fn ping(session: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
+    if request.words.len() <= 2 {
+        // Clients treat `LOADING` as temporary, and keep retrying.
+        health::check(&session.handler.node).map_err(|error| format!("LOADING {error}"))?;
+    }
     match request.words.len() {
         1 => Ok(RespValue::Simple("PONG")),
         2 => Ok(RespValue::Bulk(request.word(1).to_vec())),
@@ -46,8 +54,28 @@ pub(super) fn time(_: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
     Ok(array([(now / 1000).to_string(), (now % 1000 * 1000).to_string()]))
 }
 
-pub(super) fn role(_: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
-    Ok(RespValue::Array(vec!["master".into(), Integer(0), RespValue::Array(Vec::new())]))
+/// `ROLE`: `master` on the healthy leader of a Raft group, and `slave` on every other node. The offset is the
+/// index of the last applied entry.
+pub(super) fn role(session: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
+    let node = &session.handler.node;
+    let (numbers, healthy) = (node.store().numbers(), health::check(node).is_ok());
+    let offset = Integer(numbers.applied as i64);
+    if healthy && numbers.role == "leader" {
+        return Ok(RespValue::Array(vec!["master".into(), offset, RespValue::Array(Vec::new())]));
+    }
+    let leader = numbers.leader.filter(|_| numbers.role != "leader");
+    let address = leader.and_then(|leader| node.wire.address(raft_id(leader)).ok());
+    let (host, port) = host_and_port(address.as_deref().unwrap_or("?:0"));
+    let link = if healthy { "connected" } else { "connect" };
+    Ok(RespValue::Array(vec!["slave".into(), host.into(), Integer(port), link.into(), offset]))
+}
+
+/// The fields of `INFO replication`, separated by spaces. Client libraries refuse to write to a node that
+/// reports `role:slave`, so `role` says whether the node accepts writes, and `raft_role` whether it leads.
+fn replication_info(node: &Node) -> String {
+    let role = if health::check(node).is_ok() { "master" } else { "slave" };
+    let raft_role = Some(node.store().numbers().role).filter(|role| !role.is_empty()).unwrap_or("none");
+    format!("role:{role} raft_role:{raft_role}")
 }
 
 /// `WAIT REPLICAS TIMEOUT`: what was answered is synced by a majority already; says how many others have a copy.
@@ -206,13 +234,14 @@ pub(super) fn info(session: &mut RespSession, _: &RespRequest<'_>) -> RespResult
     let [sessions, commands, clients] =
         [&node.metrics.sessions, &node.metrics.commands, &node.metrics.connections]
             .map(|it| it.load(Ordering::Relaxed));
+    let replication = replication_info(node);
     let text = format!(
         "# Server redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:64 process_id:{pid} tcp_port:{port} uptime_in_seconds:{up}|\
         # Clients connected_clients:{clients} blocked_clients:0|\
         # Memory used_memory:{memory} used_memory_rss:{memory} used_memory_peak:{memory} maxmemory:0 maxmemory_policy:noeviction|\
         # Persistence loading:0 aof_enabled:1 aof_rewrite_in_progress:0|\
         # Stats total_connections_received:{sessions} total_commands_processed:{commands} instantaneous_ops_per_sec:0 expired_keys:0 evicted_keys:0 keyspace_hits:0 keyspace_misses:0|\
-        # Replication role:master connected_slaves:0|\
+        # Replication {replication} connected_slaves:0|\
         # Cluster cluster_enabled:0|\
         # Keyspace db0:keys={keys},expires=0,avg_ttl=0"
     );

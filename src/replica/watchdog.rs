@@ -1,0 +1,85 @@
+//! Detects a replica that has stopped making progress, usually because its disk hangs.
+//!
+//! A blocked thread cannot report its own state, so it leaves timestamps that other threads check. A replica
+//! without writes never touches its disk, so a separate probe covers that case.
+
+use super::handle::Replica;
+use super::machine::Machine;
+use crate::store::clock::now_ms;
+use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, fsync, futimens, open};
+use rustix::io::Errno;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The replica thread normally completes a step every tick. This is longer than the longest election timeout,
+/// so by then the other members have stopped waiting for it.
+const THREAD_TIMEOUT_MS: u64 = 3000;
+/// How long the disk may take to complete a probe.
+const DISK_TIMEOUT_MS: u64 = 5000;
+/// No probe is outstanding.
+const NEVER: u64 = u64::MAX;
+
+/// Timestamps of a replica's progress, in the milliseconds of [`now_ms`].
+pub(super) struct Watchdog {
+    last_step: AtomicU64,
+    /// When the oldest probe started that neither a successful probe nor a log sync has followed.
+    probing_since: AtomicU64,
+    /// The number of log syncs at the last step, and at the last probe.
+    syncs: AtomicU64,
+    syncs_at_probe: AtomicU64,
+}
+
+impl Watchdog {
+    pub(super) fn new() -> Watchdog {
+        Watchdog {
+            last_step: AtomicU64::new(now_ms()),
+            probing_since: AtomicU64::new(NEVER),
+            syncs: AtomicU64::new(0),
+            syncs_at_probe: AtomicU64::new(0),
+        }
+    }
+
+    /// Records that the replica thread has completed a step, and has synced its log `syncs` times so far.
+    pub(super) fn step_completed(&self, syncs: u64) {
+        self.last_step.store(now_ms(), Relaxed);
+        if self.syncs.swap(syncs, Relaxed) != syncs {
+            self.probing_since.store(NEVER, Relaxed);
+        }
+    }
+}
+
+impl<M: Machine> Replica<M> {
+    /// Whether the replica thread is stuck. Its last published role and leader are then out of date.
+    pub fn is_thread_stuck(&self) -> bool {
+        now_ms().saturating_sub(self.shared.watchdog.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
+    }
+
+    /// Whether the replica thread is stuck, or would be after the next write.
+    pub fn is_stalled(&self) -> bool {
+        let probing_since = self.shared.watchdog.probing_since.load(Relaxed);
+        self.is_thread_stuck() || now_ms().saturating_sub(probing_since) > DISK_TIMEOUT_MS
+    }
+
+    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks for as
+    /// long as the disk does; the result shows in [`Replica::is_stalled`].
+    pub fn probe_disk(&self) {
+        let watchdog = &self.shared.watchdog;
+        let syncs = watchdog.syncs.load(Relaxed);
+        if watchdog.syncs_at_probe.swap(syncs, Relaxed) != syncs {
+            return;
+        }
+        watchdog.probing_since.fetch_min(now_ms(), Relaxed);
+        // Other errors, such as a lack of file descriptors, say nothing about the disk.
+        if !matches!(touch(&self.path()), Err(Errno::IO | Errno::ROFS)) {
+            watchdog.probing_since.store(NEVER, Relaxed);
+        }
+    }
+}
+
+/// Durably updates the timestamps of a directory: a write that needs no free space and leaves no file behind.
+fn touch(directory: &Path) -> rustix::io::Result<()> {
+    let directory = open(directory, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    futimens(&directory, &Timestamps { last_access: now, last_modification: now })?;
+    fsync(&directory)
+}

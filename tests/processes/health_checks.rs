@@ -1,0 +1,164 @@
+//! `/health`, `/readyz`, `PING`, `ROLE`, the metrics and `catstore status` report whether a node can serve.
+
+use crate::common::net::Flow;
+use crate::common::redis::{Redis, Value};
+use crate::common::{Cluster, Fleet, Home, Node, counter, free_port, until};
+use rustix::process::Signal;
+use std::path::PathBuf;
+use std::process::Command;
+
+fn redis(node: &Node, command: &str) -> Value {
+    Redis::connect(node.port).unwrap().ask(command).unwrap()
+}
+
+fn claims_to_lead(node: &Node) -> bool {
+    matches!(redis(node, "ROLE"), Value::Array(fields) if fields[0] == Value::Bulk("master".into()))
+}
+
+/// Waits until every kind of health check gives the expected result.
+fn await_health(node: &Node, healthy: bool) {
+    let status = if healthy { 200 } else { 503 };
+    until(&format!("the health checks of {} report {status}", node.ready), || {
+        node.get("/livez").must_be(200);
+        let http_agrees = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
+        let pong = redis(node, "PING") == Value::Simple("PONG".into());
+        (http_agrees && pong == healthy && (healthy || !claims_to_lead(node))).then_some(())
+    });
+}
+
+/// A file system on a loop device, whose writes can be suspended.
+struct FreezableDisk(PathBuf);
+
+impl FreezableDisk {
+    /// Returns `None` if this user cannot mount one.
+    fn mount(home: &Home) -> Option<FreezableDisk> {
+        let script =
+            "truncate -s 3G disk.img && mkfs.ext4 -q disk.img && mkdir disk && mount -o loop disk.img disk";
+        let output = Command::new("sh").args(["-c", script]).current_dir(home.path("")).output().unwrap();
+        if !output.status.success() {
+            println!("skipped: {}", String::from_utf8_lossy(&output.stderr).trim());
+            return None;
+        }
+        Some(FreezableDisk(home.path("disk")))
+    }
+
+    /// Suspends writes until the result is dropped, which must happen before a node on this disk is killed.
+    fn freeze(&self) -> Frozen<'_> {
+        assert!(Command::new("fsfreeze").arg("--freeze").arg(&self.0).status().unwrap().success());
+        Frozen(self)
+    }
+}
+
+impl Drop for FreezableDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+struct Frozen<'a>(&'a FreezableDisk);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.0).status();
+    }
+}
+
+#[test]
+fn leader_with_a_hung_disk_stops_leading_and_forwards() {
+    let home = Home::new();
+    let Some(disk) = FreezableDisk::mount(&home) else { return };
+    let master = home.master();
+    let first = home.launch("worker", free_port(), &["--master", &master.address()]);
+    let first = first.data(&disk.0.join("worker")).serve();
+    let clones = [(); 2].map(|()| home.worker_with(&master, &["--clone", "0"]));
+    until("all three vote", || {
+        let may_lose = home.status(&master)["groups"][0]["may_lose"].clone();
+        (may_lose == "any 1 of 3 may be lost").then_some(())
+    });
+    let frozen = disk.freeze();
+    until("another member takes over", || {
+        (redis(&clones[0], "SET a new") == Value::Simple("OK".into())).then_some(())
+    });
+    await_health(&first, false);
+    assert_eq!(counter(&first.get("/metrics").text(), "catstore_leader"), 0.0);
+    until("exactly one member leads", || {
+        (clones.iter().filter(|node| claims_to_lead(node)).count() == 1).then_some(())
+    });
+    until("status shows it", || {
+        home.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
+    });
+    first.holds("a", "new");
+    first.put("b", "forwarded");
+    drop(frozen);
+    await_health(&first, true);
+}
+
+#[test]
+fn idle_nodes_notice_a_hung_disk() {
+    let home = Home::new();
+    let Some(disk) = FreezableDisk::mount(&home) else { return };
+    let master = home.launch("master", free_port(), &[]).data(&disk.0.join("master")).serve();
+    let worker = home.launch("worker", free_port(), &["--master", &master.address()]);
+    let worker = worker.data(&disk.0.join("worker")).serve();
+    worker.put("a", "happy");
+    let frozen = disk.freeze();
+    await_health(&worker, false);
+    await_health(&master, false);
+    until("status shows both", || {
+        let status = home.run_at(&master, &["status"]).text();
+        (status.contains("master 0 is stalled") && status.contains("worker 0 is stalled")).then_some(())
+    });
+    assert_eq!(redis(&worker, "GET a"), Value::Bulk("happy".into()));
+    drop(frozen);
+    await_health(&worker, true);
+    await_health(&master, true);
+}
+
+#[test]
+fn nodes_that_only_forward_are_unhealthy_while_no_group_serves() {
+    let Cluster { worker, master, home } = &Cluster::start();
+    let learner = home.worker_with(master, &["--clone", "0"]);
+    let without_slots = home.worker(master);
+    let forwarders = [master, &learner, &without_slots];
+    forwarders.iter().for_each(|node| await_health(node, true));
+    assert!(claims_to_lead(worker) && !claims_to_lead(&learner));
+    worker.signal(Signal::STOP);
+    forwarders.iter().for_each(|node| await_health(node, false));
+    worker.signal(Signal::CONT);
+    forwarders.iter().for_each(|node| await_health(node, true));
+    without_slots.get("/close/2").must_be(200);
+    await_health(&without_slots, false);
+}
+
+#[test]
+fn member_that_cannot_send_to_its_group_is_unhealthy() {
+    let fleet = Fleet::with_links(1, 3);
+    let others = fleet.others(fleet.leader());
+    let follower = &fleet.workers[others[0]];
+    for port in fleet.worker_ports().into_iter().filter(|port| *port != follower.port) {
+        fleet.net.as_ref().unwrap().set(follower.port, port, Flow::Held);
+    }
+    await_health(follower, false);
+    await_health(&fleet.workers[others[1]], true);
+    fleet.mend();
+    await_health(follower, true);
+}
+
+#[test]
+fn probes_need_no_token_and_reveal_nothing() {
+    let home = Home::new();
+    home.run(&["token", "tokens"]).exits(0);
+    let master = home.start("master", &["--token-file", "tokens"]);
+    let headers = [("Host", "10.1.2.3:3000"), ("Catstore-Cluster", "x"), ("Catstore-Node", "10.0.0.1:1")];
+    for path in ["/livez", "/readyz"] {
+        master.ask("HEAD", path, &headers, None).must_be(200);
+        let reply = master.ask("GET", path, &headers, None).must_be(200);
+        assert_eq!((reply.text().trim(), reply.header("catstore-cluster")), ("ok", None));
+    }
+    master.get("/health").must_be(401);
+    let token = std::fs::read_to_string(home.path("here/tokens")).unwrap();
+    let bearer = format!("Bearer {}", token.split_whitespace().last().unwrap());
+    master.ask("POST", "/close", &[("Authorization", &bearer)], None).must_be(200);
+    master.get("/livez").must_be(200);
+    assert!(!master.get("/readyz").must_be(503).text().contains("closed"));
+}
