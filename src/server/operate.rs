@@ -389,7 +389,7 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
     let bytes = postcard::to_stdvec(&reply).map_err(|_| unexpected(&reply))?;
     let mut share = it.context.node.large_replies.unsent.lease();
     // The reply exists already. Exceeding the budget only delays the next large reads.
-    let _ = share.grow(bytes.len());
+    share.grow_unchecked(bytes.len());
     let reply = Bytes::from_owner(UnsentReply { bytes, _share: share });
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(reply))
 }
