@@ -55,7 +55,7 @@ const MEMBER: &str = "catstore-member";
 /// `Catstore-Protocol`: the version of what nodes say to each other, in each request between them.
 pub const PROTOCOL: HeaderName = HeaderName::from_static("catstore-protocol");
 /// Raised by a release whose nodes cannot work beside those of the one before: they would read an entry or a document differently.
-pub const PROTOCOL_VERSION: &str = "1";
+pub const PROTOCOL_VERSION: &str = "2";
 
 /// Errors: `Conflict` for a node that speaks another version.
 pub fn check_protocol(theirs: &[u8]) -> Result<()> {

@@ -8,8 +8,8 @@ use std::path::Path;
 /// The name of the file in a data folder.
 pub const NAME: &str = "identity.json";
 
-/// The format of the folder as a whole; a folder with a newer one is refused.
-pub const FORMAT: u32 = 1;
+/// The format version of the data directory. A directory with any other version is rejected.
+pub const FORMAT: u32 = 2;
 
 /// The incarnation of a group that was never promoted.
 pub const FIRST_INCARNATION: u64 = 1;
@@ -112,7 +112,7 @@ pub fn random_id() -> Result<String> {
 /// Reads and checks `identity.json` in `folder`; `None` if there is none.
 ///
 /// Errors: [`crate::error::Kind::Damaged`] (naming the file) if its checksum or form is wrong,
-/// [`crate::error::Kind::Foreign`] if a newer format wrote it.
+/// [`crate::error::Kind::Foreign`] if it has another format version.
 pub fn read(folder: &Path) -> Result<Option<Identity>> {
     let path = folder.join(NAME);
     let Some(content) = files::read_sealed(&path)? else {
@@ -127,10 +127,19 @@ pub fn read(folder: &Path) -> Result<Option<Identity>> {
             let detail = format!("{} has format {format}, this catstore knows {FORMAT}", folder.display());
             Err(Error::new(Kind::Foreign, detail).hint("use a newer catstore"))
         }
+        Some(format) if format < u64::from(FORMAT) => {
+            let detail = format!(
+                "{} has format {format}, but this catstore requires format {FORMAT}",
+                folder.display()
+            );
+            Err(Error::new(Kind::Foreign, detail).hint(
+                "run `catstore backup` with the older catstore, then `catstore restore` into a new cluster",
+            ))
+        }
         Some(_) => {
             let identity: Identity =
                 serde_json::from_value(document).map_err(|cause| files::damaged(&path, cause))?;
-            Ok(Some(Identity { format: FORMAT, ..identity }))
+            Ok(Some(identity))
         }
         None => Err(files::damaged(&path, "it names no format")),
     }

@@ -23,7 +23,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 1,
+  "format": 2,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "cluster": "c1",
@@ -38,7 +38,7 @@ const GOLDEN: &str = r#"{
   "boot": "b1",
   "booted": 5
 }
-crc32 a352a6e7
+crc32 9f4057b5
 "#;
 
 #[test]
@@ -74,6 +74,15 @@ fn a_newer_format_is_foreign_even_if_its_fields_differ() {
     let error = read(folder.path()).unwrap_err();
     assert_eq!(error.kind(), Kind::Foreign);
     assert!(error.to_string().contains("use a newer catstore"), "{error}");
+}
+
+#[test]
+fn an_older_format_is_rejected_with_advice() {
+    let directory = tempfile::tempdir().unwrap();
+    files::write_sealed(directory.path(), NAME, "{\"format\": 1}\n").unwrap();
+    let error = read(directory.path()).unwrap_err();
+    assert_eq!(error.kind(), Kind::Foreign);
+    assert!(error.to_string().contains("catstore backup"), "{error}");
 }
 
 #[test]

@@ -36,6 +36,6 @@ fn a_cluster_is_upgraded_node_by_node_while_it_serves() {
     println!("{count} writes while {before} was replaced");
     nodes.iter().for_each(|node| node.holds("count", count.to_string()));
     home.run_at(&nodes[0], &["verify"]).exits(0);
-    let refused = nodes[0].ask("POST", "/internal/register", &[("Catstore-Protocol", "2")], Some(b"{}"));
-    assert!(refused.must_be_problem(409, "conflict").text().contains("protocol 1 with other nodes, not 2"));
+    let refused = nodes[0].ask("POST", "/internal/register", &[("Catstore-Protocol", "1")], Some(b"{}"));
+    assert!(refused.must_be_problem(409, "conflict").text().contains("protocol 2 with other nodes, not 1"));
 }
