@@ -4,7 +4,7 @@ use super::migrations::{MigrationFacts, SlotSet};
 use super::slots::SlotRange;
 use super::topology::Topology;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a worker says of itself: the answer of `/worker`, and the body of a heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -236,6 +236,9 @@ pub struct HeartbeatReply {
     pub topology: Option<Topology>,
     /// Which worker leads each group, as the master has heard.
     pub leaders: BTreeMap<u32, u32>,
+    /// The workers whose heartbeats this master misses.
+    #[serde(default)]
+    pub down: BTreeSet<u32>,
     /// Set if this worker was removed for good: it stops, and says this.
     pub refused: Option<String>,
     /// False if another master leads: its word counts for `register` and `refused`.

@@ -324,6 +324,7 @@ fn workers(count: usize, others: &[String]) -> (Vec<Source>, Routes) {
             register: false,
             topology,
             leaders,
+            down: Default::default(),
             refused: None,
             leads: true,
             incarnation: 1,

@@ -23,7 +23,7 @@ use crate::replica::machine::Machine;
 use crate::system::budget;
 use actix_web::http::header::HeaderValue;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
@@ -96,8 +96,10 @@ pub struct Node {
     pub silent: Mutex<BTreeMap<u32, Instant>>,
     /// When the nodes that this one forwards to were last found healthy; `None` before the probes start.
     pub upstream_seen: Mutex<Option<Instant>>,
-    /// Where the scans of Redis clients are that began here.
+    /// The `SCAN` cursors that this node issued.
     pub cursors: Cursors,
+    /// Workers whose heartbeats the masters miss, as last reported to this worker.
+    pub reported_down: Mutex<BTreeSet<u32>>,
     pub since: Instant,
     /// Becomes true when the node stops.
     pub stopping: watch::Sender<bool>,
@@ -152,6 +154,7 @@ impl Node {
             silent: Mutex::default(),
             upstream_seen: Mutex::default(),
             cursors: Cursors::default(),
+            reported_down: Mutex::default(),
             since: Instant::now(),
             stopping: watch::Sender::new(false),
             events,

@@ -48,6 +48,7 @@ fn a_removed_worker_that_votes_is_not_ended_by_a_refused_registration() {
             register: true,
             topology: Some(topology),
             leaders,
+            down: Default::default(),
             refused,
             leads: true,
             incarnation: 1,

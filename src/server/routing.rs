@@ -110,6 +110,14 @@ impl Node {
         view
     }
 
+    /// The workers whose heartbeats the masters miss, as far as this node knows.
+    pub fn workers_down(&self) -> BTreeSet<u32> {
+        match &self.member {
+            NodeRole::Master(master) => master.workers_down(),
+            NodeRole::Worker(_) => lock(&self.reported_down).clone(),
+        }
+    }
+
     /// Who answers for the group of this worker, if the request came through `hops` other nodes. Errors: `Moved` where it must not
     /// go on, and those of [`super::node::Store::replica`].
     pub fn route_of_member(&self, hops: u32) -> Result<Route> {

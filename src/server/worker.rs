@@ -484,6 +484,7 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
                     learn(node, worker, topology);
                 }
                 node.learn_leaders(&reply.leaders);
+                lock(&node.reported_down).clone_from(&reply.down);
                 heard = Ok(false);
                 leading = leading.or(Some(reply).filter(|reply| reply.leads));
             }

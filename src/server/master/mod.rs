@@ -25,7 +25,7 @@ use crate::cluster::view::{
 use crate::error::{Error, Kind, Result};
 use crate::replica::handle::{Lead, Numbers};
 use crate::replica::topology::TopologyMachine;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
@@ -206,6 +206,17 @@ impl Master {
         let alive = known(&beats).filter(|(_, alive)| *alive);
         view.overlay(&alive.map(|(facts, _)| facts).collect::<Vec<_>>());
         view
+    }
+
+    /// The current workers whose heartbeats this master misses.
+    pub fn workers_down(&self) -> BTreeSet<u32> {
+        let topology = self.topology();
+        let beats = self.beats();
+        let current = topology.workers.iter().filter(|(_, entry)| entry.removed.is_none());
+        current
+            .map(|(index, _)| *index)
+            .filter(|index| !beats.get(index).is_some_and(Beat::is_alive))
+            .collect()
     }
 
     /// Notes that a worker was heard of; what it said before stays until it says more.

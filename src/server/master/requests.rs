@@ -171,7 +171,8 @@ pub async fn heartbeat(it: Call<'_>) -> Result<HttpResponse> {
     it.context.node.learn_leaders(&leaders);
     let newer = (request.known < topology.rank()).then(|| Topology::clone(&topology));
     let incarnation = topology.rank().0;
-    let reply = HeartbeatReply { register, topology: newer, leaders, refused, leads, incarnation };
+    let down = master.workers_down();
+    let reply = HeartbeatReply { register, topology: newer, leaders, down, refused, leads, incarnation };
     Ok(respond::json(&reply, false))
 }
 
