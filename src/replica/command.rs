@@ -1,8 +1,10 @@
 //! Commands to the keyspace and their replies, and how entries carry them.
 
 use super::blob::Blob;
+use super::keyspace::GroupCounts;
 use super::migrations::{MigrationStep, TargetWord};
 use super::operation::{Operations, Outcome};
+use crate::cluster::migrations::SlotSet;
 pub use crate::cluster::view::Condition;
 use serde::{Deserialize, Serialize};
 
@@ -48,10 +50,10 @@ pub enum Command {
     },
     /// Operations on strings, in any slots of the group.
     Operate(Operations),
-    /// Removes the keys of a database of the Redis protocol: all at once if the group has no others, else some.
+    /// Empties a Redis database if the group can do so in one bounded step; see [`Reply::Flushed`].
     Flush {
-        /// The database.
-        database: u8,
+        /// The database, or `None` for all of them.
+        database: Option<u8>,
     },
 }
 
@@ -238,6 +240,10 @@ pub enum Reply {
     /// A later request of the same session was executed. Nothing was written now; whether the request was executed
     /// before is not known any more.
     RequestIdPassed,
+    /// The flushed database has no keys in these slots. The caller must delete the keys of all other slots.
+    Flushed(SlotSet),
+    /// The key counts of the group. This answers a read and never results from a log entry.
+    Counted(Box<GroupCounts>),
 }
 
 impl Reply {

@@ -8,6 +8,7 @@
 
 mod budget;
 mod counters;
+mod key_counts;
 mod migration;
 mod operate;
 mod parts;
@@ -15,6 +16,7 @@ mod sweep;
 mod transfer;
 
 pub use counters::Counters;
+pub use key_counts::{DatabaseCounts, GroupCounts, KeyCount};
 pub use parts::{AHEAD, Downloads, PartsPin, next_part, upload_name};
 pub(super) use transfer::check;
 pub use transfer::{TransferChunk, read_chunk};
@@ -33,6 +35,7 @@ use crate::error::{Error, Kind, Result};
 use crate::store::keys;
 use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
+use key_counts::KeyCounts;
 use postcard::experimental::serialized_size;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -68,6 +71,8 @@ fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
 pub struct Published {
     /// The counters after the last applied entry.
     pub counters: Counters,
+    /// The keys in the slots that the group owns, per Redis database.
+    pub databases: DatabaseCounts,
     /// The slots that the group owns.
     pub slots: Arc<SlotTable>,
     /// The moves that the group is in.
@@ -111,6 +116,7 @@ pub fn awaiting() -> Error {
 #[derive(Debug, Default)]
 pub struct Keyspace {
     counters: Counters,
+    key_counts: KeyCounts,
     slots: Arc<SlotTable>,
     migrations: Arc<Migrations>,
     shifts: u64,
@@ -141,6 +147,7 @@ impl Machine for Keyspace {
         let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
         Ok(Keyspace {
             counters: Counters::decode(&counters)?,
+            key_counts: KeyCounts::load(state, &slots)?,
             slots: Arc::new(slots),
             migrations: Arc::new(migrations.unwrap_or_default()),
             ..Keyspace::default()
@@ -221,6 +228,7 @@ impl Machine for Keyspace {
                 replies.push(self.answer(&mut changes, request)?);
             }
             self.note_changes(&mut changes)?;
+            self.key_counts.commit(&mut changes, &self.slots)?;
         }
         self.counters.index = at.index;
         self.counters.term = at.term;
@@ -263,6 +271,7 @@ impl Machine for Keyspace {
     fn publish(&self) -> Published {
         Published {
             counters: self.counters.clone(),
+            databases: *self.key_counts.owned(),
             slots: self.slots.clone(),
             migrations: self.migrations.clone(),
             shifts: self.shifts,
@@ -281,9 +290,7 @@ impl Keyspace {
         if let Some(slot) = slots_of(&request.command).find(|slot| self.migrations.freezes(*slot)) {
             return Ok(Reply::Frozen { slot });
         }
-        if let (Command::Clear | Command::Flush { .. }, Some(id)) =
-            (&request.command, self.migrations.touches())
-        {
+        if let (Command::Clear, Some(id)) = (&request.command, self.migrations.touches()) {
             return Ok(Reply::Migrating { id });
         }
         let Some(id) = request.id else {
@@ -423,6 +430,7 @@ impl Keyspace {
         self.counters.keys = 0;
         self.counters.bytes = 0;
         self.counters.expiring = 0;
+        self.key_counts = KeyCounts::default();
         (self.counters.loose, self.counters.loose_bytes) = (0, 0);
         let mut rows = Batch::default();
         for (from, to) in keys::CARRIED_OVER {
@@ -483,6 +491,7 @@ impl Keyspace {
             placed: like.is_some_and(|like| like.placed),
             computed: like.is_some_and(|like| like.computed),
         };
+        self.key_counts.add(&put.key, &meta);
         changes.put_value(keys::record(&put.key), &meta, &put.value);
         self.counters.version
     }
@@ -495,6 +504,7 @@ impl Keyspace {
 
     /// Removes what a record has besides its own row, and no longer counts it.
     fn retire(&mut self, changes: &mut Changes<'_>, key: &[u8], old: &Meta) {
+        self.key_counts.remove(key, old);
         self.counters.keys = self.counters.keys.saturating_sub(1);
         self.counters.bytes = self.counters.bytes.saturating_sub(key.len() as u64 + old.size);
         if let Some(at) = old.expires {

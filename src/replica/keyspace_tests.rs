@@ -130,6 +130,10 @@ impl Fixture {
         let kind = |kind: u8| rows.keys().filter(|row| row[0] == kind).count() as u64;
         let counters = &self.machine.counters;
         assert_eq!((counters.keys, counters.bytes, counters.expiring), (count, bytes, expiring));
+        let databases = self.machine.publish().databases;
+        let mut total = KeyCount::default();
+        databases.iter().for_each(|count| total += *count);
+        assert_eq!(total, KeyCount { keys: count as i64, expiring: expiring as i64 });
         assert_eq!(kind(8), expiring, "one expiry row for each record that expires");
         assert_eq!(
             (kind(7), kind(10)),
@@ -145,6 +149,7 @@ impl Fixture {
         assert_eq!(in_parts, counters.loose_bytes + of_values.map(|meta| meta.size).sum::<u64>());
         drop(rows);
         assert_eq!(Keyspace::load(&self.rows).unwrap().counters, *counters);
+        assert_eq!(Keyspace::load(&self.rows).unwrap().publish().databases, databases);
     }
 }
 
@@ -624,9 +629,13 @@ fn a_flush_leaves_the_other_databases() {
     let other = [&keys::DATABASES[..], b"\x03k"].concat();
     operate(&mut fixture, &[("a", set("1")), ("b", set("2"))]);
     fixture.one(Command::Put(put_with(&other, b"3", Condition::Any, None)));
-    assert_eq!(fixture.one(Command::Flush { database: 0 }), Reply::Swept { rows: 2 });
-    assert_eq!((fixture.value(b"a"), fixture.value(&other)), (None, Some(b"3".to_vec())));
-    assert_eq!(fixture.one(Command::Flush { database: 3 }), Reply::Cleared { keys: 1 });
+    let flush = |fixture: &mut Fixture, database| fixture.one(Command::Flush { database: Some(database) });
+    assert_eq!(flush(&mut fixture, 3), Reply::Flushed(SlotSet::default()));
+    assert_eq!(flush(&mut fixture, 4), Reply::Flushed(SlotSet::all()));
+    assert_eq!(fixture.machine.counters.keys, 3);
+    fixture.one(delete(&other));
+    assert_eq!(flush(&mut fixture, 0), Reply::Flushed(SlotSet::all()));
+    assert_eq!(fixture.machine.counters.keys, 0);
 }
 
 fn part(name: u8, number: u32, value: &[u8]) -> Command {

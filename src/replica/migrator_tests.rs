@@ -48,8 +48,10 @@ impl Group {
                 self.rows.write(&batch).unwrap();
             }
         }
+        let counted = self.published().databases;
         // What is loaded again is what was in memory.
         self.machine = Keyspace::load(&self.rows).unwrap();
+        assert_eq!(self.published().databases, counted);
         replies
     }
 
@@ -95,6 +97,8 @@ impl Group {
         }
         let counters = self.published().counters;
         assert_eq!((counters.keys, counters.bytes, counters.expiring), (keys, bytes, expiring));
+        let owned = self.published().databases[0];
+        assert_eq!((owned.keys as u64, owned.expiring as u64), (keys, expiring));
         let rows = self.rows.0.lock().unwrap();
         let kind = |kind: u8| rows.keys().filter(|row| row[0] == kind).count() as u64;
         assert_eq!(kind(11), 0, "no outbox is left");

@@ -124,7 +124,7 @@ pub use crate::store::clock::wall_clock;
 pub use crate::store::folder::Folder;
 pub use crate::store::identity::{Identity, Role};
 pub use crate::store::inspect;
-pub use crate::store::keys::database_prefix;
+pub use crate::store::keys::{DATABASE_COUNT, database_prefix};
 pub use crate::store::record::{Meta, PART, Parts, Record, checksum};
 
 /// Compares what a test saw with `tests/golden/NAME.txt`; `GOLDEN=write cargo test --lib golden` writes the files anew.

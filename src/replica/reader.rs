@@ -8,7 +8,7 @@ mod transactions;
 pub use transactions::{Progress, ReadBudget};
 
 use super::command::UploadName;
-use super::keyspace::{Keyspace, PartsPin, Published, awaiting, expired, next_part};
+use super::keyspace::{GroupCounts, Keyspace, PartsPin, Published, awaiting, expired, next_part};
 use super::shared::Shared;
 use crate::cluster::migrations::SlotSet;
 use crate::cluster::slots::slot;
@@ -208,22 +208,11 @@ impl Reader {
         Ok(())
     }
 
-    /// How many keys of this group are in a `database` of the Redis protocol. Reads the rows of databases 1 to 15; blocks.
-    /// Errors: as [`Reader::list`].
-    pub fn count(&self, database: u8) -> Result<u64> {
+    /// The number of keys in each Redis database. Reads no rows. Errors: `Frozen` if the group does not know
+    /// its slots yet.
+    pub fn count(&self) -> Result<GroupCounts> {
         self.check_adopted()?;
-        let mut counted = 0;
-        let hidden = if database == 0 { keys::other_databases(0) } else { keys::database(database) };
-        for (from, to) in hidden {
-            self.stop_on_failure(self.state.scan(&from, &to, &mut |row, _| {
-                let owned =
-                    keys::record_key(row).is_some_and(|key| self.published.slots.owner(slot(key)).is_some());
-                counted += u64::from(owned);
-                ControlFlow::Continue(())
-            }))?;
-        }
-        self.check_unchanged()?;
-        Ok(if database == 0 { self.published.counters.keys.saturating_sub(counted) } else { counted })
+        Ok(GroupCounts { databases: self.published.databases, slots: self.slots(), gave_to: self.gave_to() })
     }
 
     /// The slots that the group owns: those that a page covers.

@@ -42,6 +42,8 @@ pub struct Metrics {
     pub in_flight: AtomicU64,
     /// Connections that spoke the Redis protocol so far.
     pub sessions: AtomicU64,
+    /// Open connections that speak the Redis protocol.
+    pub redis_connections: AtomicU64,
     /// Commands of the Redis protocol so far.
     pub commands: AtomicU64,
     /// Connections that are open.
@@ -164,8 +166,17 @@ fn of_replica(numbers: &Numbers) -> [(&'static str, &'static str, u64); 15] {
 
 /// Resident memory of this process in bytes, where the system tells it.
 pub fn resident() -> Option<u64> {
+    memory_status("VmRSS:")
+}
+
+/// The highest resident memory of this process in bytes, if the system reports it.
+pub fn peak_resident() -> Option<u64> {
+    memory_status("VmHWM:")
+}
+
+fn memory_status(field: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kilobytes: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
     Some(kilobytes * 1024)
 }

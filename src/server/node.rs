@@ -12,7 +12,7 @@ use super::metrics::Metrics;
 use super::operate::LargeReplies;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
-use super::redis::keyspace::Cursors;
+use super::redis::cursors::Cursors;
 use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
@@ -97,7 +97,7 @@ pub struct Node {
     /// When the nodes that this one forwards to were last found healthy; `None` before the probes start.
     pub upstream_seen: Mutex<Option<Instant>>,
     /// The `SCAN` cursors that this node issued.
-    pub cursors: Cursors,
+    pub cursors: Mutex<Cursors>,
     /// Workers whose heartbeats the masters miss, as last reported to this worker.
     pub reported_down: Mutex<BTreeSet<u32>>,
     pub since: Instant,
@@ -153,7 +153,7 @@ impl Node {
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
             upstream_seen: Mutex::default(),
-            cursors: Cursors::default(),
+            cursors: Mutex::default(),
             reported_down: Mutex::default(),
             since: Instant::now(),
             stopping: watch::Sender::new(false),

@@ -57,8 +57,8 @@ pub enum GroupRequest {
     Write(Request),
     /// Operations on strings. The reply is `NotOwner` only if they must be divided anew.
     Operate(Operations),
-    /// How many keys a database has: one number.
-    Count(u8),
+    /// The number of keys in each database; the reply is [`Reply::Counted`].
+    Count,
 }
 
 /// Bounds the memory of large replies on the leader.
@@ -329,26 +329,6 @@ fn divide(
     Ok(shares.into_values().collect())
 }
 
-/// Asks every group; the sum of the numbers that they answer.
-pub async fn ask_all(context: &Context<'_>, request: &GroupRequest, deadline: Instant) -> Result<i64> {
-    let mut sum = 0;
-    for group in context.node.groups_with_slots()? {
-        loop {
-            match ask(context, Target::Group(group), request, deadline).await? {
-                // There may be more to remove.
-                Reply::Swept { rows } if rows > 0 => continue,
-                Reply::Operated(Some(outcomes)) => {
-                    let number = |outcome| if let Outcome::Number(number) = outcome { number } else { 0 };
-                    sum += outcomes.into_iter().map(number).sum::<i64>();
-                }
-                _ => {}
-            }
-            break;
-        }
-    }
-    Ok(sum)
-}
-
 /// Asks the leader of `target`, here or elsewhere, until `deadline`. Errors: those of [`Proxy::run`], and of the replica.
 pub async fn ask(
     context: &Context<'_>,
@@ -402,7 +382,7 @@ impl GroupRequest {
                 Intent::Read
             }
             GroupRequest::Operate(_) => Intent::Write { repeatable: false },
-            GroupRequest::Count(_) => Intent::Read,
+            GroupRequest::Count => Intent::Read,
             GroupRequest::Write(Request { id, command }) => {
                 let repeatable = id.is_some() || matches!(command, PutPart(_) | EndUpload { .. });
                 Intent::Write { repeatable }
@@ -428,10 +408,9 @@ async fn here(
         |slot| if target == Target::Slot(slot) { Err(moved()) } else { Ok(Reply::NotOwner { slot }) };
     let request = match request {
         GroupRequest::Write(request) => request.clone(),
-        GroupRequest::Count(database) => {
-            let ((reader, _), database) = (values::reader(replica, false, deadline).await?, *database);
-            let count = blocking(move || reader.count(database)).await?;
-            return Ok(Reply::Operated(Some(vec![Outcome::Number(count as i64)])));
+        GroupRequest::Count => {
+            let (reader, _) = values::reader(replica, false, deadline).await?;
+            return Ok(Reply::Counted(Box::new(reader.count()?)));
         }
         GroupRequest::Operate(operations) => {
             if request.intent() == Intent::Read {

@@ -648,6 +648,27 @@ pub async fn relay(context: &Context<'_>, address: String, writes: bool) -> Resu
     proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)
 }
 
+/// Reads an internal `path` of the node at `address` with a single request. The reply has at most `limit` bytes.
+///
+/// # Errors
+///
+/// `Unreachable`, `Overloaded`, and the error that the node replies with.
+pub async fn get(
+    context: &Context<'_>,
+    address: &str,
+    path: &str,
+    limit: usize,
+    deadline: Instant,
+) -> Result<Bytes> {
+    let message = Box::new(|| Message { method: Method::GET, path: path.to_owned(), body: Bytes::new() });
+    let proxy = Proxy { context, target: Target::Group(0), intent: Intent::Read, deadline, message };
+    let peer = PeerAddress { index: 0, address: address.to_owned() };
+    let _waiting = wait(context.node)?;
+    let authorization = context.node.wire.authorization().and_then(|text| text.try_into().ok());
+    let reply = proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)?;
+    body_of(reply, limit).await
+}
+
 /// What to do about workers that do not answer.
 pub const WAY_OUT: &str = "catstore status says who is down and how to start it; if a majority is lost for good: catstore promote IDX";
 

@@ -217,7 +217,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     internal("POST", "/internal/digest", Control, |it| Box::pin(peers::order_digest(it))),
     internal("POST", "/internal/migrate", Control, |it| Box::pin(migration::take(it))),
     internal("POST", "/internal/operate/", Control, |it| Box::pin(operate::take(it))),
-    internal("GET", "/internal/cursor/", Read, |it| Box::pin(redis::keyspace::cursor(it))),
+    internal("GET", "/internal/cursor/", Read, |it| Box::pin(redis::cursors::serve(it))),
     internal("GET", "/internal/list", Read, |it| Box::pin(list(it))),
     internal("GET", "/internal/ready", Look, |it| Box::pin(health::ready(it))),
     internal("GET", "/internal/facts", Look, |it| Box::pin(status::facts(it))),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 const MIN_BARE_TOKEN_LEN: usize = 32;
 
 /// Each role may do what those before it may.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TokenRole {
     /// Reads keys, and looks at the cluster.
     Read,
@@ -32,7 +32,7 @@ impl TokenRole {
 }
 
 /// What one token allows.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Grant {
     pub role: TokenRole,
     /// Only keys that begin with this.

@@ -6,6 +6,7 @@
 //! | owned slots | `01 73` ("s") | slot ranges |
 //! | topology | `01 64` ("d") | the masters' topology |
 //! | migrations | `01 76` ("v") | the migrations that the group is in, and the last ones it was in |
+//! | key count | `01 6b` ("k") slot u16 big-endian, database u8 | the number of keys, and of keys with a TTL |
 //! | flush mark | `01 6d` ("m") | local: not part of the machine's state |
 //! | record | `02` user key | a record, see `record.rs` |
 //! | part | `03` slot u16 big-endian, upload u64 big-endian, number u32 big-endian | a record without a key: a part of a value |
@@ -19,6 +20,7 @@
 //! Records are ordered by user key, so that a prefix scan of rows is a prefix scan of keys. What moves with a slot comes first.
 
 const MACHINE: u8 = 1;
+const KEY_COUNT: u8 = b'k';
 const RECORD: u8 = 2;
 const PART: u8 = 3;
 const UPLOAD: u8 = 4;
@@ -46,6 +48,8 @@ pub type Rows = (&'static [u8], &'static [u8]);
 pub const END: &[u8] = &[0xff];
 /// All rows.
 pub const ALL: Rows = (&[], END);
+/// Key counts.
+pub const KEY_COUNTS: Rows = (&[MACHINE, KEY_COUNT], &[MACHINE, KEY_COUNT + 1]);
 /// Records.
 pub const RECORDS: Rows = (&[RECORD], &[RECORD + 1]);
 /// What can hold a value.
@@ -135,6 +139,28 @@ pub fn slot_in(row: &[u8]) -> Option<u16> {
 /// all others are of database 0. No text begins like that.
 pub const DATABASES: [u8; 2] = [0xff, 0xdb];
 
+/// The number of Redis databases.
+pub const DATABASE_COUNT: u8 = 16;
+
+/// The Redis database that a stored key belongs to.
+pub fn database_of(key: &[u8]) -> u8 {
+    match key.strip_prefix(&DATABASES) {
+        Some([database, ..]) if *database < DATABASE_COUNT => *database,
+        _ => 0,
+    }
+}
+
+/// The row that counts the keys of `database` in `slot`.
+pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
+    with_prefix(MACHINE, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
+}
+
+/// (slot, database) of a key count row.
+pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
+    let [MACHINE, KEY_COUNT, high, low, database] = *row else { return None };
+    (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
+}
+
 /// What the keys of a database of the Redis protocol begin with; nothing for database 0.
 pub fn database_prefix(database: u8) -> Vec<u8> {
     if database == 0 { Vec::new() } else { [&DATABASES[..], &[database]].concat() }
@@ -147,11 +173,6 @@ pub fn database(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
         0 => vec![(vec![RECORD], first(1)), (first(16), vec![RECORD + 1])],
         _ => vec![(first(database), first(database + 1))],
     }
-}
-
-/// The rows of the keys of all databases but this one, as [`database`].
-pub fn other_databases(but: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-    (0..16).filter(|other| *other != but).flat_map(database).collect()
 }
 
 /// Rows of the keys that begin with `prefix`: first row, and the first row behind them.
@@ -247,6 +268,7 @@ mod tests {
         assert_eq!(TOPOLOGY_ROW, [0x01, 0x64]);
         assert_eq!(FLUSH_ROW, [0x01, 0x6d]);
         assert_eq!(MIGRATIONS_ROW, [0x01, 0x76]);
+        assert_eq!(key_count(259, 3), [0x01, 0x6b, 1, 3, 3]);
         assert_eq!(record(b"A"), [0x02, 0x41]);
         assert_eq!(record(b""), [0x02]);
         assert_eq!(RECORDS, (&[0x02][..], &[0x03][..]));
@@ -278,8 +300,7 @@ mod tests {
     fn each_key_is_of_one_database() {
         let of = |key: &[u8]| -> Vec<u8> {
             let within = |(from, to): &(Vec<u8>, Vec<u8>)| *from <= record(key) && record(key) < *to;
-            let all = (0..16).filter(|number| database(*number).iter().any(within));
-            all.inspect(|number| assert!(!other_databases(*number).iter().any(within))).collect()
+            (0..16).filter(|number| database(*number).iter().any(within)).collect()
         };
         for (key, number) in [
             (&b"A"[..], 0),
@@ -293,6 +314,7 @@ mod tests {
             (b"\xff\xff", 0),
         ] {
             assert_eq!(of(key), [number], "{key:?}");
+            assert_eq!(database_of(key), number, "{key:?}");
         }
     }
 

@@ -49,6 +49,7 @@ mod one_sync_for_many;
 mod promote;
 mod put_file_secrets;
 mod redis_history;
+mod redis_keyspace;
 mod redis_limits;
 mod redis_nonsense;
 mod redis_transactions;

@@ -171,6 +171,7 @@ impl Keyspace {
                     changes.put(keys::expiry(*at, key), Vec::new());
                     self.counters.expiring += 1;
                 }
+                self.key_counts.add(key, &meta);
                 self.counters.keys += 1;
                 self.counters.bytes += key.len() as u64 + meta.size;
             }
@@ -255,6 +256,7 @@ impl Keyspace {
     fn own(&mut self, changes: &mut Changes<'_>, change: impl FnOnce(&mut SlotTable)) -> Result<()> {
         change(Arc::make_mut(&mut self.slots));
         self.slots.check().map_err(|why| Error::new(Kind::Failed, why))?;
+        self.key_counts.recompute_totals(&self.slots);
         self.shifts += 1;
         changes.put(keys::SLOTS_ROW.to_vec(), encode_slots(&self.slots)?);
         Ok(())

@@ -1,6 +1,7 @@
 //! Operations on strings, applied: each finds the rows as the one before it left them.
 
 use super::{Keyspace, expired};
+use crate::cluster::migrations::SlotSet;
 use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
 use crate::replica::blob::Blob;
@@ -12,8 +13,8 @@ use crate::replica::operation::{
 use crate::store::keys;
 use crate::store::record::{Meta, Record, checksum};
 
-/// A flush removes at most so many keys at a time.
-const FLUSHED: usize = 10_000;
+/// A clear copies two rows per remembered request in one log entry, so a flush avoids it above this number.
+const MAX_REQUESTS_TO_CARRY_OVER: u64 = 50_000;
 
 /// The limits that a command's operations are checked against, in bytes.
 #[derive(Clone, Copy)]
@@ -46,11 +47,13 @@ impl Keyspace {
         for length in lengths {
             let (start, counters, limits_before) = (outcomes.len(), self.counters.clone(), limits);
             changes.savepoint();
+            let key_counts = self.key_counts.savepoint();
             let mut transaction = list.by_ref().take(length);
             while let Some(operation) = transaction.next() {
                 match self.operate_once(changes, operation, &mut limits)? {
                     Outcome::Refused(refusal) if refusal.aborts() => {
                         changes.roll_back();
+                        self.key_counts.roll_back(key_counts);
                         (self.counters, limits) = (counters, limits_before);
                         outcomes.truncate(start);
                         if refusal == Refusal::TooMuchWork && self.budget.is_reduced() {
@@ -68,29 +71,22 @@ impl Keyspace {
         Ok(Reply::Operated(Some(outcomes)))
     }
 
-    /// Removes the keys of a database: as a clear if the group holds no others, else some thousands of them.
-    pub(super) fn flush(&mut self, changes: &mut Changes<'_>, database: u8) -> Result<Reply> {
-        let mut alone = true;
-        for (from, to) in keys::other_databases(database) {
-            alone &= changes.first_rows(&from, &to, 1)?.is_empty();
+    /// Empties `database` (all databases if `None`) if that is possible without visiting its keys, and replies
+    /// with the slots that are now known to be empty.
+    pub(super) fn flush(&mut self, changes: &mut Changes<'_>, database: Option<u8>) -> Result<Reply> {
+        let counts = self.key_counts.owned();
+        let total: i64 = counts.iter().map(|count| count.keys).sum();
+        let to_remove = database
+            .map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
+        let can_clear = to_remove == total
+            && self.migrations.touches().is_none()
+            && self.counters.requests <= MAX_REQUESTS_TO_CARRY_OVER;
+        if can_clear {
+            self.clear(changes)?;
         }
-        if alone {
-            return self.clear(changes);
-        }
-        let mut rows = 0;
-        for (from, to) in keys::database(database) {
-            for row in changes.first_rows(&from, &to, FLUSHED)? {
-                let Some(key) = keys::record_key(&row) else { continue };
-                if self.slots.owner(slot(key)).is_some()
-                    && let Some(meta) = self.current(changes, key)?
-                {
-                    self.counters.version += 1;
-                    self.remove(changes, key, &meta);
-                    rows += 1;
-                }
-            }
-        }
-        Ok(Reply::Swept { rows })
+        // The target of a migration may already accept writes to slots that are frozen here.
+        let is_empty = can_clear || (to_remove == 0 && !self.migrations.freezes_any());
+        Ok(Reply::Flushed(if is_empty { self.slots.owned() } else { SlotSet::default() }))
     }
 
     /// Charges `operation` against `limits` and the entry's budget, before it reads or writes a value. `live` is the current state of

@@ -1,28 +1,59 @@
 //! Commands that a session answers at once: who it talks to, what this node is, what its cluster looks like.
 
-use super::keyspace::matches;
+use super::glob::Matcher;
 use super::reply::RespValue::{self, Integer};
 use super::reply::{OK, array};
-use super::strings::{RespError, RespRequest, SYNTAX, wrong_number};
+use super::strings::{RespError, RespRequest, SYNTAX, printable, wrong_number};
 use super::table::{self, COMMANDS, RespCommand};
-use super::{RespSession, Silent, scripts};
+use super::{RespSession, Silent, failure_of, scripts};
 use crate::cluster::membership::raft_id;
 use crate::cluster::slots::{SLOTS, slot};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::replica::wall_clock;
 use crate::server::admission::Caller;
 use crate::server::health;
-use crate::server::metrics::resident;
+use crate::server::metrics::{peak_resident, resident};
 use crate::server::node::Node;
-use std::sync::atomic::Ordering;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// The version of Redis whose commands and answers these are. Clients choose by it what they send.
 pub(super) const VERSION: &str = "7.4.0";
 
+/// Maximum length of a client name.
+const MAX_NAME_BYTES: usize = 1024;
+/// Maximum number of arguments of `HELLO`, `INFO`, `CONFIG GET` and `COMMAND`.
+const MAX_ARGUMENTS: usize = 1024;
+/// Maximum length of a `CONFIG GET` pattern, and the matching budget of one command.
+const MAX_CONFIG_PATTERN_BYTES: usize = 256;
+const MAX_CONFIG_MATCH_STEPS: usize = 1 << 18;
+/// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must be prompt.
+const INFO_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub(super) type RespResult = Result<RespValue, RespError>;
 
+fn check_argument_count(request: &RespRequest<'_>) -> Result<(), RespError> {
+    if request.words.len() - 1 > MAX_ARGUMENTS {
+        return Err(format!("ERR '{}' takes at most {MAX_ARGUMENTS} arguments", request.name()).into());
+    }
+    Ok(())
+}
+
+/// Validates a client name and copies it, so that the session does not keep the request buffer alive.
+fn client_name(name: &[u8]) -> Result<Bytes, RespError> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(format!("ERR Client names cannot be longer than {MAX_NAME_BYTES} bytes.").into());
+    }
+    if !name.iter().all(u8::is_ascii_graphic) {
+        return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
+    }
+    Ok(Bytes::copy_from_slice(name))
+}
+
 fn unknown_subcommand(request: &RespRequest<'_>) -> RespResult {
-    let shown: String = String::from_utf8_lossy(request.word(1)).chars().take(128).collect();
+    let shown = printable(request.word(1));
     Err(format!("ERR unknown subcommand '{shown}'. Try {} HELP.", request.name().to_ascii_uppercase()).into())
 }
 
@@ -78,12 +109,14 @@ fn replication_info(node: &Node) -> String {
     format!("role:{role} raft_role:{raft_role}")
 }
 
-/// `WAIT REPLICAS TIMEOUT`: what was answered is synced by a majority already; says how many others have a copy.
+/// `WAIT REPLICAS TIMEOUT`: the number of followers that are certain to have every acknowledged write. That is
+/// a majority of the voters, less the leader, in the smallest group.
 pub(super) fn wait(session: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
     request.integer(1).and(request.integer(2))?;
-    let view = session.handler.node.view();
-    let others = view.groups.iter().map(|group| group.members.len().saturating_sub(1)).min();
-    Ok(Integer(others.unwrap_or(0) as i64))
+    let view = session.handler.node.view_for_others();
+    let owners = view.groups.iter().filter(|group| view.slots.count(group.group) > 0);
+    let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
+    Ok(Integer(followers.min().unwrap_or(0) as i64))
 }
 
 /// `AUTH [USER] PASSWORD`: the password is a token, the user is anybody.
@@ -106,12 +139,16 @@ fn log_in(session: &mut RespSession, password: &[u8]) -> RespResult {
         return Err(format!("ERR {full}").into());
     }
     session.grant = Some(grant);
-    session.token = password.to_vec();
+    // Without a token file any password is accepted. It must not become an identity with its own quotas.
+    if session.handler.node.guard.tokens.is_some() {
+        session.token = password.to_vec();
+    }
     Ok(OK)
 }
 
 /// `HELLO [VERSION [AUTH USER PASSWORD] [SETNAME NAME]]`.
 pub(super) fn hello(session: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
+    check_argument_count(request)?;
     let resp3 = match request.word(1) {
         b"" => session.resp3,
         b"2" | b"3" => request.word(1) == b"3",
@@ -119,13 +156,14 @@ pub(super) fn hello(session: &mut RespSession, request: &RespRequest<'_>) -> Res
     };
     let (mut rest, mut name) = (request.words.get(2..).unwrap_or_default(), session.name.clone());
     while let [option, more @ ..] = rest {
+        let option = printable(option);
         rest = match (&option.to_ascii_uppercase()[..], more) {
-            (b"AUTH", [_, password, rest @ ..]) => log_in(session, password).map(|_| rest)?,
-            (b"SETNAME", [new, rest @ ..]) => {
-                name = new.clone();
+            ("AUTH", [_, password, rest @ ..]) => log_in(session, password).map(|_| rest)?,
+            ("SETNAME", [new, rest @ ..]) => {
+                name = client_name(new)?;
                 rest
             }
-            _ => return Err(format!("ERR Syntax error in HELLO option '{}'", option.escape_ascii()).into()),
+            _ => return Err(format!("ERR Syntax error in HELLO option '{option}'").into()),
         };
     }
     if session.grant.is_none() {
@@ -148,23 +186,21 @@ pub(super) fn client(session: &mut RespSession, request: &RespRequest<'_>) -> Re
         ("id", 2) => Integer(session.id),
         ("getname", 2) if session.name.is_empty() => RespValue::Nil,
         ("getname", 2) => RespValue::Bulk(session.name.to_vec()),
-        ("info" | "list", _) => {
+        ("list", _) => return Err("ERR CLIENT LIST is not supported; use CLIENT INFO or INFO clients".into()),
+        ("info", 2) => {
             let (name, resp) = (String::from_utf8_lossy(&session.name), if session.resp3 { 3 } else { 2 });
             format!("id={} name={name} db={} resp={resp} cmd=client\n", session.id, session.database).into()
         }
         ("setinfo", 4) | ("no-evict" | "no-touch", 3) => OK,
-        ("setname", 3) if request.word(2).iter().any(|byte| !byte.is_ascii_graphic()) => {
-            return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
-        }
         ("setname", 3) => {
-            session.name = request.words[2].clone();
+            session.name = client_name(request.word(2))?;
             OK
         }
         ("reply", 3) => {
-            session.silent = match &request.word(2).to_ascii_uppercase()[..] {
-                b"ON" => Silent::No,
-                b"OFF" => Silent::Yes,
-                b"SKIP" => Silent::Once,
+            session.silent = match &request.option(2)[..] {
+                "ON" => Silent::No,
+                "OFF" => Silent::Yes,
+                "SKIP" => Silent::Once,
                 _ => return Err(SYNTAX),
             };
             if session.silent == Silent::No { OK } else { RespValue::Silence }
@@ -176,8 +212,14 @@ pub(super) fn client(session: &mut RespSession, request: &RespRequest<'_>) -> Re
 /// `SCRIPT` and `FUNCTION`: known scripts are named by their digest; there are no functions.
 pub(super) fn script(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
     match (&request.option(1).to_ascii_lowercase()[..], &request.name()[..]) {
+        ("flush", "script") => {
+            scripts::flush(request.grant()?);
+            Ok(OK)
+        }
         ("flush", _) => Ok(OK),
-        ("load", "script") if request.words.len() == 3 => Ok(scripts::load(request.word(2))?.into()),
+        ("load", "script") if request.words.len() == 3 => {
+            Ok(scripts::load(request.grant()?, request.word(2))?.1.into())
+        }
         ("exists", "script") => {
             let known = |digest| Integer(scripts::by_digest(digest).is_ok().into());
             Ok(array(request.words[2..].iter().map(|digest| known(digest))))
@@ -194,14 +236,25 @@ pub(super) fn config(_: &mut RespSession, request: &RespRequest<'_>) -> RespResu
     if request.option(1) != "GET" || request.words.len() < 3 {
         return Err("ERR this node is configured by its command line; CONFIG GET is all there is".into());
     }
+    check_argument_count(request)?;
+    if request.words[2..].iter().any(|pattern| pattern.len() > MAX_CONFIG_PATTERN_BYTES) {
+        return Err(format!("ERR a CONFIG GET pattern has at most {MAX_CONFIG_PATTERN_BYTES} bytes").into());
+    }
     let patterns: Vec<Vec<u8>> = request.words[2..].iter().map(|word| word.to_ascii_lowercase()).collect();
-    let wanted = |name: &str| patterns.iter().any(|pattern| matches(pattern, name.as_bytes()));
-    let settings = SETTINGS.split(' ').filter_map(|setting| setting.split_once('='));
-    let found = settings.filter(|(name, _)| wanted(name));
-    Ok(RespValue::Map(found.map(|(name, value)| (name, value.into())).collect()))
+    let (mut matcher, mut found) = (Matcher::new(MAX_CONFIG_MATCH_STEPS), Vec::new());
+    for (name, value) in SETTINGS.split(' ').filter_map(|setting| setting.split_once('=')) {
+        for pattern in &patterns {
+            if matcher.matches(pattern, name.as_bytes()).map_err(|error| failure_of(&error))? {
+                found.push((name, value.into()));
+                break;
+            }
+        }
+    }
+    Ok(RespValue::Map(found))
 }
 
 pub(super) fn command(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
+    check_argument_count(request)?;
     let describe = |command: Option<&RespCommand>| match command {
         None => RespValue::NilArray,
         Some(RespCommand { name, arity, flags, keys, .. }) => RespValue::Array(vec![
@@ -225,29 +278,62 @@ pub(super) fn command(_: &mut RespSession, request: &RespRequest<'_>) -> RespRes
     })
 }
 
-/// `INFO`: all sections, whichever are asked for.
-pub(super) fn info(session: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
-    let node = &session.handler.node;
-    let keys = node.as_worker().and_then(|worker| Some(worker.store.replica().ok()?.numbers().keys));
-    let (keys, memory, pid) = (keys.unwrap_or(0), resident().unwrap_or(0), std::process::id());
-    let (up, port) = (node.since.elapsed().as_secs(), host_and_port(node.address()).1);
-    let [sessions, commands, clients] =
-        [&node.metrics.sessions, &node.metrics.commands, &node.metrics.connections]
-            .map(|it| it.load(Ordering::Relaxed));
-    let replication = replication_info(node);
-    let text = format!(
-        "# Server redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:64 process_id:{pid} tcp_port:{port} uptime_in_seconds:{up}|\
-        # Clients connected_clients:{clients} blocked_clients:0|\
-        # Memory used_memory:{memory} used_memory_rss:{memory} used_memory_peak:{memory} maxmemory:0 maxmemory_policy:noeviction|\
-        # Persistence loading:0 aof_enabled:1 aof_rewrite_in_progress:0|\
-        # Stats total_connections_received:{sessions} total_commands_processed:{commands} instantaneous_ops_per_sec:0 expired_keys:0 evicted_keys:0 keyspace_hits:0 keyspace_misses:0|\
-        # Replication {replication} connected_slaves:0|\
-        # Cluster cluster_enabled:0|\
-        # Keyspace db0:keys={keys},expires=0,avg_ttl=0"
-    );
-    let lines =
-        text.split('|').map(|section| format!("# {}\r\n", section.trim_start()[2..].replace(' ', "\r\n")));
-    Ok(lines.collect::<Vec<_>>().join("\r\n").into())
+/// `INFO [SECTION ...]`. A figure that catstore does not track, or cannot determine now, is omitted.
+pub(super) async fn info(session: &RespSession, request: &RespRequest<'_>) -> RespResult {
+    check_argument_count(request)?;
+    let names: Vec<String> = (1..request.words.len()).map(|index| request.option(index)).collect();
+    let all =
+        names.is_empty() || names.iter().any(|name| ["ALL", "DEFAULT", "EVERYTHING"].contains(&&name[..]));
+    let mut sections = Vec::new();
+    for title in ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"]
+    {
+        if (all || names.iter().any(|name| name.eq_ignore_ascii_case(title)))
+            && let Some(fields) = info_section(session, title).await
+        {
+            let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
+            sections.push(format!("# {title}\r\n{lines}"));
+        }
+    }
+    Ok(sections.join("\r\n").into())
+}
+
+/// The fields of an `INFO` section, separated by spaces; `None` if the section is unavailable.
+async fn info_section(session: &RespSession, title: &str) -> Option<String> {
+    let (node, load) = (&session.handler.node, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    Some(match title {
+        "Server" => format!(
+            "redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:{} \
+             process_id:{} tcp_port:{} uptime_in_seconds:{}",
+            usize::BITS,
+            std::process::id(),
+            host_and_port(node.address()).1,
+            node.since.elapsed().as_secs(),
+        ),
+        "Clients" => format!("connected_clients:{} blocked_clients:0", load(&node.metrics.redis_connections)),
+        "Memory" => {
+            let used = resident().map(|bytes| format!("used_memory:{bytes} used_memory_rss:{bytes}"));
+            let peak = peak_resident().map(|bytes| format!("used_memory_peak:{bytes}"));
+            let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
+            format!("{used} {peak} maxmemory:0 maxmemory_policy:noeviction")
+        }
+        "Persistence" => "loading:0 aof_enabled:1 aof_rewrite_in_progress:0".into(),
+        "Stats" => format!(
+            "total_connections_received:{} total_commands_processed:{} evicted_keys:0",
+            load(&node.metrics.sessions),
+            load(&node.metrics.commands),
+        ),
+        "Replication" => replication_info(node),
+        "Cluster" => "cluster_enabled:0".into(),
+        "Keyspace" => {
+            // Like DBSIZE, this is not for tokens that are limited to a prefix.
+            session.grant.as_ref()?.check_key(b"").ok()?;
+            let counts = session.count_keys(INFO_TIMEOUT).await.ok()?;
+            let used = counts.iter().enumerate().filter(|(_, count)| count.keys > 0);
+            used.map(|(index, count)| format!("db{index}:keys={},expires={} ", count.keys, count.expiring))
+                .collect()
+        }
+        _ => return None,
+    })
 }
 
 /// A node's name in a Redis cluster: 40 hexadecimal digits.
@@ -260,77 +346,95 @@ fn host_and_port(address: &str) -> (&str, i64) {
     (host.trim_start_matches('[').trim_end_matches(']'), port.parse().unwrap_or(0))
 }
 
-/// The members of a group, its leader first, and the ranges of slots that it owns.
-fn shard<'a>(view: &'a ClusterView, group: &'a GroupView) -> (Vec<&'a MemberView>, Vec<(i64, i64)>) {
-    let mut members: Vec<&MemberView> = group.members.iter().collect();
-    members.sort_by_key(|member| Some(member.index) != group.leader);
-    let ranges = view.slots.ranges().iter().filter(|range| range.group == group.group);
-    (members, ranges.map(|range| (range.first.into(), range.last.into())).collect())
+/// Whether a majority of the group's voters is up.
+fn has_quorum(group: &GroupView, down: &BTreeSet<u32>) -> bool {
+    // A node that has not learned who votes assumes that every member does.
+    let knows_voters = group.members.iter().any(|member| member.voter);
+    let voters = group.members.iter().filter(|member| member.voter || !knows_voters);
+    2 * voters.clone().filter(|member| !down.contains(&member.index)).count() > voters.count()
+}
+
+/// The workers of the single shard that cluster clients see, its primary first.
+///
+/// Every node serves the whole keyspace, so with one primary per group, a client that adds up `DBSIZE`, `KEYS`
+/// or `SCAN` over all primaries would see every key several times. The primary is the first live leader of a
+/// group with slots. It does not depend on which node is asked.
+fn shard_members<'a>(view: &'a ClusterView, down: &BTreeSet<u32>) -> Vec<&'a MemberView> {
+    let workers =
+        view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
+    let mut workers: Vec<_> = workers.collect();
+    workers.sort_by_cached_key(|(group, member)| {
+        let (is_idle, is_follower) = (view.slots.count(group.group) == 0, group.leader != Some(member.index));
+        (down.contains(&member.index), is_idle, group.group, is_follower, member.index)
+    });
+    workers.into_iter().map(|(_, member)| member).collect()
+}
+
+fn cluster_info(view: &ClusterView, down: &BTreeSet<u32>) -> String {
+    let slots = |group: &GroupView| view.slots.count(group.group);
+    let assigned: u16 = view.groups.iter().map(slots).sum();
+    let ok: u16 = view.groups.iter().filter(|group| has_quorum(group, down)).map(slots).sum();
+    format!(
+        "cluster_enabled:0\r\ncluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{}\r\n",
+        if ok == SLOTS { "ok" } else { "fail" },
+        assigned - ok,
+        view.groups.iter().map(|group| group.members.len()).sum::<usize>(),
+        u8::from(assigned > 0),
+        view.epoch,
+    )
 }
 
 pub(super) fn cluster(session: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
     let node = &session.handler.node;
-    let view = &node.view_for_others();
-    let own = node.index();
-    let groups = view.groups.iter().filter(|group| !group.members.is_empty());
-    let shards = groups.map(|group| shard(view, group));
+    let (view, down) = (&node.view_for_others(), &node.workers_down());
+    let members = shard_members(view, down);
+    let last_slot = i64::from(SLOTS - 1);
     Ok(match (&request.option(1).to_ascii_lowercase()[..], request.words.len()) {
         ("keyslot", 3) => Integer(slot(request.word(2)).into()),
-        ("myid", 2) => node_id(view, own.unwrap_or(u32::MAX)).into(),
-        ("info", 2) => {
-            let (nodes, size) =
-                (view.groups.iter().map(|it| it.members.len()).sum::<usize>(), view.groups.len());
-            let slots: i64 =
-                shards.flat_map(|(_, ranges)| ranges).map(|(first, last)| last - first + 1).sum();
-            let state = if slots == i64::from(SLOTS) { "ok" } else { "fail" };
-            format!("cluster_enabled:0\r\ncluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{size}\r\ncluster_current_epoch:{}\r\n", view.epoch).into()
-        }
+        ("myid", 2) => node_id(view, node.index().unwrap_or(u32::MAX)).into(),
+        ("info", 2) => cluster_info(view, down).into(),
+        ("slots" | "shards", 2) if members.is_empty() => RespValue::Array(Vec::new()),
         ("slots", 2) => {
-            let node = |member: &&MemberView| {
-                let (host, port) = host_and_port(&member.address);
-                RespValue::Array(vec![host.into(), Integer(port), node_id(view, member.index).into()])
-            };
-            let mut slots = Vec::new();
-            for (members, ranges) in shards {
-                let nodes: Vec<RespValue> = members.iter().map(node).collect();
-                let range = |(first, last)| [&[Integer(first), Integer(last)], &nodes[..]].concat();
-                slots.extend(ranges.into_iter().map(|it| RespValue::Array(range(it))));
-            }
-            RespValue::Array(slots)
-        }
-        ("shards", 2) => {
-            let node = |(place, member): (usize, &MemberView)| {
-                let (host, port) = host_and_port(&member.address);
-                let role = if place == 0 { "master" } else { "replica" };
-                let id = node_id(view, member.index);
-                let words =
-                    [("id", &id[..]), ("ip", host), ("endpoint", host), ("role", role), ("health", "online")];
-                let words = words.into_iter().map(|(name, word)| (name, word.into()));
-                RespValue::Map(words.chain([("port", Integer(port))]).collect())
-            };
-            let shard = |(members, ranges): (Vec<&MemberView>, Vec<(i64, i64)>)| {
-                let slots = ranges.into_iter().flat_map(|(first, last)| [Integer(first), Integer(last)]);
-                let nodes = members.into_iter().enumerate().map(node).collect();
-                RespValue::Map(vec![("slots", array(slots)), ("nodes", RespValue::Array(nodes))])
-            };
-            RespValue::Array(shards.map(shard).collect())
-        }
-        ("nodes", 2) => {
-            let mut text = String::new();
-            for (members, ranges) in shards {
-                let leader = node_id(view, members[0].index);
-                let ranges: String = ranges.iter().map(|(first, last)| format!(" {first}-{last}")).collect();
-                for (place, member) in members.iter().enumerate() {
-                    let (address, id) = (&member.address, node_id(view, member.index));
-                    let (port, me) =
-                        (host_and_port(address).1, if Some(member.index) == own { "myself," } else { "" });
-                    let role = if place == 0 { "master -".into() } else { format!("slave {leader}") };
-                    let slots = if place == 0 { &ranges } else { "" };
-                    text +=
-                        &format!("{id} {address}@{port} {me}{role} 0 0 {} connected{slots}\n", view.epoch);
+            let mut range = vec![Integer(0), Integer(last_slot)];
+            // As in Redis, failed replicas are left out.
+            for (index, member) in members.iter().enumerate() {
+                if index == 0 || !down.contains(&member.index) {
+                    let (host, port) = host_and_port(&member.address);
+                    range.push(array([host.into(), Integer(port), node_id(view, member.index).into()]));
                 }
             }
-            text.into()
+            array([RespValue::Array(range)])
+        }
+        ("shards", 2) => {
+            let nodes = members.iter().enumerate().map(|(index, member)| {
+                let (host, port) = host_and_port(&member.address);
+                RespValue::Map(vec![
+                    ("id", node_id(view, member.index).into()),
+                    ("port", Integer(port)),
+                    ("ip", host.into()),
+                    ("endpoint", host.into()),
+                    ("role", if index == 0 { "master" } else { "replica" }.into()),
+                    ("health", if down.contains(&member.index) { "fail" } else { "online" }.into()),
+                ])
+            });
+            let slots = array([Integer(0), Integer(last_slot)]);
+            array([RespValue::Map(vec![("slots", slots), ("nodes", array(nodes))])])
+        }
+        ("nodes", 2) => {
+            let lines = members.iter().enumerate().map(|(index, member)| {
+                let (address, id) = (&member.address, node_id(view, member.index));
+                let (port, epoch) = (host_and_port(address).1, view.epoch);
+                let myself = if Some(member.index) == node.index() { "myself," } else { "" };
+                let (fail, link) =
+                    if down.contains(&member.index) { (",fail", "disconnected") } else { ("", "connected") };
+                let (role, primary, slots) = match index {
+                    0 => ("master", "-".to_owned(), format!(" 0-{last_slot}")),
+                    _ => ("slave", node_id(view, members[0].index), String::new()),
+                };
+                format!("{id} {address}@{port} {myself}{role}{fail} {primary} 0 0 {epoch} {link}{slots}\n")
+            });
+            lines.collect::<String>().into()
         }
         _ => return unknown_subcommand(request),
     })

@@ -1,26 +1,33 @@
-//! Commands on all keys of a database: each group is asked for its own. `SCAN` names the place where it goes on by a number, which may
-//! be given to any node.
+//! Commands that involve every group: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY`, `SCAN` and `INFO`.
+//!
+//! Groups are asked at different moments, and slots may migrate in between. Every group therefore reports the
+//! slots that its reply covers, and a command succeeds only once all slots are covered.
 
-use super::information::RespResult;
+use super::cursors::{self, Tenant};
+use super::glob::{Matcher, fixed_prefix};
+use super::information::{self, RespResult};
 use super::reply::{OK, RespValue, array};
 use super::strings::{NOT_AN_INTEGER, RespRequest, SYNTAX};
 use super::{RespSession, failure_of};
+use crate::cluster::migrations::SlotSet;
+use crate::cluster::slots::{SLOTS, slot};
 use crate::error::{Error, Kind, Result};
-use crate::replica::command::{Command, Request as Write};
-use crate::replica::database_prefix;
-use crate::replica::operation::integer;
+use crate::replica::command::{Command, Reply, Request as Write};
+use crate::replica::keyspace::DatabaseCounts;
+use crate::replica::operation::{Action, Operation, Operations, Outcome, integer};
 use crate::replica::reader::ListQuery;
-use crate::server::node::{Node, lock};
-use crate::server::operate::{GroupRequest, ask_all};
-use crate::server::params::number;
-use crate::server::route::{Call, LONGEST_PAGE};
-use crate::server::{blocking, lists};
-use actix_web::HttpResponse;
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use crate::replica::{DATABASE_COUNT, database_prefix};
+use crate::server::operate::{GroupRequest, Watched, ask, operate};
+use crate::server::proxy::{MARGIN, Target};
+use crate::server::route::{LONGEST_KEY, LONGEST_PAGE};
+use crate::server::values::unexpected;
+use crate::server::{blocking, lists, random};
+use futures_util::future::try_join_all;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+use tokio::time::timeout;
 
-/// What is asked of all groups.
+/// A command that involves every group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Task {
     Size,
@@ -29,65 +36,211 @@ pub(super) enum Task {
     Keys,
     Random,
     Scan,
+    Info,
 }
 
-/// The keys that one answer names have so many bytes at most.
-const LONGEST: usize = 64 << 20;
-/// How long all keys may take to be removed, or counted.
-const PATIENCE: Duration = Duration::from_secs(9);
+/// Maximum memory of a `KEYS` reply, counting [`KEY_OVERHEAD`] bytes per key.
+const MAX_KEYS_REPLY_BYTES: usize = 64 << 20;
+const KEY_OVERHEAD: usize = 48;
+/// Enough to escape every byte of the longest key.
+const MAX_PATTERN_BYTES: usize = 2 * LONGEST_KEY;
+/// The matching budget for one page, which holds at most 1 MiB of keys.
+const MAX_MATCH_STEPS: usize = 16 << 20;
+/// The number of keys that a flush deletes per request.
+const FLUSH_BATCH: usize = 1000;
+/// How long one request to the groups may take.
+const STEP_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a command may keep fetching pages.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// Keys in byte order, without their database prefix.
+struct Page {
+    keys: Vec<Vec<u8>>,
+    /// The key after which the next page begins; `None` on the last page.
+    after: Option<Vec<u8>>,
+}
 
 impl RespSession {
-    /// Does a task.
+    /// Executes a command that involves every group.
     pub(super) async fn run_task(&mut self, task: Task, request: &RespRequest<'_>) -> RespResult {
-        let all = async |what| ask_all(&self.context(), &what, Instant::now() + PATIENCE).await;
-        let write = async |command| all(GroupRequest::Write(Write { id: None, command })).await;
         if matches!(task, Task::Size | Task::Flush | Task::FlushAll) {
             request.grant()?.check_key(b"").map_err(|error| failure_of(&error))?;
         }
         let done = match task {
-            Task::Flush | Task::FlushAll if !["", "ASYNC", "SYNC"].contains(&&request.option(1)[..]) => {
+            Task::Flush | Task::FlushAll
+                if request.words.len() > 2 || !["", "ASYNC", "SYNC"].contains(&&request.option(1)[..]) =>
+            {
                 return Err(SYNTAX);
             }
-            Task::Flush => write(Command::Flush { database: self.database }).await.map(|_| OK),
-            Task::FlushAll => write(Command::Clear).await.map(|_| OK),
-            Task::Size => all(GroupRequest::Count(self.database)).await.map(RespValue::Integer),
+            Task::Flush => return self.flush(Some(self.database)).await,
+            Task::FlushAll => return self.flush(None).await,
+            Task::Size => {
+                let counts = self.count_keys(STEP_TIMEOUT).await;
+                counts.map(|counts| RespValue::Integer(counts[usize::from(self.database)].keys))
+            }
             Task::Keys => self.keys(request.word(1)).await,
             Task::Random => self.random_key().await,
             Task::Scan => return self.scan(request).await,
+            Task::Info => return information::info(self, request).await,
         };
         done.map_err(|error| failure_of(&error))
     }
 
+    /// Adds up the key counts of all groups.
+    pub(super) async fn count_keys(&self, timeout: Duration) -> Result<DatabaseCounts> {
+        let (context, deadline) = (self.context(), Instant::now() + timeout);
+        let mut new_owners = BTreeSet::new();
+        loop {
+            let groups = &context.node.groups_with_slots()? | &std::mem::take(&mut new_owners);
+            let count = |group| ask(&context, Target::Group(group), &GroupRequest::Count, deadline);
+            let (mut totals, mut covered, mut slot_count) =
+                (DatabaseCounts::default(), SlotSet::default(), 0);
+            for reply in try_join_all(groups.into_iter().map(count)).await? {
+                let Reply::Counted(counts) = reply else { return Err(unexpected(&reply)) };
+                totals.iter_mut().zip(counts.databases).for_each(|(total, count)| *total += count);
+                covered = covered.union(&counts.slots);
+                slot_count += usize::from(counts.slots.count());
+                new_owners.extend(counts.gave_to);
+            }
+            if covered.count() == SLOTS && slot_count == usize::from(SLOTS) {
+                return Ok(totals);
+            }
+            if context.node.view().slots.ranges().is_empty() {
+                return Err(context.node.no_worker());
+            }
+            if Instant::now() + RETRY_BACKOFF + MARGIN >= deadline {
+                return Err(Error::new(Kind::Frozen, "slots migrated while their keys were counted")
+                    .hint("retry in a moment"));
+            }
+            context.node.want_routes();
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// `FLUSHDB`, or `FLUSHALL` if `database` is `None`.
+    async fn flush(&self, database: Option<u8>) -> RespResult {
+        let mut progressed = false;
+        match self.remove_keys(database, &mut progressed).await {
+            Ok(()) => Ok(OK),
+            Err(error) if progressed => {
+                // The cause may say that nothing was written, which holds only for the step that failed.
+                let cause = error.detail().split("; nothing was").next().unwrap_or_default();
+                let detail =
+                    format!("partially applied: some keys were removed, others may remain ({cause})");
+                Err(failure_of(&Error::new(Kind::UnknownOutcome, detail).hint("repeat the command")))
+            }
+            Err(error) => Err(failure_of(&error)),
+        }
+    }
+
+    /// Asks every group to empty the database in one step, then lists and deletes the keys of the slots where
+    /// that was not possible. Sets `progressed` as soon as some part of the flush is done.
+    async fn remove_keys(&self, database: Option<u8>, progressed: &mut bool) -> Result<()> {
+        let (context, began) = (self.context(), Instant::now());
+        let request = GroupRequest::Write(Write { id: None, command: Command::Flush { database } });
+        let mut emptied = SlotSet::default();
+        for group in context.node.groups_with_slots()? {
+            match ask(&context, Target::Group(group), &request, Instant::now() + STEP_TIMEOUT).await? {
+                Reply::Flushed(slots) => emptied = emptied.union(&slots),
+                reply => return Err(unexpected(&reply)),
+            }
+            *progressed = !emptied.is_empty();
+        }
+        if emptied.count() == SLOTS {
+            return Ok(());
+        }
+        for database in database.map_or(0..DATABASE_COUNT, |database| database..database + 1) {
+            let (prefix, mut after) = (database_prefix(database), None);
+            loop {
+                let page = self.page(database, b"", after, LONGEST_PAGE).await?;
+                let stored = page.keys.iter().map(|key| [&prefix[..], key].concat());
+                let remaining: Vec<Vec<u8>> = stored.filter(|key| !emptied.contains(slot(key))).collect();
+                for batch in remaining.chunks(FLUSH_BATCH) {
+                    self.delete_batch(batch, progressed).await?;
+                }
+                after = page.after;
+                if after.is_none() {
+                    break;
+                }
+                self.check_may_continue(began)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_batch(&self, keys: &[Vec<u8>], progressed: &mut bool) -> Result<()> {
+        let deletes = keys.iter().map(|key| Operation::new(key.clone(), Action::Delete)).collect();
+        let outcomes =
+            operate(&self.context(), Operations::new(Watched::new(), deletes), STEP_TIMEOUT).await?;
+        let mut failure = None;
+        for outcome in outcomes.unwrap_or_default() {
+            match outcome {
+                Ok(Outcome::Done | Outcome::Absent) => *progressed = true,
+                Ok(other) => {
+                    failure = Some(Error::new(Kind::Conflict, format!("cannot delete a key: {other:?}")))
+                }
+                Err(error) => {
+                    *progressed |= error.kind() == Kind::UnknownOutcome;
+                    failure = Some(error);
+                }
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Checks whether a command that started at `began` may fetch another page.
+    fn check_may_continue(&self, began: Instant) -> Result<()> {
+        if *self.handler.node.stopping.borrow() {
+            return Err(Error::new(Kind::Closed, "the node is stopping").hint("connect to another node"));
+        }
+        if began.elapsed() > COMMAND_TIMEOUT {
+            let detail = format!("the command did not finish within {} seconds", COMMAND_TIMEOUT.as_secs());
+            return Err(Error::new(Kind::TooLarge, detail).hint("use SCAN"));
+        }
+        Ok(())
+    }
+
     async fn keys(&self, pattern: &[u8]) -> Result<RespValue> {
+        let quota_id = self.grant.as_ref().and_then(|grant| grant.quota_id);
+        let (began, mut lease) = (Instant::now(), self.handler.node.answers.for_token(quota_id).lease());
         let (mut after, mut found, mut bytes) = (None, Vec::new(), 0);
         loop {
-            let (keys, next) = self.page(fixed_prefix(pattern), after, LONGEST_PAGE).await?;
-            let fitting = keys.into_iter().filter(|key| matches(pattern, key));
-            found.extend(fitting.inspect(|key| bytes += key.len() + 16).map(RespValue::Bulk));
-            if bytes > LONGEST {
-                return Err(Error::new(Kind::TooLarge, "too many keys for one answer").hint("use SCAN"));
+            let page = self.matching_page(pattern, after, LONGEST_PAGE).await?;
+            bytes += page.keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
+            if bytes > MAX_KEYS_REPLY_BYTES {
+                let detail = format!("the matching keys exceed {} MiB", MAX_KEYS_REPLY_BYTES >> 20);
+                return Err(Error::new(Kind::TooLarge, detail).hint("use SCAN"));
             }
-            after = next;
+            found.extend(page.keys.into_iter().map(RespValue::Bulk));
+            after = page.after;
             if after.is_none() {
                 return Ok(RespValue::Array(found));
             }
+            lease.grow_to(bytes)?;
+            self.check_may_continue(began)?;
         }
     }
 
-    /// One of a hundred keys that follow each other from a random place on.
+    /// Picks one of the hundred keys that follow a random position.
     async fn random_key(&self) -> Result<RespValue> {
-        let random = getrandom::u64().unwrap_or(0);
-        let from = [&database_prefix(self.database)[..], &random.to_le_bytes()[..1]].concat();
-        let mut keys = self.page(b"", Some(from), 100).await?.0;
-        if keys.is_empty() {
-            keys = self.page(b"", None, 100).await?.0;
+        let (began, random) = (Instant::now(), random()?);
+        let mut keys = self.page(self.database, b"", Some(vec![random as u8]), 100).await?.keys;
+        let mut after = None;
+        // A page that holds only expired keys is empty without being the last one.
+        while keys.is_empty() {
+            Page { keys, after } = self.page(self.database, b"", after, 100).await?;
+            if after.is_none() {
+                break;
+            }
+            self.check_may_continue(began)?;
         }
-        let place = (random >> 8) as usize % keys.len().max(1);
-        Ok(keys.into_iter().nth(place).map_or(RespValue::Nil, RespValue::Bulk))
+        let index = (random >> 8) as usize % keys.len().max(1);
+        Ok(keys.into_iter().nth(index).map_or(RespValue::Nil, RespValue::Bulk))
     }
 
-    /// `SCAN CURSOR [MATCH PATTERN] [COUNT N] [TYPE NAME]`. A cursor that is forgotten begins anew.
-    async fn scan(&mut self, request: &RespRequest<'_>) -> RespResult {
+    /// `SCAN CURSOR [MATCH PATTERN] [COUNT N] [TYPE NAME]`.
+    async fn scan(&self, request: &RespRequest<'_>) -> RespResult {
         let cursor = std::str::from_utf8(request.word(1)).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or("ERR invalid cursor")?;
         let (mut pattern, mut count, mut strings) = (&b"*"[..], 10, true);
@@ -101,159 +254,70 @@ impl RespSession {
             }
         }
         let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
-        let node = &self.handler.node;
-        let page = self.page(fixed_prefix(pattern), find(node, cursor).await, count.min(LONGEST_PAGE)).await;
-        let (keys, next) = page.map_err(|error| failure_of(&error))?;
-        let next = next.map_or(0, |last| node.cursors.remember(last));
-        let found = keys.into_iter().filter(|key| strings && matches(pattern, key));
-        Ok(RespValue::Array(vec![next.to_string().into(), array(found.map(RespValue::Bulk))]))
+        let page = self.scan_page(cursor, pattern, count.min(LONGEST_PAGE)).await;
+        let (next, keys) = page.map_err(|error| failure_of(&error))?;
+        Ok(RespValue::Array(vec![next.to_string().into(), array(keys.into_iter().filter(|_| strings))]))
     }
 
-    /// Keys of the database that begin with `begin`, in order, and behind which stored key the next ones come.
-    async fn page(
-        &self,
-        begin: &[u8],
-        after: Option<Vec<u8>>,
-        limit: usize,
-    ) -> Result<(Vec<Vec<u8>>, Option<Vec<u8>>)> {
-        let begin = self.grant.as_ref().map_or(Ok(begin), |grant| grant.narrow(begin))?;
-        let hidden = database_prefix(self.database);
-        let query = ListQuery { prefix: [&hidden[..], begin].concat(), after, limit, values: false };
-        let (page, _) = lists::list_all(&self.context(), query, false).await?;
-        let keys = page.keys.into_iter().map(|listed| listed.key.0[hidden.len()..].to_vec());
-        Ok((keys.collect(), page.after.map(|after| after.0)))
+    /// The next cursor of a scan, and the keys before it.
+    async fn scan_page(&self, cursor: u64, pattern: &[u8], limit: usize) -> Result<(u64, Vec<Vec<u8>>)> {
+        let (tenant, resumed) = (self.tenant(), cursor != 0);
+        let after =
+            if resumed { Some(cursors::resume(&self.context(), tenant, cursor).await?) } else { None };
+        let page = self.matching_page(pattern, after, limit).await?;
+        let next =
+            page.after.map(|after| cursors::issue(&self.handler.node, tenant, self.id, after, resumed));
+        Ok((next.transpose()?.unwrap_or(0), page.keys))
     }
-}
 
-/// How long a list may pause, and how many may do so at once.
-const REMEMBERED: Duration = Duration::from_secs(600);
-const MOST_CURSORS: usize = 100_000;
-/// How long another node may take to say where one is.
-const ANSWER: Duration = Duration::from_millis(300);
+    /// Identifies the token of this session without revealing it.
+    fn tenant(&self) -> Tenant {
+        let [a, b, c, d, e, f, g, h, ..] = blake3::derive_key("catstore SCAN cursor tenant", &self.token);
+        u64::from_le_bytes([a, b, c, d, e, f, g, h])
+    }
 
-/// The lists that this node has begun: the last key of each by its cursor.
-#[derive(Debug, Default)]
-pub(crate) struct Cursors(Mutex<VecDeque<(u64, Instant, Vec<u8>)>>);
-
-impl Cursors {
-    /// A number for the place behind `key`: below 2^53, as some clients read it as a fraction.
-    pub(crate) fn remember(&self, key: Vec<u8>) -> u64 {
-        let cursor = getrandom::u64().unwrap_or(0) >> 11 | 1;
-        let mut cursors = lock(&self.0);
-        while cursors.len() >= MOST_CURSORS || cursors.front().is_some_and(|old| old.1.elapsed() > REMEMBERED)
-        {
-            cursors.pop_front();
+    /// Fetches up to `limit` keys of the selected database and keeps those that match `pattern`.
+    async fn matching_page(&self, pattern: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+        if pattern.len() > MAX_PATTERN_BYTES {
+            return Err(Error::new(Kind::TooLarge, format!("the pattern exceeds {MAX_PATTERN_BYTES} bytes"))
+                .hint("use a shorter pattern"));
         }
-        cursors.push_back((cursor, Instant::now(), key));
-        cursor
-    }
-
-    fn recall(&self, cursor: u64) -> Option<Vec<u8>> {
-        let cursors = lock(&self.0);
-        cursors.iter().rev().find(|(known, ..)| *known == cursor).map(|(.., key)| key.clone())
-    }
-}
-
-/// The last key of the list with this cursor, which this or another node has begun; none if it is forgotten.
-async fn find(node: &Arc<Node>, cursor: u64) -> Option<Vec<u8>> {
-    let known = node.cursors.recall(cursor);
-    if cursor == 0 || known.is_some() {
-        return known;
-    }
-    let (view, node) = (node.view(), Arc::clone(node));
-    let ask = move || {
-        let members = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
-        let mut others = members.chain(&view.masters).filter(|address| *address != node.address());
-        let path = format!("/internal/cursor/{cursor}");
-        Ok(others.find_map(|address| node.wire.get_bytes(address, &path, ANSWER).ok()))
-    };
-    blocking(ask).await.ok()?
-}
-
-/// `GET /internal/cursor/N`: the same, of this node alone.
-pub(crate) async fn cursor(it: Call<'_>) -> Result<HttpResponse> {
-    let key = it.context.node.cursors.recall(number(it.rest)?);
-    Ok(HttpResponse::Ok().body(key.ok_or_else(|| Error::new(Kind::NotFound, "there is no such list"))?))
-}
-
-/// True if `text` fits `pattern`. Takes time in proportion to the product of both lengths at most.
-pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
-    // The pattern behind the last star, and the text that it was tried on.
-    let mut star: Option<(&[u8], &[u8])> = None;
-    while !(pattern.is_empty() && text.is_empty()) {
-        if let [b'*', behind @ ..] = pattern {
-            (pattern, star) = (behind, Some((behind, text)));
-        } else if let [byte, rest @ ..] = text
-            && let Some(length) = one(pattern, *byte)
-        {
-            (pattern, text) = (&pattern[length..], rest);
-        } else {
-            let Some((behind, [_, rest @ ..])) = star else { return false };
-            (pattern, text, star) = (behind, rest, Some((behind, rest)));
+        let prefix = fixed_prefix(pattern);
+        if prefix.len() + database_prefix(self.database).len() > LONGEST_KEY {
+            return Ok(Page { keys: Vec::new(), after: None });
         }
-    }
-    true
-}
-
-/// The length of the first element of `pattern`, if `byte` fits it.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
-    match pattern {
-        [] => None,
-        [b'?', ..] => Some(1),
-        [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
-        [b'[', rest @ ..] => {
-            let (negated, mut at) = (rest.first() == Some(&b'^'), usize::from(rest.first() == Some(&b'^')));
-            let mut fits = false;
-            while at < rest.len() && rest[at] != b']' {
-                at += usize::from(rest[at] == b'\\' && at + 1 < rest.len());
-                let (mut first, mut last) = (rest[at], rest[at]);
-                if rest.get(at + 1) == Some(&b'-') && at + 2 < rest.len() {
-                    last = rest[at + 2];
-                    at += 2;
+        let page = self.page(self.database, prefix, after, limit).await?;
+        if page.keys.is_empty() || &pattern[prefix.len()..] == b"*" {
+            return Ok(page);
+        }
+        // Matching runs off the network thread, and shares the limit on concurrent lists.
+        let permit = timeout(STEP_TIMEOUT, self.handler.node.lists.acquire()).await;
+        let _permit = permit.ok().and_then(Result::ok).ok_or_else(|| {
+            Error::new(Kind::Overloaded, "too many scans are in progress").hint("retry in a moment")
+        })?;
+        let pattern = pattern.to_vec();
+        blocking(move || {
+            let (mut matcher, mut keys) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+            for key in page.keys {
+                if matcher.matches(&pattern, &key)? {
+                    keys.push(key);
                 }
-                if first > last {
-                    (first, last) = (last, first);
-                }
-                fits |= (first..=last).contains(&byte);
-                at += 1;
             }
-            (fits != negated).then_some((at + 2).min(pattern.len()))
-        }
-        [same, ..] => (*same == byte).then_some(1),
+            Ok(Page { keys, after: page.after })
+        })
+        .await
     }
-}
 
-/// What every text begins with that fits `pattern`.
-pub(super) fn fixed_prefix(pattern: &[u8]) -> &[u8] {
-    let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
-    &pattern[..end.unwrap_or(pattern.len())]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_are_those_of_redis() {
-        for (pattern, text, fits) in [
-            ("*", "", true),
-            ("h?llo", "hello", true),
-            ("h?llo", "hllo", false),
-            ("h*llo", "heeello", true),
-            ("h[ae]llo", "hallo", true),
-            ("h[^e]llo", "hello", false),
-            ("h[a-b]llo", "hbllo", true),
-            ("h[b-a]llo", "hallo", true),
-            ("a\\*b", "a*b", true),
-            ("a\\*b", "axb", false),
-            ("[a", "a", true),
-            ("foo*bar*", "foo1bar", true),
-            ("foo*", "fo", false),
-            ("", "a", false),
-        ] {
-            assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), fits, "{pattern} {text}");
-        }
-        assert!(!matches(&b"a*".repeat(50), &[&b"a".repeat(49)[..], b"b"].concat()));
-        assert_eq!(fixed_prefix(b"user:*"), b"user:");
+    /// Fetches up to `limit` keys of `database` that start with `prefix` and that the token may read.
+    async fn page(&self, database: u8, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+        let prefix = self.grant.as_ref().map_or(Ok(prefix), |grant| grant.narrow(prefix))?;
+        let hidden = database_prefix(database);
+        let stored = |key: &[u8]| [&hidden[..], key].concat();
+        let query =
+            ListQuery { prefix: stored(prefix), after: after.as_deref().map(stored), limit, values: false };
+        let (page, _) = lists::list_all(&self.context(), query, false).await?;
+        let visible = |key: &[u8]| key.get(hidden.len()..).unwrap_or_default().to_vec();
+        let keys = page.keys.iter().map(|listed| visible(&listed.key.0)).collect();
+        Ok(Page { keys, after: page.after.map(|after| visible(&after.0)) })
     }
 }

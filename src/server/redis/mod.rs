@@ -18,6 +18,7 @@
 use super::admission::{Caller, Connection};
 use super::body::BudgetShare;
 use super::handler::{Context, Handler};
+use super::metrics::UnderWay;
 use super::operate::{too_many_bytes, too_many_keys};
 use super::socket::Socket;
 use super::tokens::Grant;
@@ -42,8 +43,10 @@ use table::{RespCommand, Run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use transaction::TransactionState;
 
+pub(super) mod cursors;
+mod glob;
 mod information;
-pub(super) mod keyspace;
+mod keyspace;
 pub mod parser;
 mod pipeline;
 mod reply;
@@ -104,6 +107,8 @@ struct RespSession {
 pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
     let (node, connection) = (Arc::clone(&handler.node), Arc::clone(&socket.connection));
     let (mut session, mut parser) = (RespSession::new(handler, Arc::clone(&connection)), Parser::default());
+    session.id = node.metrics.sessions.fetch_add(1, Ordering::Relaxed) as i64 + 1;
+    let _connected = UnderWay::begin(&node.metrics.redis_connections);
     // If the node requires a token, `AUTH` takes the slot.
     if session.grant.is_some() && connection.admit(Caller::Client(None)).is_err() {
         session.fail("ERR max number of clients reached");
@@ -193,7 +198,7 @@ impl RespSession {
     fn new(handler: Rc<Handler>, connection: Arc<Connection>) -> RespSession {
         RespSession {
             head: TestRequest::default().to_http_request(),
-            id: handler.node.metrics.sessions.fetch_add(1, Ordering::Relaxed) as i64 + 1,
+            id: 0,
             token: Vec::new(),
             grant: handler.node.guard.grant(b""),
             handler,

@@ -3,10 +3,13 @@
 
 use super::strings::{KeyPlan, NOT_AN_INTEGER, RespError, Wording};
 use crate::replica::operation::{Action, ExpireWhen, Expiry, Operation, Ttl, integer};
+use crate::server::node::lock;
+use crate::server::tokens::Grant;
 use bytes::Bytes;
 use sha1::{Digest, Sha1};
-use std::collections::HashMap;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{LazyLock, Mutex};
 
 /// What a known script does to its keys. ARGV\[1\] is the owner of the lock, or the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,11 +48,50 @@ const KNOWN: [(&str, Script); 13] = [
     ("c3d81cfd3d4fa75bf7abe249df4ffc10374f0fde", Script::Add),
 ];
 
-/// At most so many texts of known scripts are remembered.
-const MOST: usize = 1000;
+/// Maximum length of a script. The known ones have less than 2 KiB.
+const MAX_SCRIPT_BYTES: usize = 64 << 10;
+/// The number of scripts that are cached for one grant. Beyond it, that grant's oldest script is evicted.
+const MAX_CACHED_SCRIPTS: usize = 256;
+/// Maximum of the length of ARGV\[1\] times the number of keys: every key gets a copy.
+const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// The digests by which clients name the scripts that this node has seen.
-static SEEN: LazyLock<Mutex<HashMap<String, Script>>> = LazyLock::new(Mutex::default);
+/// The scripts that clients can name by their SHA-1 digest.
+///
+/// Any client can use any cached script, but it can only evict or flush what was loaded with its own grant.
+#[derive(Default)]
+struct ScriptCache {
+    /// Each script, and the number of grants that loaded it.
+    scripts: HashMap<String, (Script, usize)>,
+    /// The digests that each grant loaded, oldest first.
+    loaded: HashMap<Grant, VecDeque<String>>,
+}
+
+static CACHE: LazyLock<Mutex<ScriptCache>> = LazyLock::new(Mutex::default);
+
+impl ScriptCache {
+    fn insert(&mut self, grant: &Grant, digest: &String, script: Script) {
+        let loaded = self.loaded.entry(grant.clone()).or_default();
+        if loaded.contains(digest) {
+            return;
+        }
+        loaded.push_back(digest.clone());
+        self.scripts.entry(digest.clone()).or_insert((script, 0)).1 += 1;
+        if loaded.len() > MAX_CACHED_SCRIPTS
+            && let Some(oldest) = loaded.pop_front()
+        {
+            self.release(oldest);
+        }
+    }
+
+    fn release(&mut self, digest: String) {
+        if let Entry::Occupied(mut entry) = self.scripts.entry(digest) {
+            entry.get_mut().1 -= 1;
+            if entry.get().1 == 0 {
+                entry.remove();
+            }
+        }
+    }
+}
 
 fn digest(text: &[u8]) -> String {
     Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
@@ -62,36 +104,46 @@ fn essence(text: &[u8]) -> Vec<u8> {
     bytes.map(|byte| if *byte == b'\'' { b'"' } else { byte.to_ascii_lowercase() }).collect()
 }
 
-/// The script with this text, which can be named by its digest from now on.
-pub(super) fn by_text(text: &[u8]) -> Result<Script, RespError> {
+/// Recognizes and caches a script. Returns it with its SHA-1 digest.
+pub(super) fn load(grant: &Grant, text: &[u8]) -> Result<(Script, String), RespError> {
+    if text.len() > MAX_SCRIPT_BYTES {
+        return Err(format!("ERR the script exceeds {MAX_SCRIPT_BYTES} bytes; see docs/redis.md").into());
+    }
     let essence = digest(&essence(text));
     let known = KNOWN.iter().find(|(known, _)| *known == essence).map(|(_, script)| *script);
     let script = known.ok_or(
         "ERR this script is not known: there is no Lua here, only the locks of common clients; see docs/redis.md",
     )?;
-    let mut seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
-    if seen.len() < MOST {
-        seen.insert(digest(text), script);
-    }
-    Ok(script)
+    let digest = digest(text);
+    lock(&CACHE).insert(grant, &digest, script);
+    Ok((script, digest))
 }
 
 /// The script whose text has this SHA-1 digest.
 pub(super) fn by_digest(digest: &[u8]) -> Result<Script, RespError> {
-    let digest = String::from_utf8_lossy(digest).to_ascii_lowercase();
-    let seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
-    seen.get(&digest).copied().ok_or("NOSCRIPT No matching script. Please use EVAL.".into())
+    let digest = (digest.len() == 40).then(|| String::from_utf8_lossy(digest).to_ascii_lowercase());
+    let script = digest.and_then(|digest| lock(&CACHE).scripts.get(&digest).map(|(script, _)| *script));
+    script.ok_or("NOSCRIPT No matching script. Please use EVAL.".into())
 }
 
-/// `SCRIPT LOAD`: the digest of a known script.
-pub(super) fn load(text: &[u8]) -> Result<String, RespError> {
-    by_text(text).map(|_| digest(text))
+/// `SCRIPT FLUSH`: drops the scripts that only `grant` loaded.
+pub(super) fn flush(grant: &Grant) {
+    let mut cache = lock(&CACHE);
+    for digest in cache.loaded.remove(grant).unwrap_or_default() {
+        cache.release(digest);
+    }
 }
 
 impl Script {
     /// What it does to `keys` with `arguments`.
     pub(super) fn plan(self, keys: Vec<Vec<u8>>, arguments: &[Bytes]) -> KeyPlan {
         let argument = |place: usize| arguments.get(place).map_or(&b""[..], |argument| argument);
+        if keys.len() > 1 && argument(0).len().saturating_mul(keys.len()) > MAX_COPIED_BYTES {
+            return Err(format!(
+                "ERR the length of ARGV[1] times the number of keys exceeds {MAX_COPIED_BYTES}; pass fewer keys"
+            )
+            .into());
+        }
         let time =
             |factor: i64| integer(argument(1)).map(|time| time.saturating_mul(factor)).ok_or(NOT_AN_INTEGER);
         let (owner, always) = (Some(argument(0).to_vec().into()), ExpireWhen::default());
@@ -136,9 +188,9 @@ mod tests {
     #[test]
     fn a_script_is_known_however_it_is_laid_out() {
         let text = b"-- release\nif redis.call('GET', KEYS[1]) == ARGV[1] then\n  return redis.call('DEL', KEYS[1])\nelse return 0 end";
-        let name = load(text).unwrap();
+        let (_, name) = load(&Grant::all(), text).unwrap();
         assert_eq!(by_digest(name.to_ascii_uppercase().as_bytes()).unwrap(), Script::Release);
-        assert!(by_text(b"return 1").unwrap_err().starts_with("ERR this script is not known"));
+        assert!(load(&Grant::all(), b"return 1").unwrap_err().starts_with("ERR this script is not known"));
         assert!(by_digest(b"cat").unwrap_err().starts_with("NOSCRIPT"));
     }
 }

@@ -308,8 +308,11 @@ pub(super) fn eval(request: &RespRequest<'_>) -> KeyPlan {
     let count = usize::try_from(request.integer(2)?).map_err(|_| "ERR Number of keys can't be negative")?;
     let arguments = request.words.get(3usize.saturating_add(count)..);
     let arguments = arguments.ok_or("ERR Number of keys can't be greater than number of args")?;
-    let find = if request.name() == "eval" { scripts::by_text } else { scripts::by_digest };
-    let script = find(request.word(1))?;
+    let script = if request.name() == "eval" {
+        scripts::load(request.grant()?, request.word(1))?.0
+    } else {
+        scripts::by_digest(request.word(1))?
+    };
     let keys = (3..3 + count).map(|place| request.key(place)).collect::<Result<Vec<_>, _>>()?;
     script.plan(keys, arguments)
 }

@@ -106,7 +106,7 @@ pub(super) const COMMANDS: &[RespCommand] = &[
     row("incr", 2, "write denyoom fast", ONE, Keys(strings::increment)),
     row("incrby", 3, "write denyoom fast", ONE, Keys(strings::increment)),
     row("incrbyfloat", 3, "write denyoom fast", ONE, Keys(strings::increment_float)),
-    row("info", -1, "loading stale", NONE, Here(information::info)),
+    row("info", -1, "loading stale", NONE, Keyspace(Task::Info)),
     row("keys", 2, "readonly", NONE, Keyspace(Task::Keys)),
     row("latency", -2, "admin noscript loading stale", NONE, Here(|_, _| Ok(RespValue::Array(Vec::new())))),
     row("memory", -2, "readonly", (2, 2, 1), Keys(strings::memory)),
@@ -164,6 +164,7 @@ impl RespCommand {
     /// The role that it needs. A command on keys is taken to change them, unless its flags say that it does not.
     pub(super) fn role(&self) -> TokenRole {
         match self.run {
+            Keyspace(Task::Info) => TokenRole::Read,
             Keys(_) | Keyspace(_) if !self.flags.starts_with("readonly") => TokenRole::Write,
             Keys(_) | Keyspace(_) | Here(_) | Part(_) => TokenRole::Read,
         }

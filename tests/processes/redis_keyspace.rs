@@ -1,0 +1,262 @@
+//! Redis commands on the whole keyspace: counts are exact, flushes are complete, scans end, and all are bounded.
+
+use crate::common::redis::{Redis, Value, request};
+use crate::common::{Cluster, Home, Node, shares, until};
+
+const RELEASE_LOCK: &str =
+    "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
+
+fn connect(node: &Node) -> Redis {
+    Redis::connect(node.port).unwrap()
+}
+
+fn call(redis: &mut Redis, words: &[&str]) -> Value {
+    redis.send(&request(words)).unwrap();
+    redis.read().unwrap()
+}
+
+fn ask(node: &Node, database: u8, command: &str) -> Value {
+    let mut redis = connect(node);
+    redis.ask(&format!("SELECT {database}")).unwrap();
+    redis.ask(command).unwrap()
+}
+
+fn ok() -> Value {
+    Value::Simple("OK".into())
+}
+
+#[track_caller]
+fn text(value: Value) -> String {
+    let Value::Bulk(bytes) = value else { panic!("expected a string: {value:?}") };
+    String::from_utf8(bytes).unwrap()
+}
+
+#[track_caller]
+fn items(value: Value) -> Vec<Value> {
+    let Value::Array(items) = value else { panic!("expected an array: {value:?}") };
+    items
+}
+
+#[track_caller]
+fn assert_error(value: Value, expected: &str) {
+    assert!(matches!(&value, Value::Error(text) if text.contains(expected)), "{:.200}", format!("{value:?}"));
+}
+
+/// Stores `count` keys that start with `prefix`. `arguments` is the value and the options of `SET`.
+fn fill(redis: &mut Redis, prefix: &str, count: usize, arguments: &[&str]) {
+    let set = |index| request(&[&["SET", &format!("{prefix}{index}")], arguments].concat());
+    redis.send(&(0..count).flat_map(set).collect::<Vec<_>>()).unwrap();
+    (0..count).for_each(|_| assert_eq!(redis.read().unwrap(), ok()));
+}
+
+/// The next cursor and the number of keys.
+fn scan(redis: &mut Redis, cursor: &str, options: &str) -> (String, usize) {
+    let mut reply = items(redis.ask(&format!("SCAN {cursor} {options}")).unwrap());
+    (text(reply.remove(0)), items(reply.remove(0)).len())
+}
+
+/// Checks `DBSIZE` and `INFO` against (database, keys, keys with a TTL) at every node.
+#[track_caller]
+fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
+    let line = |(database, keys, expires): &(u8, i64, i64)| {
+        format!("db{database}:keys={keys},expires={expires}\r\n")
+    };
+    let lines: String = expected.iter().filter(|(_, keys, _)| *keys > 0).map(line).collect();
+    for node in nodes {
+        for (database, keys, _) in expected {
+            assert_eq!(ask(node, *database, "DBSIZE"), Value::Integer(*keys), "database {database}");
+        }
+        let section = || Some(text(ask(node, 0, "INFO keyspace"))).filter(|info| !info.is_empty());
+        assert_eq!(until("INFO has a keyspace section", section), format!("# Keyspace\r\n{lines}"));
+    }
+}
+
+/// Starts a second group and moves half of the slots to it.
+fn add_group(cluster: &Cluster) -> Node {
+    let second = cluster.home.worker(&cluster.master);
+    cluster.run(&["rebalance"]).exits(0);
+    for node in [&cluster.master, &cluster.worker, &second] {
+        until("the node knows both groups", || (shares(node.port).0.len() == 2).then_some(()));
+    }
+    second
+}
+
+#[test]
+fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
+    let mut cluster = Cluster::start();
+    let mut redis = connect(&cluster.worker);
+    fill(&mut redis, "plain", 100, &["x"]);
+    fill(&mut redis, "plain", 30, &["x", "EX", "1000"]);
+    fill(&mut redis, "brief", 10, &["x", "PX", "50"]);
+    for command in ["PERSIST plain0", "DEL plain1", "COPY plain2 copy DB 3"] {
+        assert_eq!(redis.ask(command).unwrap(), Value::Integer(1));
+    }
+    // This transaction exceeds the work limit halfway and is rolled back.
+    assert_eq!(redis.ask("MULTI").unwrap(), ok());
+    (0..50).for_each(|index| drop(redis.ask(&format!("SETRANGE aborted{index} 1000000 x")).unwrap()));
+    let reply = format!("{:?}", redis.ask("EXEC").unwrap());
+    assert!(reply.contains("Error"), "{reply}");
+    until("brief keys expire", || (redis.ask("DBSIZE").unwrap() == Value::Integer(99)).then_some(()));
+    let clone = cluster.home.worker_with(&cluster.master, &["--clone", "0"]);
+    let expected = [(0, 99, 28), (3, 1, 1)];
+    assert_counts(&[&cluster.master, &cluster.worker, &clone], &expected);
+    cluster.worker.crash();
+    assert_counts(&[&cluster.worker], &expected);
+    until("worker 0 is drained", || (cluster.run(&["drain", "0"]).code == 0).then_some(()));
+    assert_counts(&[&clone], &expected);
+    assert_eq!(ask(&clone, 0, "FLUSHALL"), ok());
+    assert_eq!(ask(&clone, 3, "SET new x"), ok());
+    assert_counts(&[&clone], &[(0, 0, 0), (3, 1, 0)]);
+    let info = text(ask(&clone, 0, "INFO Stats clients"));
+    assert!(
+        info.contains("# Stats") && !info.contains("# Server") && !info.contains("keyspace_hits"),
+        "{info}"
+    );
+}
+
+#[test]
+fn counts_and_flushes_are_exact_around_migrations() {
+    let home = Home::new();
+    let master = home.start("master", &["--move-rate", "150000", "--no-rebalance"]);
+    let (source, target) = (home.worker(&master), home.worker(&master));
+    let nodes = [&master, &source, &target];
+    let mut redis = connect(&source);
+    fill(&mut redis, "large", 3000, &[&"x".repeat(1000)]);
+    for database in [1, 2] {
+        redis.ask(&format!("SELECT {database}")).unwrap();
+        fill(&mut redis, "small", 500, &["x", "EX", "1000"]);
+    }
+    let stored = |node: &Node| node.get("/worker").must_be(200).json()["keys"].as_u64().unwrap();
+    let start_migration = || {
+        home.run_at(&master, &["rebalance", "--no-wait"]).exits(0);
+        until("the target has imported keys", || (stored(&target) > 0).then_some(()));
+    };
+    let all = [(0, 3000, 0), (1, 500, 500), (2, 500, 500)];
+    start_migration();
+    assert_counts(&nodes, &all);
+    home.run_at(&master, &["rebalance", "--auto", "off"]).exits(0);
+    until("the migration is aborted", || {
+        assert_counts(&nodes, &all);
+        (shares(master.port).1 == 0 && stored(&target) == 0).then_some(())
+    });
+
+    start_migration();
+    assert_eq!(ask(&target, 0, "FLUSHDB"), ok());
+    until("the migration is finished", || {
+        assert_counts(&nodes, &[(0, 0, 0), all[1], all[2]]);
+        (shares(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    assert_eq!(ask(&source, 1, "FLUSHDB"), ok());
+    assert_counts(&nodes, &[(0, 0, 0), (1, 0, 0), all[2]]);
+    assert_eq!(stored(&source) + stored(&target), 500);
+}
+
+#[test]
+fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial() {
+    let cluster = Cluster::start();
+    let mut second = add_group(&cluster);
+    fill(&mut connect(&second), "key", 200, &["x"]);
+    let slots = |node: &Node| ask(node, 0, "CLUSTER SLOTS");
+    let agree = || slots(&cluster.master) == slots(&second) && slots(&cluster.worker) == slots(&second);
+    until("all nodes advertise the same topology", || agree().then_some(()));
+    let primary = |range| items(items(range).remove(2)).remove(1);
+    let primaries: Vec<Value> = items(slots(&second)).into_iter().map(primary).collect();
+    assert_eq!(primaries, [Value::Integer(cluster.worker.port.into())]);
+    assert_eq!(text(ask(&second, 0, "CLUSTER NODES")).matches("master").count(), 1);
+    assert_eq!(items(ask(&second, 0, "CLUSTER SHARDS")).len(), 1);
+    for node in [&cluster.master, &cluster.worker, &second] {
+        assert_eq!(ask(node, 0, "DBSIZE"), Value::Integer(200));
+        assert_eq!(items(ask(node, 0, "KEYS *")).len(), 200);
+    }
+
+    second.kill();
+    assert_error(ask(&cluster.worker, 0, "FLUSHALL"), "partially applied");
+    assert!(!text(ask(&cluster.worker, 0, "INFO")).contains("# Keyspace"));
+    let state = || text(ask(&cluster.worker, 0, "CLUSTER INFO"));
+    until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
+}
+
+#[test]
+fn cluster_clients_are_not_sent_to_a_dead_primary() {
+    let mut cluster = Cluster::start();
+    let second = add_group(&cluster);
+    cluster.worker.kill();
+    let primary = || items(items(items(ask(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
+    until("the live worker is the primary", || {
+        (primary() == Value::Integer(second.port.into())).then_some(())
+    });
+}
+
+#[test]
+fn abandoned_scans_do_not_evict_another_clients_cursor() {
+    let cluster = Cluster::start();
+    let (mut job, mut flood) = (connect(&cluster.worker), connect(&cluster.worker));
+    fill(&mut job, "job", 30, &["x"]);
+    // Cursors of long keys fill the table quickly.
+    fill(&mut job, &"z".repeat(4000), 2, &["x"]);
+    let (mut cursor, mut found) = scan(&mut job, "0", "MATCH job*");
+    let (oldest, _) = scan(&mut flood, "0", "MATCH z* COUNT 1");
+    flood.send(&request(&["SCAN", "0", "MATCH", "z*", "COUNT", "1"]).repeat(2500)).unwrap();
+    (0..2500).for_each(|_| drop(items(flood.read().unwrap())));
+    assert_error(flood.ask(&format!("SCAN {oldest}")).unwrap(), "invalid cursor");
+    for node in [&cluster.master, &cluster.worker] {
+        assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
+        let (next, count) = scan(&mut connect(node), &cursor, "MATCH job*");
+        (cursor, found) = (next, found + count);
+    }
+    assert_eq!((&cursor[..], found), ("0", 30));
+}
+
+#[test]
+fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
+    let home = Home::new();
+    std::fs::write(home.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
+    let master = home.start("master", &["--token-file", "tokens"]);
+    let worker = home.worker_with(&master, &["--token-file", "tokens"]);
+    let login = |node, token| {
+        let mut redis = connect(node);
+        assert_eq!(call(&mut redis, &["AUTH", token]), ok());
+        redis
+    };
+    let (mut app, mut guest) = (login(&worker, "app"), login(&worker, "guest"));
+    fill(&mut app, "app/", 15, &["x"]);
+    let (cursor, _) = scan(&mut app, "0", "COUNT 10");
+    for node in [&worker, &master] {
+        assert_error(call(&mut login(node, "guest"), &["SCAN", &cursor]), "invalid cursor");
+    }
+    assert_eq!(scan(&mut login(&master, "app"), &cursor, "COUNT 10"), ("0".into(), 5));
+    assert!(!text(guest.ask("INFO").unwrap()).contains("db0"));
+
+    let load = |redis: &mut Redis, comment: usize| {
+        text(call(redis, &["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {comment}")]))
+    };
+    let before = load(&mut app, 0);
+    (0..1100).for_each(|comment| drop(load(&mut guest, comment)));
+    let after = load(&mut app, 2000);
+    assert_eq!(guest.ask("SCRIPT FLUSH").unwrap(), ok());
+    for digest in [before, after] {
+        assert_eq!(call(&mut app, &["EVALSHA", &digest, "1", "app/lock", "owner"]), Value::Integer(0));
+    }
+}
+
+#[test]
+fn expensive_arguments_are_rejected() {
+    let cluster = Cluster::start();
+    let mut redis = connect(&cluster.worker);
+    fill(&mut redis, &"a".repeat(4000), 20, &["x"]);
+    let (long, backtracking) = ("*".repeat(100_000), format!("*{}b", "a".repeat(2000)));
+    for (command, error) in [
+        (vec!["KEYS", &long], "exceeds 8192 bytes"),
+        (vec!["KEYS", &backtracking], "too expensive"),
+        (vec!["SCAN", "0", "COUNT", "100", "MATCH", &backtracking], "too expensive"),
+        (vec!["CONFIG", "GET", &long], "at most 256 bytes"),
+        (vec!["CLIENT", "SETNAME", &long], "longer than 1024 bytes"),
+        (vec!["HELLO", "2", "SETNAME", &long], "longer than 1024 bytes"),
+        (vec!["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {long}")], "exceeds 65536 bytes"),
+        ([&["EVAL", RELEASE_LOCK, "100"], &["key"; 100][..], &[&long]].concat(), "pass fewer keys"),
+        ([&["COMMAND", "INFO"], &["get"; 2000][..]].concat(), "at most 1024 arguments"),
+    ] {
+        assert_error(call(&mut redis, &command), error);
+    }
+    assert_eq!(items(call(&mut redis, &["KEYS", &"*?".repeat(1000)])).len(), 20);
+}
