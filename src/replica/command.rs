@@ -82,7 +82,7 @@ pub struct Put {
     pub condition: Condition,
 }
 
-/// Which upload of a key: 16 bytes of a hash of the key and of the name that its client gave.
+/// Which upload of a key: 8 bytes for its tenant, and 8 of a hash of the key and of the name that its client gave.
 pub type UploadName = [u8; 16];
 
 /// A part of a value.
@@ -154,7 +154,7 @@ pub enum BatchCommand {
 /// A command with its request id, as submitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// 1 to 128 bytes; a repeat of the same id on a key of the same slot gets the first reply for 10 minutes. A numbered
+    /// Scoped by [`super::tenant::Tenant::scope_request_id`]; a repeat of the same id on a key of the same slot gets the first reply for 10 minutes. A numbered
     /// one (`super::repeats`) does until a later request of its session is executed.
     pub id: Option<String>,
     /// The command.

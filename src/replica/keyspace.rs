@@ -12,6 +12,7 @@ mod key_counts;
 mod migration;
 mod operate;
 mod parts;
+mod quotas;
 mod sweep;
 mod transfer;
 
@@ -29,6 +30,7 @@ use super::machine::{Applied, DigestOrder, Machine, Payload, Position, begin_pay
 use super::migrations::{MigrationStep, Migrations};
 use super::operation::Operation;
 use super::sessions::{LastRequest, fingerprint, session_of};
+use super::tenant::Tenant;
 use crate::cluster::migrations::SlotSet;
 use crate::cluster::slots::{SlotTable, slot};
 use crate::error::{Error, Kind, Result};
@@ -45,8 +47,6 @@ use std::sync::Arc;
 pub const PAYLOAD: u8 = 1;
 /// A session is remembered for so long after its last request, in milliseconds of the group's clock.
 pub const REMEMBER_MS: u64 = 10 * 60 * 1000;
-/// At most so many sessions are remembered; beyond it a request of a new one is refused.
-pub const MAX_REQUESTS: u64 = 1 << 20;
 /// The group's clock moves on at least so often while records with a time to live exist, in milliseconds.
 const CLOCK_STEP_MS: u64 = 1000;
 /// Sessions that are too old are forgotten about so often while no record expires, in milliseconds.
@@ -309,6 +309,7 @@ impl Keyspace {
         command: Command,
     ) -> Result<Reply> {
         let (session, number) = session_of(id, slot);
+        let (tenant, _) = Tenant::split_request_id(id);
         let row = keys::session(&session);
         let fingerprint = fingerprint(&command)?;
         let last = changes.get(&row)?.map(|row| LastRequest::decode(&row)).transpose()?;
@@ -316,7 +317,7 @@ impl Keyspace {
         if let Some(reply) = last.and_then(|last| last.answer(number, fingerprint)) {
             return Ok(reply);
         }
-        if is_new && self.counters.requests >= MAX_REQUESTS {
+        if is_new && !quotas::may_add_session(changes, tenant)? {
             return Ok(Reply::TooManyRequestIds);
         }
         let reply = self.execute(changes, command)?;
@@ -326,12 +327,13 @@ impl Keyspace {
         let at = self.counters.clock;
         if is_new {
             self.counters.requests += 1;
+            quotas::count_session(changes, tenant, 1)?;
             changes.put(keys::session_age(at, &session), Vec::new());
         }
         if self.migrations.follows(slot) {
             self.followed.insert(row.clone());
         }
-        changes.put(row, LastRequest { number, at, fingerprint, reply: reply.clone() }.encode()?);
+        changes.put(row, LastRequest { number, at, fingerprint, reply: reply.clone(), tenant }.encode()?);
         Ok(reply)
     }
 

@@ -106,6 +106,11 @@ impl Fixture {
         self.entry(&[Request { id: Some(id.into()), command }]).remove(0)
     }
 
+    fn fill_session_quota(&self, tenant: Tenant) {
+        let count = tenant.max_sessions().to_le_bytes().to_vec();
+        self.rows.0.lock().unwrap().insert(keys::session_count(tenant.0), count);
+    }
+
     fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
         let row = self.rows.get(&keys::record(key)).unwrap()?;
         let record = crate::store::record::Record::decode(row).unwrap();
@@ -141,6 +146,7 @@ impl Fixture {
             "one age row for each session"
         );
         assert_eq!(kind(4) + kind(5), counters.loose);
+        check_tenant_counts(&rows);
         let parts = rows.iter().filter(|(row, _)| keys::part_of(row).is_some());
         let in_parts: u64 = parts.map(|(_, part)| record::decode_meta(part).unwrap().0.size).sum();
         let of_values = rows.iter().filter(|(row, _)| keys::record_key(row).is_some());
@@ -151,6 +157,22 @@ impl Fixture {
         assert_eq!(Keyspace::load(&self.rows).unwrap().counters, *counters);
         assert_eq!(Keyspace::load(&self.rows).unwrap().publish().databases, databases);
     }
+}
+
+/// Asserts that the per-tenant counts match the sessions and uploads in `rows`.
+pub fn check_tenant_counts(rows: &BTreeMap<Vec<u8>, Vec<u8>>) {
+    let mut expected = BTreeMap::<Vec<u8>, u64>::new();
+    for (row, value) in rows {
+        if let Some(name) = keys::upload_name(row) {
+            *expected.entry(keys::upload_count(Tenant::of_upload(name).0)).or_default() += 1;
+        } else if keys::session_of(row).is_some() {
+            let tenant = LastRequest::decode(value).unwrap().tenant;
+            *expected.entry(keys::session_count(tenant.0)).or_default() += 1;
+        }
+    }
+    let counts = rows.iter().filter(|(row, _)| matches!(row[..], [1, b'r' | b'u', ..]));
+    let counts = counts.map(|(row, count)| (row.clone(), u64::from_le_bytes(count[..].try_into().unwrap())));
+    assert_eq!(counts.collect::<BTreeMap<_, _>>(), expected);
 }
 
 fn put_with(key: &[u8], value: &[u8], condition: Condition, ttl: Option<u64>) -> Put {
@@ -370,7 +392,7 @@ fn a_repeat_of_a_request_gets_the_first_reply_for_ten_minutes() {
 fn too_many_request_ids_are_refused_not_forgotten() {
     let mut fixture = Fixture::new();
     let first = fixture.with_id("r", put(b"A", b"1"));
-    fixture.machine.counters.requests = MAX_REQUESTS;
+    fixture.fill_session_quota(Tenant::ADMIN);
     let payload =
         Keyspace::encode(1, &[Request { id: Some("new".into()), command: put(b"A", b"2") }]).unwrap();
     let applied =
@@ -462,7 +484,7 @@ fn a_session_is_forgotten_ten_minutes_after_its_last_request() {
 fn a_session_that_is_known_goes_on_where_new_ones_are_refused() {
     let mut fixture = Fixture::new();
     fixture.with_id(&numbered(1, 1), put(b"A", b"1"));
-    fixture.machine.counters.requests = MAX_REQUESTS;
+    fixture.fill_session_quota(Tenant::ADMIN);
     let requests = [(2, 1), (1, 2)]
         .map(|(session, number)| Request { id: Some(numbered(session, number)), command: put(b"A", b"2") });
     let payload = Keyspace::encode(1, &requests).unwrap();
@@ -737,4 +759,22 @@ fn an_upload_that_comes_to_nothing_leaves_nothing() {
     assert_eq!((fixture.machine.counters.loose, fixture.machine.counters.loose_bytes), (0, 0));
     assert_eq!(fixture.value(b"film").unwrap(), b"old");
     assert_eq!(fixture.one(Command::Clear), Reply::Cleared { keys: 1 });
+}
+
+#[test]
+fn sweeps_reach_uploads_beyond_the_first_page() {
+    let mut fixture = Fixture::new();
+    let start = |number: u128| {
+        let Command::PutPart(part) = part(0, 0, b"x") else { panic!("not a part") };
+        let upload = Tenant::STREAMED.scope_upload(number.to_be_bytes());
+        Request { id: None, command: Command::PutPart(PutPart { upload, ..part }) }
+    };
+    fixture.entry(&[start(5000)]);
+    fixture.clock += parts::KEEP_MS;
+    fixture.entry(&(0..5000).map(start).collect::<Vec<_>>());
+    for _ in 0..3 {
+        let next = sweep(&fixture);
+        fixture.one(next);
+    }
+    assert_eq!(fixture.machine.counters.loose, 5000, "only the oldest upload has expired");
 }

@@ -105,6 +105,7 @@ impl Group {
         assert_eq!(kind(8), expiring);
         assert_eq!((kind(7), kind(10)), (counters.requests, counters.requests), "each session has one age");
         assert_eq!(kind(4) + kind(5), counters.loose);
+        crate::replica::keyspace::tests::check_tenant_counts(&rows);
     }
 }
 

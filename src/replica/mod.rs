@@ -109,6 +109,7 @@ pub mod shared;
 pub mod snapshot;
 mod space;
 pub mod storage;
+pub mod tenant;
 pub mod topology;
 pub mod transport;
 mod verifying;

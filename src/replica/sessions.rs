@@ -5,6 +5,7 @@
 //! in ten minutes at most. The client library sends `SESSION:NUMBER`; any other id is a session of one request.
 
 use super::command::{Command, FinishUpload, Reply};
+use super::tenant::Tenant;
 use crate::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -13,8 +14,18 @@ use std::cmp::Ordering;
 pub type Session = [u8; 16];
 
 /// The session and the number that `id` stands for, on a key of `slot`: 32 hexadecimal digits in lower case, a colon, and a number
-/// without leading zeros, or the only request of a session.
+/// without leading zeros, or the only request of a session. The same id names different sessions for different tenants.
 pub fn session_of(id: &str, slot: u16) -> (Session, u64) {
+    let (tenant, id) = Tenant::split_request_id(id);
+    let (mut session, number) = unscoped_session_of(id, slot);
+    if tenant != Tenant::ADMIN {
+        let mut hasher = blake3::Hasher::new_derive_key("catstore tenant session");
+        hasher.update(&tenant.0.to_be_bytes()).update(&session).finalize_xof().fill(&mut session);
+    }
+    (session, number)
+}
+
+fn unscoped_session_of(id: &str, slot: u16) -> (Session, u64) {
     numbered(id).unwrap_or_else(|| {
         let mut session = [0; 16];
         blake3::Hasher::new()
@@ -45,6 +56,8 @@ pub struct LastRequest {
     pub fingerprint: u32,
     /// The first reply.
     pub reply: Reply,
+    /// The tenant whose quota the session counts against.
+    pub tenant: Tenant,
 }
 
 impl LastRequest {
@@ -128,8 +141,8 @@ mod tests {
     #[test]
     fn golden_row() {
         let reply = Reply::Stored { version: 300, created: true };
-        let last = LastRequest { number: 259, at: 258, fingerprint: 5, reply };
-        let golden = [131, 2, 130, 2, 5, 0, 172, 2, 1];
+        let last = LastRequest { number: 259, at: 258, fingerprint: 5, reply, tenant: Tenant::WRITERS };
+        let golden = [131, 2, 130, 2, 5, 0, 172, 2, 1, 1];
         assert_eq!(last.encode().unwrap(), golden);
         assert_eq!(LastRequest::decode(&golden).unwrap(), last);
         assert!(LastRequest::decode(&golden[..8]).is_err());

@@ -8,11 +8,12 @@ use super::guard::check_browser;
 use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, check_protocol};
-use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER, QUOTA};
+use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER, QUOTA, TENANT};
 use super::respond;
 use super::route::{self, Access, Call, Endpoint};
 use super::tokens::{Grant, TokenRole};
 use crate::error::{Error, Kind, Result};
+use crate::replica::tenant::Tenant;
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
 use actix_web::http::{ConnectionType, StatusCode};
@@ -45,6 +46,8 @@ pub struct Context<'a> {
     pub request: &'a HttpRequest,
     /// What its token allows.
     pub grant: Grant,
+    /// Whose quotas and namespaces the request uses.
+    pub tenant: Tenant,
     payload: Cell<Payload>,
     /// What the answer says of who owns the slot ([`OWNER`]).
     pub owner: Cell<Option<HeaderValue>>,
@@ -58,7 +61,8 @@ impl<'a> Context<'a> {
         grant: Grant,
     ) -> Context<'a> {
         let (node, payload, owner) = (&handler.node, Cell::new(payload), Cell::default());
-        Context { handler, node, request, grant, payload, owner }
+        let tenant = tenant_of(node, request, &grant);
+        Context { handler, node, request, grant, tenant, payload, owner }
     }
 
     /// The body, as it comes; empty the second time.
@@ -112,6 +116,16 @@ impl<'a> Context<'a> {
         let query = endpoint.query(self.request.uri().query())?;
         (endpoint.run)(Call { context: self, rest, query, style: endpoint.style() }).await
     }
+}
+
+/// The tenant of a request. Nodes forward with an admin token and name the original tenant in a header, which is ignored for any
+/// other token. Without tokens there is only one tenant.
+fn tenant_of(node: &Node, request: &HttpRequest, grant: &Grant) -> Tenant {
+    if grant.role != TokenRole::Admin || node.guard.tokens.is_none() {
+        return grant.tenant();
+    }
+    let named = request.headers().get(TENANT).and_then(|tenant| tenant.to_str().ok()?.parse().ok());
+    named.map_or(Tenant::ADMIN, Tenant)
 }
 
 impl Handler {

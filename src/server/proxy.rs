@@ -70,6 +70,8 @@ pub const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
 pub const OWNER: HeaderName = HeaderName::from_static("catstore-owner");
 /// `Catstore-Quota`, in forwarded requests: the id of the client's token, if that has a memory quota.
 pub const QUOTA: HeaderName = HeaderName::from_static("catstore-quota");
+/// `Catstore-Tenant`, in requests between nodes: the tenant of the client's token.
+pub const TENANT: HeaderName = HeaderName::from_static("catstore-tenant");
 /// `Catstore-Node`: the address in its cluster of the node that a request is about.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 
@@ -438,6 +440,7 @@ impl<'a> Proxy<'a> {
         }
         headers.insert(PROTOCOL, HeaderValue::from_static(PROTOCOL_VERSION));
         headers.insert(CLUSTER, cluster.clone());
+        headers.insert(TENANT, HeaderValue::from(context.tenant.0));
         headers.insert(FORWARDED, HeaderValue::from(context.hops() + 1));
         headers.insert(DEADLINE, HeaderValue::from(left.saturating_sub(MARGIN).as_millis() as u64));
         let is_head = message.method == Method::HEAD;

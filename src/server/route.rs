@@ -413,7 +413,7 @@ impl<'a> Call<'a> {
                 let detail = format!("the name of an upload has 1 to {LONGEST_NAME} bytes");
                 Err(Error::new(Kind::BadRequest, detail))
             }
-            name => Ok(name.map(|name| UploadRequest { context: self.context, key: key.to_vec(), name })),
+            name => Ok(name.map(|name| UploadRequest::new(self.context, self.context.tenant, key, &name))),
         }
     }
 

@@ -5,6 +5,7 @@ use super::params::decode;
 use super::respond::shown;
 use crate::error::{Error, Kind, Result};
 use crate::reload::Reloadable;
+use crate::replica::tenant::Tenant;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::path::Path;
@@ -45,6 +46,14 @@ impl Grant {
     /// Where a node asks for no token.
     pub const fn all() -> Grant {
         Grant { role: TokenRole::Admin, prefix: Bytes::new(), quota_id: None }
+    }
+
+    /// The tenant that requests with this token are charged to.
+    pub fn tenant(&self) -> Tenant {
+        match self.role {
+            TokenRole::Admin => Tenant::ADMIN,
+            role => Tenant::of_tokens(role == TokenRole::Write, &self.prefix),
+        }
     }
 
     /// Errors: `Forbidden`.

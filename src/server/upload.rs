@@ -17,8 +17,9 @@ use super::worker::Worker;
 use super::{blocking, random, respond, secret_files};
 use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
-use crate::replica::command::{Command, FinishUpload, Put, PutPart};
+use crate::replica::command::{Command, FinishUpload, Put, PutPart, UploadName};
 use crate::replica::keyspace::upload_name;
+use crate::replica::tenant::Tenant;
 use crate::replica::{PART, checksum};
 use actix_web::HttpResponse;
 use actix_web::dev::Payload;
@@ -60,7 +61,7 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
         return put_whole(context, options, Bytes::from(part)).await;
     }
     let name = format!("{:016x}", random()?);
-    let upload = UploadRequest { context, key: options.key.clone(), name };
+    let upload = UploadRequest::new(context, Tenant::STREAMED, &options.key, &name);
     let parts = stream::try_unfold((body, Some((part, room))), |(mut body, first)| async {
         if first.is_none() && body.is_over().await? {
             return Ok(None);
@@ -132,16 +133,25 @@ pub async fn finish(mut it: Call<'_>) -> Result<HttpResponse> {
 
 /// A value on its way, part by part.
 pub struct UploadRequest<'a> {
-    pub context: &'a Context<'a>,
-    pub key: Vec<u8>,
-    /// What its client calls it.
-    pub name: String,
+    context: &'a Context<'a>,
+    key: Vec<u8>,
+    name: UploadName,
 }
 
-impl UploadRequest<'_> {
+impl<'a> UploadRequest<'a> {
+    /// The upload to `key` that `tenant` calls `name`.
+    pub fn new(context: &'a Context<'a>, tenant: Tenant, key: &[u8], name: &str) -> UploadRequest<'a> {
+        UploadRequest { context, key: key.to_vec(), name: tenant.scope_upload(upload_name(key, name)) }
+    }
+
+    fn part_command(&self, number: u32, part: Bytes) -> Command {
+        let (checksum, value) = (checksum(&part), part.into());
+        Command::PutPart(PutPart { key: self.key.clone(), upload: self.name, number, value, checksum })
+    }
+
+    /// Stores a chunk of a streamed body. Retries while the group is overloaded, because the client cannot resend a single chunk.
     async fn send_part(&self, number: u32, part: Bytes) -> Result<()> {
-        let (upload, checksum, value) = (upload_name(&self.key, &self.name), checksum(&part), part.into());
-        let command = Command::PutPart(PutPart { key: self.key.clone(), upload, number, value, checksum });
+        let command = self.part_command(number, part);
         let began = Instant::now();
         loop {
             match self.step(command.clone()).await {
@@ -156,8 +166,7 @@ impl UploadRequest<'_> {
 
     /// Gives the upload up.
     async fn end(&self) -> Result<()> {
-        let upload = upload_name(&self.key, &self.name);
-        self.step(Command::EndUpload { key: self.key.clone(), upload }).await
+        self.step(Command::EndUpload { key: self.key.clone(), upload: self.name }).await
     }
 
     /// Does a step of the upload. Whatever becomes of it, the value was not written.
@@ -175,7 +184,7 @@ impl UploadRequest<'_> {
     /// The value of `size` bytes is complete; `checksum` is its CRC-32, if that is known.
     async fn finish(self, size: u64, checksum: Option<u32>, options: PutRequest) -> Result<HttpResponse> {
         let PutRequest { key, content_type, ttl, condition, id, style } = options;
-        let upload = upload_name(&key, &self.name);
+        let upload = self.name;
         let command = FinishUpload { key: self.key, upload, size, checksum, content_type, ttl, condition };
         let (target, command) = (Target::Slot(slot(&key)), Command::FinishUpload(command));
         stored(&key, size, style, write(self.context, target, id, command).await?)
@@ -188,7 +197,7 @@ impl UploadRequest<'_> {
             return Err(Error::new(Kind::BadRequest, "a part has at least one byte")
                 .hint("an empty value is put without ?upload"));
         }
-        self.send_part(number, Bytes::from(bytes)).await?;
+        self.step(self.part_command(number, Bytes::from(bytes))).await?;
         Ok(HttpResponse::NoContent().finish())
     }
 
@@ -203,7 +212,7 @@ impl UploadRequest<'_> {
         let proxy = Proxy::read(self.context, Target::Slot(slot(&self.key)), false)?;
         let found = proxy.run(async |replica| {
             let (reader, _) = reader(replica, false, proxy.deadline).await?;
-            reader.next_part(&self.key, &upload_name(&self.key, &self.name))
+            reader.next_part(&self.key, &self.name)
         });
         match found.await? {
             ProxyAnswer::There(answer) => Ok(answer),

@@ -164,7 +164,7 @@ pub fn conditions(context: &Context<'_>) -> Result<(Condition, Option<String>)> 
         let detail = "Catstore-Request-Id is not 1 to 128 printable characters";
         return Err(Error::new(Kind::BadRequest, detail));
     }
-    Ok((condition, Some(String::from_utf8_lossy(id).into_owned())))
+    Ok((condition, Some(context.tenant.scope_request_id(&String::from_utf8_lossy(id)))))
 }
 
 /// The answer to the put of a value of `size` bytes.
@@ -250,13 +250,15 @@ pub fn judge(reply: Reply) -> Result<Reply> {
             "the parts that came are not the value; nothing was written".to_owned(),
             "all parts but the last are equally long; did the file change? begin again with another ID",
         ),
-        Reply::TooManyUploads => {
-            (Kind::Overloaded, "too many uploads are under way".to_owned(), "try again a little later")
-        }
+        Reply::TooManyUploads => (
+            Kind::Overloaded,
+            "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)".to_owned(),
+            "complete or delete some of them; an idle upload expires after an hour",
+        ),
         Reply::TooManyRequestIds => (
             Kind::Overloaded,
-            "too many request ids were given in the last ten minutes".to_owned(),
-            "try again a little later",
+            "this token used too many request ids in the last ten minutes (65536 with a prefix, otherwise 1048576)".to_owned(),
+            "try again later, or use numbered ids (SESSION:NUMBER), which count once per session",
         ),
         Reply::RequestIdReused => (
             Kind::Conflict,

@@ -7,6 +7,9 @@
 //! | topology | `01 64` ("d") | the masters' topology |
 //! | migrations | `01 76` ("v") | the migrations that the group is in, and the last ones it was in |
 //! | key count | `01 6b` ("k") slot u16 big-endian, database u8 | the number of keys, and of keys with a TTL |
+//! | session count | `01 72` ("r"), tenant u64 big-endian | how many sessions the tenant has, u64 little-endian |
+//! | upload count | `01 75` ("u"), tenant u64 big-endian | how many unfinished uploads it has, u64 little-endian |
+//! | sweep cursor | `01 77` ("w"), first byte of the rows | where the next sweep of uploads or of garbage resumes |
 //! | flush mark | `01 6d` ("m") | local: not part of the machine's state |
 //! | record | `02` user key | a record, see `record.rs` |
 //! | part | `03` slot u16 big-endian, upload u64 big-endian, number u32 big-endian | a record without a key: a part of a value |
@@ -29,6 +32,8 @@ const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
+/// Follows [`MACHINE`].
+const SESSION_COUNT: u8 = b'r';
 
 /// The row that holds the machine's counters.
 pub const COUNTERS_ROW: [u8; 2] = [MACHINE, b'c'];
@@ -62,8 +67,12 @@ pub const GARBAGES: Rows = (&[GARBAGE], &[GARBAGE + 1]);
 pub const MOVABLE: Rows = (&[RECORD], &[SESSION + 1]);
 /// What goes where its slot goes, without sessions.
 pub const OF_SLOTS: Rows = (&[RECORD], &[GARBAGE + 1]);
-/// What the machine carries over a clear: sessions, and their ages.
-pub const CARRIED_OVER: [Rows; 2] = [(&[SESSION], &[SESSION + 1]), (&[SESSION_AGE], &[SESSION_AGE + 1])];
+/// What the machine carries over a clear: sessions, their counts and their ages.
+pub const CARRIED_OVER: [Rows; 3] = [
+    (&[MACHINE, SESSION_COUNT], &[MACHINE, SESSION_COUNT + 1]),
+    (&[SESSION], &[SESSION + 1]),
+    (&[SESSION_AGE], &[SESSION_AGE + 1]),
+];
 
 /// True for rows that belong to one folder and are not part of the machine's state: snapshots and digests pass over
 /// them.
@@ -111,6 +120,26 @@ pub fn part_of(row: &[u8]) -> Option<(u16, u64)> {
 /// The row of the upload under way that its client has named so, of a key of `slot`.
 pub fn upload(slot: u16, name: &[u8; 16]) -> Vec<u8> {
     with_prefix(UPLOAD, &[&slot.to_be_bytes(), name])
+}
+
+/// The name in the row of an upload.
+pub fn upload_name(row: &[u8]) -> Option<&[u8; 16]> {
+    row.strip_prefix(&[UPLOAD])?.last_chunk()
+}
+
+/// The row that counts the unfinished uploads of `tenant`.
+pub fn upload_count(tenant: u64) -> Vec<u8> {
+    with_prefix(MACHINE, &[b"u", &tenant.to_be_bytes()])
+}
+
+/// The row that counts the sessions of `tenant`.
+pub fn session_count(tenant: u64) -> Vec<u8> {
+    with_prefix(MACHINE, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
+}
+
+/// The row that stores where the next sweep of `rows` resumes.
+pub fn sweep_cursor(rows: Rows) -> Vec<u8> {
+    with_prefix(MACHINE, &[b"w", rows.0])
 }
 
 /// True for the row of an upload.
@@ -286,7 +315,13 @@ mod tests {
         assert_eq!(session_age(258, &session_id), b"\x0a\0\0\0\0\0\0\x01\x020123456789abcdef");
         assert_eq!(session_ages_until(u64::MAX), (vec![0x0a], vec![0x0b]));
         assert_eq!(outbox(258), [0x0b, 0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(CARRIED_OVER, [(&[0x07][..], &[0x08][..]), (&[0x0a], &[0x0b])]);
+        assert_eq!(session_count(258), [0x01, 0x72, 0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(sweep_cursor(UPLOADS), [0x01, 0x77, 0x04]);
+        assert_eq!(
+            CARRIED_OVER,
+            [(&[0x01, 0x72][..], &[0x01, 0x73][..]), (&[0x07], &[0x08]), (&[0x0a], &[0x0b])]
+        );
         assert_eq!([MOVABLE, VALUES], [(&[0x02][..], &[0x08][..]), (&[0x02], &[0x04])]);
         assert_eq!(applied_of(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
         assert!(applied_of(&[0; 15]).is_err());

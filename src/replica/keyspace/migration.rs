@@ -6,7 +6,7 @@
 
 use super::parts::{in_time, loose_bytes};
 use super::transfer::slot_of;
-use super::{Keyspace, encode_slots};
+use super::{Keyspace, encode_slots, quotas};
 use crate::cluster::migrations::SlotSet;
 use crate::cluster::slots::SlotTable;
 use crate::error::{Error, Kind, Result};
@@ -181,6 +181,7 @@ impl Keyspace {
         if let Some(bytes) = loose_bytes(&row, &value)? {
             self.counters.loose += 1;
             self.counters.loose_bytes += bytes;
+            quotas::count_upload(changes, &row, 1)?;
         }
         let value = if keys::is_upload(&row) {
             in_time(&value, |at| self.migrations.in_own_time(at))?
@@ -205,6 +206,7 @@ impl Keyspace {
             Some(_) => {}
             None => {
                 self.counters.requests += 1;
+                quotas::count_session(changes, last.tenant, 1)?;
                 changes.put(keys::session_age(self.counters.clock, &session), Vec::new());
             }
         }
@@ -310,6 +312,7 @@ impl Keyspace {
             if let Some(bytes) = loose_bytes(&row, &value)? {
                 self.counters.loose = self.counters.loose.saturating_sub(1);
                 self.counters.loose_bytes = self.counters.loose_bytes.saturating_sub(bytes);
+                quotas::count_upload(changes, &row, -1)?;
             }
         }
         changes.delete(row);

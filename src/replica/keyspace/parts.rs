@@ -5,25 +5,26 @@
 //! time. What becomes of nothing (a value that was replaced or removed, an upload that ended or was forgotten) is noted as garbage in
 //! the same batch, and swept some thousand parts at a time, but not while this leader sends it to somebody ([`Downloads`]).
 
-use super::{Keyspace, holds};
+use super::{Keyspace, holds, quotas};
 use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
 use crate::replica::blob::Blob;
 use crate::replica::changes::Changes;
 use crate::replica::command::{FinishUpload, Put, PutPart, Reply, UploadName};
+use crate::replica::tenant::Tenant;
 use crate::store::keys;
 use crate::store::record::{Meta, Parts, Record};
 use crate::store::values::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 
 /// So many parts may come before one that is before them.
 pub const AHEAD: u32 = 16;
 /// An upload of which nothing comes is forgotten after so long, in milliseconds of the group's clock.
 pub const KEEP_MS: u64 = 60 * 60 * 1000;
-/// At most so many uploads are under way in a group.
-const MOST: usize = 4096;
+/// Maximum number of uploads that one sweep checks for expiry.
+const SWEPT_UPLOADS: usize = 4096;
 /// A sweep removes at most so many parts.
 const SWEPT: u32 = 4000;
 
@@ -142,6 +143,20 @@ pub(super) fn in_time(value: &[u8], time: impl Fn(u64) -> u64) -> Result<Vec<u8>
     encode(&Upload { expires: time(upload.expires), ..upload })
 }
 
+/// The next `limit` of `rows` for a sweep. Successive sweeps cycle through all rows, so that those which must stay (live uploads,
+/// garbage that is being downloaded) cannot hide the ones after them.
+fn next_rows(changes: &mut Changes<'_>, rows: keys::Rows, limit: usize) -> Result<Vec<Vec<u8>>> {
+    let cursor_row = keys::sweep_cursor(rows);
+    let cursor = changes.get(&cursor_row)?;
+    let found = changes.first_rows(cursor.as_deref().unwrap_or(rows.0), rows.1, limit)?;
+    match found.last().filter(|_| found.len() >= limit) {
+        Some(last) => changes.put(cursor_row, last.clone()),
+        None if cursor.is_some() => changes.delete(cursor_row),
+        None => {}
+    }
+    Ok(found)
+}
+
 /// The uploads whose parts somebody is sent by this member; they are not removed meanwhile.
 #[derive(Debug, Default)]
 pub struct Downloads(Mutex<BTreeMap<u64, Weak<()>>>);
@@ -188,9 +203,10 @@ impl Keyspace {
             return Ok(Reply::PartRefused { next: upload.next });
         }
         if known.is_none() {
-            if self.counters.loose >= MOST as u64 {
+            if !quotas::may_add_upload(changes, Tenant::of_upload(&name))? {
                 return Ok(Reply::TooManyUploads);
             }
+            quotas::count_upload(changes, &row, 1)?;
             self.counters.version += 1;
             self.counters.loose += 1;
         }
@@ -221,6 +237,7 @@ impl Keyspace {
             self.drop_upload(changes, slot(&key), row, &upload)?;
             return Ok(Reply::ConditionFailed { current, op: None });
         }
+        quotas::count_upload(changes, &row, -1)?;
         changes.delete(row);
         self.counters.loose = self.counters.loose.saturating_sub(1);
         self.counters.loose_bytes = self.counters.loose_bytes.saturating_sub(size);
@@ -252,6 +269,7 @@ impl Keyspace {
         row: Vec<u8>,
         upload: &Upload,
     ) -> Result<()> {
+        quotas::count_upload(changes, &row, -1)?;
         changes.delete(row);
         let (end, bytes) = (upload.next.saturating_add(AHEAD), upload.bytes());
         // Nobody has found it: it was never a value.
@@ -280,8 +298,7 @@ impl Keyspace {
         noted: u64,
         read: &[u64],
     ) -> Result<(u64, bool)> {
-        let (from, to) = keys::UPLOADS;
-        for row in changes.first_rows(from, to, MOST)? {
+        for row in next_rows(changes, keys::UPLOADS, SWEPT_UPLOADS)? {
             let Some(upload) = changes.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else {
                 continue;
             };
@@ -291,8 +308,8 @@ impl Keyspace {
             }
         }
         let mut left = SWEPT;
-        let (from, to) = keys::GARBAGES;
-        for row in changes.first_rows(from, to, SWEPT as usize)? {
+        let read: BTreeSet<u64> = read.iter().copied().collect();
+        for row in next_rows(changes, keys::GARBAGES, SWEPT as usize)? {
             let Some((slot, upload)) = keys::garbage_parts(&row) else { continue };
             let Some(mut garbage) = changes.get(&row)?.map(|row| decode::<Garbage>(&row)).transpose()? else {
                 continue;

@@ -1,6 +1,6 @@
 //! Sweeps: what has expired or is too old goes, some thousands of rows at a time.
 
-use super::{Keyspace, REMEMBER_MS};
+use super::{Keyspace, REMEMBER_MS, quotas};
 use crate::cluster::slots::slot;
 use crate::error::Result;
 use crate::replica::changes::Changes;
@@ -64,11 +64,14 @@ impl Keyspace {
                     .get(&keys::session(&session))?
                     .map(|row| LastRequest::decode(&row))
                     .transpose()?;
-                match last.map(|last| last.at).filter(|at| *at > until) {
+                match last.as_ref().map(|last| last.at).filter(|at| *at > until) {
                     Some(at) => changes.put(keys::session_age(at, &session), Vec::new()),
                     None => {
                         changes.delete(keys::session(&session));
                         self.counters.requests = self.counters.requests.saturating_sub(1);
+                        if let Some(last) = last {
+                            quotas::count_session(changes, last.tenant, -1)?;
+                        }
                         rows += 1;
                     }
                 }
