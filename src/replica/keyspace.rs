@@ -29,7 +29,7 @@ use super::command::{BatchCommand, Command, Condition, Put, Reply, Request, Swee
 use super::machine::{Applied, DigestOrder, Machine, Payload, Position, begin_payload, open_payload};
 use super::migrations::{MigrationStep, Migrations};
 use super::operation::Operation;
-use super::sessions::{LastRequest, fingerprint, session_of};
+use super::sessions::{LastRequest, compact_reply, expand_reply, fingerprint, session_of};
 use super::tenant::Tenant;
 use crate::cluster::migrations::SlotSet;
 use crate::cluster::slots::{SlotTable, slot};
@@ -39,7 +39,8 @@ use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
 use key_counts::KeyCounts;
 use postcard::experimental::serialized_size;
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -315,7 +316,7 @@ impl Keyspace {
         let last = changes.get(&row)?.map(|row| LastRequest::decode(&row)).transpose()?;
         let is_new = last.is_none();
         if let Some(reply) = last.and_then(|last| last.answer(number, fingerprint)) {
-            return Ok(reply);
+            return Ok(expand_reply(reply, &command));
         }
         if is_new && !quotas::may_add_session(changes, tenant)? {
             return Ok(Reply::TooManyRequestIds);
@@ -333,7 +334,10 @@ impl Keyspace {
         if self.migrations.follows(slot) {
             self.followed.insert(row.clone());
         }
-        changes.put(row, LastRequest { number, at, fingerprint, reply: reply.clone(), tenant }.encode()?);
+        changes.put(
+            row,
+            LastRequest { number, at, fingerprint, reply: compact_reply(&reply), tenant }.encode()?,
+        );
         Ok(reply)
     }
 
@@ -394,6 +398,8 @@ impl Keyspace {
 
     /// Every condition is decided on the state before the batch; then everything is done, or nothing.
     fn batch(&mut self, changes: &mut Changes<'_>, commands: &[BatchCommand]) -> Result<Reply> {
+        // A row can be large, so it is read once however often the batch checks it.
+        let mut checked = BTreeMap::new();
         for (position, command) in commands.iter().enumerate() {
             let (key, condition) = match command {
                 BatchCommand::Put(put) => (&put.key, put.condition),
@@ -403,7 +409,10 @@ impl Keyspace {
             if condition == Condition::Any {
                 continue;
             }
-            let current = self.live(self.current(changes, key)?.as_ref());
+            let current = match checked.entry(key) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(unknown) => *unknown.insert(self.live(self.current(changes, key)?.as_ref())),
+            };
             if !holds(condition, current) {
                 return Ok(Reply::ConditionFailed { current, op: u32::try_from(position).ok() });
             }
@@ -416,7 +425,10 @@ impl Keyspace {
                     Some(self.store(changes, put, old, None))
                 }
                 BatchCommand::Delete { key } => {
-                    self.delete(changes, key, Condition::Any)?;
+                    // It takes a version even if the key is absent: see `expand_reply`.
+                    if self.delete(changes, key, Condition::Any)? == Reply::Absent {
+                        self.counters.version += 1;
+                    }
                     None
                 }
                 BatchCommand::Check { .. } => None,

@@ -547,6 +547,15 @@ proptest! {
     }
 
     #[test]
+    fn a_repeat_gets_the_first_reply(commands in proptest::collection::vec(any_command(), 1..20)) {
+        let mut fixture = Fixture::new();
+        for (number, command) in commands.into_iter().enumerate() {
+            let id = Tenant::of_tokens(true, b"t/").scope_request_id(&number.to_string());
+            prop_assert_eq!(fixture.with_id(&id, command.clone()), fixture.with_id(&id, command));
+        }
+    }
+
+    #[test]
     fn arbitrary_payloads_never_panic(payload: Vec<u8>) {
         let mut fixture = Fixture::new();
         let _ = fixture.machine.apply(&fixture.rows, Position { index: 1, term: 1 }, &payload.clone().into());

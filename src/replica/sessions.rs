@@ -4,7 +4,7 @@
 //! can still be repeated: one row per session, replaced by each of its requests, and a row that orders sessions by age, moved once
 //! in ten minutes at most. The client library sends `SESSION:NUMBER`; any other id is a session of one request.
 
-use super::command::{Command, FinishUpload, Reply};
+use super::command::{BatchCommand, Command, FinishUpload, Reply};
 use super::tenant::Tenant;
 use crate::error::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ pub struct LastRequest {
     pub at: u64,
     /// [`fingerprint`] of its command.
     pub fingerprint: u32,
-    /// The first reply.
+    /// The first reply, as [`compact_reply`] returns it.
     pub reply: Reply,
     /// The tenant whose quota the session counts against.
     pub tenant: Tenant,
@@ -82,6 +82,32 @@ impl LastRequest {
         postcard::from_bytes(row)
             .map_err(|error| Error::new(Kind::Damaged, "a remembered request is not readable").cause(error))
     }
+}
+
+/// The form in which `reply` is remembered. Of a batch only the first version is kept, so that every session row is small.
+pub fn compact_reply(reply: &Reply) -> Reply {
+    match reply {
+        Reply::Batch(versions) => Reply::Batch(vec![versions.iter().find_map(|version| *version)]),
+        reply => reply.clone(),
+    }
+}
+
+/// The inverse of [`compact_reply`] for a repeat of `command`. Relies on every put and delete of a batch taking exactly one version.
+pub fn expand_reply(reply: Reply, command: &Command) -> Reply {
+    let (Reply::Batch(first), Command::Batch(commands)) = (&reply, command) else { return reply };
+    let (first, mut previous) = (first.first().copied().flatten(), None::<u64>);
+    let versions = commands.iter().map(|command| match command {
+        BatchCommand::Put(_) => {
+            previous = previous.map(|version| version + 1).or(first);
+            previous
+        }
+        BatchCommand::Delete { .. } => {
+            previous = previous.map(|version| version + 1);
+            None
+        }
+        BatchCommand::Check { .. } => None,
+    });
+    Reply::Batch(versions.collect())
 }
 
 /// Tells a repeat of a command from another command under the same request id: CRC-32 of its encoding.
