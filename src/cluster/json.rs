@@ -3,7 +3,13 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
+
+/// Maximum number of operations in one batch.
+pub const MAX_BATCH_OPERATIONS: usize = 10_000;
 
 /// A problem document (RFC 9457) as every error of the HTTP interface carries it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,8 +30,7 @@ pub struct Problem {
 }
 
 /// Bytes in JSON: a string if they are UTF-8, else `{"base64": …}`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
-#[serde(try_from = "Text")]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JsonBytes(pub Vec<u8>);
 
 /// One key of a list page.
@@ -60,13 +65,14 @@ pub struct ListPage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchBody {
-    /// The operations, in order.
+    /// The operations, in order. Parsing keeps at most one more than [`MAX_BATCH_OPERATIONS`], which is enough to reject the batch.
+    #[serde(deserialize_with = "bounded_operations")]
     pub ops: Vec<BatchOp>,
 }
 
 /// One operation of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
+#[serde(tag = "op", rename_all = "lowercase", try_from = "BatchOpFields")]
 pub enum BatchOp {
     /// Stores a value.
     Put {
@@ -102,12 +108,59 @@ pub struct BatchReply {
     pub versions: Vec<Option<u64>>,
 }
 
-/// Bytes as they stand in JSON.
+/// The fields of any [`BatchOp`]. Serde's tagged and untagged enums buffer arbitrary JSON before they check it, which takes up to
+/// 80 times the size of the input. This struct and [`JsonBytesVisitor`] reject unexpected input at its first token.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a string or {\"base64\": …}")]
-enum Text {
-    Plain(String),
-    Encoded(Encoded),
+#[serde(deny_unknown_fields, expecting = "an operation")]
+struct BatchOpFields {
+    op: String,
+    key: JsonBytes,
+    value: Option<JsonBytes>,
+    content_type: Option<String>,
+    ttl: Option<String>,
+    version: Option<u64>,
+}
+
+impl TryFrom<BatchOpFields> for BatchOp {
+    type Error = &'static str;
+
+    fn try_from(fields: BatchOpFields) -> Result<BatchOp, &'static str> {
+        let BatchOpFields { op, key, value, content_type, ttl, version } = fields;
+        let has_options = content_type.is_some() || ttl.is_some();
+        match (op.as_str(), value, version) {
+            ("put", Some(value), None) => Ok(BatchOp::Put { key, value, content_type, ttl }),
+            ("delete", None, None) if !has_options => Ok(BatchOp::Delete { key }),
+            ("check", None, Some(version)) if !has_options => Ok(BatchOp::Check { key, version }),
+            ("put", ..) => Err("`put` takes `key`, `value`, and optionally `content_type` and `ttl`"),
+            ("delete", ..) => Err("`delete` takes only `key`"),
+            ("check", ..) => Err("`check` takes `key` and `version`"),
+            _ => Err("`op` must be `put`, `delete` or `check`"),
+        }
+    }
+}
+
+fn bounded_operations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<BatchOp>, D::Error> {
+    deserializer.deserialize_seq(OperationsVisitor)
+}
+
+struct OperationsVisitor;
+
+impl<'de> Visitor<'de> for OperationsVisitor {
+    type Value = Vec<BatchOp>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an array of operations")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<BatchOp>, A::Error> {
+        let mut operations = Vec::new();
+        while let Some(operation) = items.next_element()? {
+            if operations.len() <= MAX_BATCH_OPERATIONS {
+                operations.push(operation);
+            }
+        }
+        Ok(operations)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -125,14 +178,28 @@ impl Serialize for JsonBytes {
     }
 }
 
-impl TryFrom<Text> for JsonBytes {
-    type Error = base64::DecodeError;
+impl<'de> Deserialize<'de> for JsonBytes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonBytes, D::Error> {
+        deserializer.deserialize_any(JsonBytesVisitor)
+    }
+}
 
-    fn try_from(text: Text) -> Result<JsonBytes, base64::DecodeError> {
-        match text {
-            Text::Plain(text) => Ok(JsonBytes(text.into_bytes())),
-            Text::Encoded(encoded) => BASE64.decode(encoded.base64).map(JsonBytes),
-        }
+struct JsonBytesVisitor;
+
+impl<'de> Visitor<'de> for JsonBytesVisitor {
+    type Value = JsonBytes;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string or {\"base64\": …}")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<JsonBytes, E> {
+        Ok(JsonBytes(text.as_bytes().to_vec()))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<JsonBytes, A::Error> {
+        let encoded = Encoded::deserialize(MapAccessDeserializer::new(map))?;
+        BASE64.decode(encoded.base64).map(JsonBytes).map_err(de::Error::custom)
     }
 }
 

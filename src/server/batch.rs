@@ -9,14 +9,12 @@ use super::proxy::Target;
 use super::route::Call;
 use super::{blocking, body, respond, route, values};
 use crate::cluster::slots;
-use crate::cluster::view::{BatchBody, BatchOp, BatchReply, GroupView};
+use crate::cluster::view::{BatchBody, BatchOp, BatchReply, GroupView, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, Kind, Result};
-use crate::replica::checksum;
 use crate::replica::command::{BatchCommand, Command, Condition, Put, Reply};
+use crate::replica::{PART, checksum};
 use actix_web::HttpResponse;
 
-/// The most operations of one batch.
-pub const OPERATIONS: usize = 10_000;
 /// The most bytes of a batch's body.
 pub const BYTES: usize = 8 << 20;
 
@@ -85,18 +83,20 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
 
 /// The commands of a batch's body.
 ///
-/// Errors: [`Kind::BadRequest`], [`Kind::TooLarge`], [`Kind::KeyEmpty`], [`Kind::KeyTooLong`], [`Kind::CrossSlot`].
+/// Errors: [`Kind::BadRequest`], [`Kind::TooLarge`], [`Kind::ValueTooLarge`], [`Kind::KeyEmpty`], [`Kind::KeyTooLong`], [`Kind::CrossSlot`].
 pub fn parse(body: &[u8]) -> Result<Vec<BatchCommand>> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
+        // The message can quote the whole input.
+        let error = respond::shown(error.to_string().as_bytes());
         Error::new(Kind::BadRequest, format!("the body is not a batch: {error}"))
             .hint("send {\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"happy\"}]}")
     })?;
     if body.ops.is_empty() {
         return Err(Error::new(Kind::BadRequest, "the batch has no operations"));
     }
-    if body.ops.len() > OPERATIONS {
-        return Err(Error::new(Kind::TooLarge, format!("the batch has {} operations", body.ops.len()))
-            .hint(format!("send at most {OPERATIONS}")));
+    if body.ops.len() > MAX_BATCH_OPERATIONS {
+        let detail = format!("the batch has more than {MAX_BATCH_OPERATIONS} operations");
+        return Err(Error::new(Kind::TooLarge, detail).hint("split it into several batches"));
     }
     let parsed = body.ops.into_iter().enumerate().map(|(position, op)| {
         command(op).map_err(|error| error.within(&format!("operation {position} of the batch")))
@@ -122,6 +122,11 @@ pub fn key(command: &BatchCommand) -> &[u8] {
 
 fn command(op: BatchOp) -> Result<BatchCommand> {
     let command = match op {
+        // A batch stores each value as one row, and readers rely on no row being larger than a chunk.
+        BatchOp::Put { value, .. } if value.0.len() > PART => {
+            let detail = format!("the value has {} bytes; the limit in a batch is {PART}", value.0.len());
+            return Err(Error::new(Kind::ValueTooLarge, detail).hint("store it with PUT /kv/KEY"));
+        }
         BatchOp::Put { key, value, content_type, ttl } => BatchCommand::Put(Put {
             key: key.0,
             checksum: checksum(&value.0),
@@ -186,8 +191,10 @@ mod tests {
         assert_eq!(kind(r#"{"ops":[{"op":"delete","key":"a"},{"op":"delete","key":"b"}]}"#), Kind::CrossSlot);
         let long = format!(r#"{{"ops":[{{"op":"delete","key":"{}"}}]}}"#, "k".repeat(4097));
         assert_eq!(kind(&long), Kind::KeyTooLong);
-        let many =
-            format!(r#"{{"ops":[{}]}}"#, vec![r#"{"op":"delete","key":"a"}"#; OPERATIONS + 1].join(","));
+        let many = format!(
+            r#"{{"ops":[{}]}}"#,
+            vec![r#"{"op":"delete","key":"a"}"#; MAX_BATCH_OPERATIONS + 1].join(",")
+        );
         assert_eq!(kind(&many), Kind::TooLarge);
     }
 
