@@ -87,13 +87,18 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
         })
     });
     if let Err(error) = sent.try_buffered(AT_ONCE).try_collect::<()>().await {
-        // Its space comes back at once, or later by itself.
-        if let Err(error) = upload.end().await {
-            log::debug!("an upload that broke off is left to itself: {error}");
-        }
+        upload.discard().await;
         return Err(error);
     }
-    upload.finish(size, Some(checksum.finalize()), options).await
+    let finished = upload.finish(size, Some(checksum.finalize()), options).await;
+    // After other errors the value may still be committed, or the group is unavailable and there is no time for another request.
+    if finished
+        .as_ref()
+        .is_err_and(|error| matches!(error.kind(), Kind::ValueTooLarge | Kind::Conflict | Kind::Overloaded))
+    {
+        upload.discard().await;
+    }
+    finished
 }
 
 /// Stores a value of at most one part.
@@ -169,6 +174,13 @@ impl<'a> UploadRequest<'a> {
         self.step(Command::EndUpload { key: self.key.clone(), upload: self.name }).await
     }
 
+    /// Frees the chunks of a failed upload now if possible; otherwise they expire.
+    async fn discard(&self) {
+        if let Err(error) = self.end().await {
+            log::debug!("a failed upload was not removed and will expire: {error}");
+        }
+    }
+
     /// Does a step of the upload. Whatever becomes of it, the value was not written.
     async fn step(&self, command: Command) -> Result<()> {
         let outcome = write(self.context, Target::Slot(slot(&self.key)), None, command).await;
@@ -182,10 +194,10 @@ impl<'a> UploadRequest<'a> {
     }
 
     /// The value of `size` bytes is complete; `checksum` is its CRC-32, if that is known.
-    async fn finish(self, size: u64, checksum: Option<u32>, options: PutRequest) -> Result<HttpResponse> {
+    async fn finish(&self, size: u64, checksum: Option<u32>, options: PutRequest) -> Result<HttpResponse> {
         let PutRequest { key, content_type, ttl, condition, id, style } = options;
         let upload = self.name;
-        let command = FinishUpload { key: self.key, upload, size, checksum, content_type, ttl, condition };
+        let command = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
         let (target, command) = (Target::Slot(slot(&key)), Command::FinishUpload(command));
         stored(&key, size, style, write(self.context, target, id, command).await?)
     }

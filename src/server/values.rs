@@ -212,6 +212,10 @@ pub async fn write(
     id: Option<String>,
     command: Command,
 ) -> Result<Reply> {
+    // The leader applies its own limit as well.
+    if let Some(worker) = context.node.as_worker() {
+        check_length(&command, worker.max_value)?;
+    }
     ask(context, target, &GroupRequest::Write(Request { id, command }), context.deadline()?).await
 }
 
@@ -279,6 +283,8 @@ pub fn judge(reply: Reply) -> Result<Reply> {
 fn check_length(command: &Command, limit: u64) -> Result<()> {
     match command {
         Command::Put(put) => check_value(put.value.len() as u64, limit),
+        // Earlier chunks are at least as long as this one, so this is a lower bound of the value's size.
+        Command::PutPart(part) => check_value((u64::from(part.number) + 1) * part.value.len() as u64, limit),
         Command::FinishUpload(finish) => check_value(finish.size, limit),
         Command::Batch(commands) => commands.iter().enumerate().try_for_each(|(position, command)| {
             let BatchCommand::Put(put) = command else { return Ok(()) };
