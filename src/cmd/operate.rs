@@ -5,10 +5,11 @@
 
 use super::options::{ClientArgs, TokenArgs, client, masters};
 use super::{output, progress, text};
-use crate::client::parse_address;
+use crate::client::{Client, parse_address};
 use crate::cluster::view::{ClusterView, Problem, PromoteReply};
 use crate::error::{Error, Kind, Result};
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
@@ -34,6 +35,23 @@ impl ClearArgs {
             let what = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
             output::agree("clear", &format!("Remove every key of {what}?"))?;
         }
+        let mut cleared = BTreeSet::new();
+        self.clear(&client, &mut cleared).map_err(|error| {
+            if cleared.is_empty() {
+                return error;
+            }
+            let groups: Vec<String> = cleared.iter().map(u32::to_string).collect();
+            let detail = format!(
+                "the outcome is partial: cleared group {}, then failed ({}); other groups may still hold keys",
+                groups.join(", "),
+                error.kind().word()
+            );
+            Error::new(Kind::UnknownOutcome, detail).hint("check catstore status, then run the command again")
+        })
+    }
+
+    /// Clears the requested groups, and adds each to `cleared` once it is done.
+    fn clear(&self, client: &Client, cleared: &mut BTreeSet<u32>) -> Result<()> {
         loop {
             let before = client.cluster()?;
             let there = before.groups.iter().filter(|group| !group.members.is_empty());
@@ -41,6 +59,7 @@ impl ClearArgs {
                 self.index.map_or_else(|| there.map(|group| group.group).collect(), |index| vec![index]);
             for group in groups {
                 let keys = client.clear(group)?;
+                cleared.insert(group);
                 output::remark(format!("group {group}: {} removed", text::plural(keys, "key")));
             }
             if self.index.is_some() || is_quiet(&before, &client.cluster()?) {
