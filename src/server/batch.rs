@@ -14,9 +14,12 @@ use crate::error::{Error, Kind, Result};
 use crate::replica::command::{BatchCommand, Command, Condition, Put, Reply};
 use crate::replica::{PART, checksum};
 use actix_web::HttpResponse;
+use tokio::time::timeout_at;
 
 /// The most bytes of a batch's body.
 pub const BYTES: usize = 8 << 20;
+/// Approximate memory of a parsed operation, in addition to its key and value.
+const OPERATION_BYTES: usize = 256;
 
 /// The request id of a request on which no condition is looked at. Errors with [`Kind::BadRequest`] if there is one.
 fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
@@ -32,9 +35,20 @@ fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
 /// Several operations at once, within one slot.
 pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
     let id = unconditional(&it, "put a check into the batch")?;
-    let body::Body { bytes, lease: _lease } = body::read(it.context, BYTES).await?;
+    let body::Body { bytes, mut lease } = body::read(it.context, BYTES).await?;
+    let parser = it.context.node.batch_parsers.acquire(it.context.tenant);
+    let permit = timeout_at(it.context.deadline()?.into(), parser).await.map_err(|_| {
+        Error::new(Kind::Overloaded, "too many batches are waiting at this node; nothing was written")
+            .hint("send fewer batches concurrently")
+    })?;
     // A long one takes milliseconds: reads of single keys do not wait behind it.
-    let commands = blocking(move || parse(&bytes)).await?;
+    let parsed = blocking(move || {
+        let _permit = permit;
+        let commands = parse(&bytes)?;
+        lease.grow(commands.len() * OPERATION_BYTES)?;
+        Ok((commands, lease))
+    });
+    let (commands, _lease) = parsed.await?;
     commands.iter().try_for_each(|command| it.context.grant.check_key(key(command)))?;
     let slot = commands.first().map(|command| slots::slot(key(command))).unwrap_or_default();
     match values::write(it.context, Target::Slot(slot), id, Command::Batch(commands)).await? {

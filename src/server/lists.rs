@@ -10,6 +10,7 @@
 //! may block, so that reads of single keys do not wait behind them; a few lists at a time, since each takes some memory.
 
 use super::blocking;
+use super::fairness::{FairPermit, FairSemaphore};
 use super::handler::Context;
 use super::params::encode;
 use super::proxy::{Intent, MARGIN, Message, Proxy, ProxyAnswer, Target, body_of};
@@ -28,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout_at;
 
 /// So many groups are asked at once.
@@ -44,6 +44,7 @@ struct Listing<'a> {
     query: ListQuery,
     deadline: Instant,
     stale: bool,
+    permit: FairPermit,
 }
 
 /// `GET /kv`: one page of the keys of all groups.
@@ -59,8 +60,7 @@ pub async fn list_group(
     query: ListQuery,
     stale: bool,
 ) -> Result<HttpResponse> {
-    let listing = Listing { context, query, deadline: context.deadline()?, stale };
-    let _place = listing.wait_for(&context.node.pages).await?;
+    let listing = Listing::start(context, &context.node.pages, query, stale).await?;
     let (page, lag) = listing.page(group).await?;
     answer(page, stale, lag).await
 }
@@ -71,9 +71,8 @@ pub async fn list_all(
     query: ListQuery,
     stale: bool,
 ) -> Result<(ListPage, Option<u64>)> {
-    let mut listing = Listing { context, query, deadline: context.deadline()?, stale };
+    let mut listing = Listing::start(context, &context.node.lists, query, stale).await?;
     let (node, mut more) = (context.node, BTreeSet::new());
-    let _place = listing.wait_for(&node.lists).await?;
     let (deadline, mut again) = (listing.deadline, false);
     let is_late = || Instant::now() + PAUSE + MARGIN >= deadline;
     let changed = || {
@@ -119,13 +118,19 @@ async fn answer(
     Ok(response)
 }
 
-impl Listing<'_> {
+impl<'a> Listing<'a> {
     /// A place among those who make lists, or pages for others: these have their own, so that no two nodes wait for each other.
-    async fn wait_for<'a>(&self, places: &'a Semaphore) -> Result<SemaphorePermit<'a>> {
-        let place = timeout_at(self.deadline.into(), places.acquire()).await;
-        place.ok().and_then(Result::ok).ok_or_else(|| {
+    async fn start(
+        context: &'a Context<'a>,
+        places: &FairSemaphore,
+        query: ListQuery,
+        stale: bool,
+    ) -> Result<Listing<'a>> {
+        let deadline = context.deadline()?;
+        let permit = timeout_at(deadline.into(), places.acquire(context.tenant)).await.map_err(|_| {
             Error::new(Kind::Overloaded, "too many lists are being read here").hint("ask again in a moment")
-        })
+        })?;
+        Ok(Listing { context, query, deadline, stale, permit })
     }
 
     /// The page of `groups`, and how far it may lag behind; where slots changed hands meanwhile, the groups that were given some
@@ -150,8 +155,9 @@ impl Listing<'_> {
         let proxy = Proxy { context, target: Target::Group(group), intent, deadline, message };
         let done = proxy.run(async |replica| {
             let (reader, lag) = values::reader(replica, stale, deadline).await?;
-            let query = self.query.clone();
+            let (query, permit) = (self.query.clone(), self.permit.clone());
             let page = blocking(move || {
+                let _permit = permit;
                 let page = reader.list(&query)?;
                 Ok(GroupPage::new(page, reader.slots(), reader.gave_to()))
             });

@@ -121,7 +121,7 @@ pub async fn metrics(it: Call<'_>) -> Result<HttpResponse> {
         ("catstore_requests_in_flight", "gauge", node.metrics.in_flight.load(Relaxed)),
         ("catstore_connections", "gauge", node.metrics.connections.load(Relaxed)),
         ("catstore_forwards_total", "counter", node.metrics.forwards.load(Relaxed)),
-        ("catstore_forwards_in_flight", "gauge", node.forwarding.load(Relaxed)),
+        ("catstore_forwards_in_flight", "gauge", node.forwarding.held() as u64),
         ("catstore_body_bytes_total", "counter", node.metrics.bytes_in.load(Relaxed)),
         ("catstore_body_bytes_held", "gauge", node.budget.held() as u64),
     ];

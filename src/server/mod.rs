@@ -23,6 +23,7 @@ pub mod batch;
 mod body;
 mod error;
 mod failed_logins;
+mod fairness;
 mod front;
 #[cfg(test)]
 mod front_tests;

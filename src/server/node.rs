@@ -6,6 +6,7 @@
 
 use super::body::Budget;
 use super::failed_logins::FailedLogins;
+use super::fairness::{FairSemaphore, Quota, TenantWindows};
 use super::guard::{Guard, host_of};
 use super::master::Master;
 use super::metrics::Metrics;
@@ -13,6 +14,7 @@ use super::operate::LargeReplies;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
 use super::redis::cursors::Cursors;
+use super::proxy::MAX_PENDING_FORWARDS;
 use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
@@ -29,10 +31,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 /// So many lists are made at once.
 const LISTS: usize = 4;
+/// Maximum number of batch bodies that are parsed concurrently.
+const BATCH_PARSERS: usize = 4;
+/// Maximum number of concurrent chunk reads for downloads that have no share of [`Node::answers`].
+const UNBUFFERED_READS: usize = 8;
+/// Cost of the writes that a tenant may have in flight for one group, on a node with plenty of memory. See `values::write_cost`.
+const WRITE_WINDOW: usize = 16 << 20;
 
 /// What the main thread is told.
 pub enum Event {
@@ -85,11 +93,17 @@ pub struct Node {
     /// Admission control for large Redis replies.
     pub large_replies: LargeReplies,
     /// Each list holds one of these: it takes up to ten times the memory of what it shows.
-    pub lists: Semaphore,
+    pub lists: FairSemaphore,
     /// The same for pages of this node's group, of which other nodes make lists.
-    pub pages: Semaphore,
+    pub pages: FairSemaphore,
+    /// Limits the blocking threads that parse batches.
+    pub batch_parsers: FairSemaphore,
+    /// Limits the blocking threads that read a whole chunk to send a piece of it.
+    pub unbuffered_reads: FairSemaphore,
+    /// Keeps one tenant from filling the queue of a group's leader.
+    pub write_windows: TenantWindows,
     /// Requests that wait for another node, or for somebody to lead.
-    pub forwarding: AtomicU64,
+    pub forwarding: Arc<Quota>,
     /// Commands that wait for this node's own replica.
     pub submitting: AtomicU64,
     /// Workers that did not answer lately, and when.
@@ -147,9 +161,12 @@ impl Node {
             budget: Arc::default(),
             answers: Arc::default(),
             large_replies: LargeReplies::default(),
-            lists: Semaphore::new(budget(LISTS).max(1)),
-            pages: Semaphore::new(budget(LISTS).max(1)),
-            forwarding: AtomicU64::new(0),
+            lists: FairSemaphore::new(budget(LISTS)),
+            pages: FairSemaphore::new(budget(LISTS)),
+            batch_parsers: FairSemaphore::new(budget(BATCH_PARSERS)),
+            unbuffered_reads: FairSemaphore::new(UNBUFFERED_READS),
+            write_windows: TenantWindows::new(budget(WRITE_WINDOW)),
+            forwarding: Quota::new(MAX_PENDING_FORWARDS),
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
             upstream_seen: Mutex::default(),

@@ -11,8 +11,8 @@
 
 use super::body;
 use super::error::{self, ERROR};
+use super::fairness::QuotaShare;
 use super::handler::Context;
-use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, PROTOCOL_VERSION};
 use super::respond;
@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Requests that may wait for other nodes at once, or for somebody to lead.
-const MOST: u64 = 2048;
+pub const MAX_PENDING_FORWARDS: usize = 2048;
 /// Through so many other nodes a request goes at most: from any node to a member, and from there to its leader.
 pub const MOST_HOPS: u32 = 2;
 /// How long a connection may take to come up.
@@ -360,7 +360,7 @@ impl<'a> Proxy<'a> {
         if state.end.is_some_and(|end| Instant::now() + pause + MARGIN >= end) {
             return Err(state.last.take().unwrap_or_else(|| no_leader(state.group.unwrap_or_default())));
         }
-        let _waiting = wait(self.context.node)?;
+        let _waiting = wait(self.context)?;
         tokio::time::sleep(pause).await;
         // Where nobody answers, only newer routes are a reason to ask again.
         let known = self.context.node.known();
@@ -386,7 +386,7 @@ impl<'a> Proxy<'a> {
         state: &mut RetryState,
         peer: &PeerAddress,
     ) -> Result<Result<HttpResponse, Refused>> {
-        let _waiting = wait(self.context.node)?;
+        let _waiting = wait(self.context)?;
         if Instant::now() + MARGIN >= self.deadline {
             // That says nothing of the node.
             let late = || Error::new(Kind::NoMajority, "no time was left to forward the request");
@@ -577,12 +577,10 @@ fn never_sent(error: &SendRequestError) -> bool {
 }
 
 /// Counts a request among those that wait for other nodes, or for somebody to lead. Errors: `Overloaded`.
-pub fn wait(node: &Node) -> Result<UnderWay<'_>> {
-    let waiting = UnderWay::begin(&node.forwarding);
-    if node.forwarding.load(Ordering::Relaxed) > MOST {
-        return Err(Error::new(Kind::Overloaded, format!("{MOST} requests already wait for other nodes")));
-    }
-    Ok(waiting)
+pub fn wait(context: &Context<'_>) -> Result<QuotaShare> {
+    context.node.forwarding.try_take(context.tenant, 1).ok_or_else(|| {
+        Error::new(Kind::Overloaded, format!("{MAX_PENDING_FORWARDS} requests already wait for other nodes"))
+    })
 }
 
 /// The body of a good answer; the error that any other states.
@@ -645,7 +643,7 @@ pub async fn relay(context: &Context<'_>, address: String, writes: bool) -> Resu
     let intent = if writes { Intent::Write { repeatable: false } } else { Intent::Read };
     let proxy = Proxy { context, target: Target::Group(0), intent, deadline: context.deadline()?, message };
     let peer = PeerAddress { index: 0, address };
-    let _waiting = wait(context.node)?;
+    let _waiting = wait(context)?;
     // With the client's own token: the other node decides by its role what is done.
     let authorization = context.request.headers().get(AUTHORIZATION).cloned();
     proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)

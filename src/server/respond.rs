@@ -8,11 +8,13 @@
 
 use super::body::{Budget, BudgetShare};
 use super::handler::Context;
+use super::node::Node;
 use super::params::{TEXT, UNKNOWN, matches};
 use super::route::Style;
 use super::{blocking, error};
 use crate::error::{Error, Kind, Result};
 use crate::replica::reader::ValueParts;
+use crate::replica::tenant::Tenant;
 use crate::replica::{Meta, Record};
 use actix_web::body::{BodySize, BoxBody, MessageBody as _, SizedStream};
 use actix_web::http::header::{
@@ -239,6 +241,8 @@ struct ValueStream {
     /// The key, for errors.
     key: String,
     budget: Arc<Budget>,
+    node: Arc<Node>,
+    tenant: Tenant,
     /// What is still to be sent.
     left: Range<u64>,
     /// The part that is being sent, by its number.
@@ -263,10 +267,11 @@ pub async fn in_parts(
     if left.is_empty() {
         return Ok(response);
     }
+    let (node, tenant) = (Arc::clone(context.node), context.tenant);
     let length = left.end - left.start;
     let (parts, key, budget) =
         (Arc::new(parts), shown(key), context.node.answers.for_token(context.quota_id()));
-    let mut download = ValueStream { parts, key, budget, left, part: None, next_part: None };
+    let mut download = ValueStream { parts, key, budget, node, tenant, left, part: None, next_part: None };
     let first = stream::iter(download.next().await?.map(Ok::<_, io::Error>));
     let rest = stream::try_unfold(download, |mut download| async move {
         let piece = download.next().await.map_err(|error| {
@@ -295,8 +300,12 @@ impl ValueStream {
             self.part = None;
             let Some(part) = self.next_part.take().or_else(|| self.read(number)) else {
                 let (parts, range) = (self.parts.clone(), range.clone());
-                let piece = blocking(move || parts.read_piece(number as u32, range)).await;
-                return piece.map(Some).map_err(|error| self.named(&error));
+                let permit = self.node.unbuffered_reads.acquire(self.tenant).await;
+                let piece = blocking(move || {
+                    let _permit = permit;
+                    parts.read_piece(number as u32, range)
+                });
+                return piece.await.map(Some).map_err(|error| self.named(&error));
             };
             let (bytes, lease) = part.await.map_err(|error| self.named(&error))?;
             self.part = Some((number, bytes, lease));

@@ -1,0 +1,157 @@
+//! Divides a node's resources among tenants, so that one tenant's load cannot starve another.
+//!
+//! A [`Quota`] is for resources that are held for a long time and rejects requests beyond it. [`TenantWindows`] and
+//! [`FairSemaphore`] are for queues: a tenant's excess requests wait in a queue of their own instead of ahead of everybody else's.
+
+use super::node::lock;
+use crate::replica::tenant::Tenant;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A limit on a resource, with a guaranteed share for each tenant.
+///
+/// Any tenant may use the resource up to the limit. Once that is reached, only tenants below their guaranteed share get more. The
+/// share shrinks as more tenants are active, so the excess over the limit grows only logarithmically with their number.
+pub struct Quota {
+    limit: usize,
+    usage: Mutex<Usage>,
+}
+
+#[derive(Default)]
+struct Usage {
+    total: usize,
+    /// Only tenants that hold something.
+    tenants: HashMap<Tenant, usize>,
+}
+
+/// An amount of a [`Quota`]; released on drop.
+pub struct QuotaShare {
+    quota: Arc<Quota>,
+    tenant: Tenant,
+    amount: usize,
+}
+
+impl Quota {
+    /// An unused quota.
+    pub fn new(limit: usize) -> Arc<Quota> {
+        Arc::new(Quota { limit, usage: Mutex::default() })
+    }
+
+    /// The amount that all tenants hold.
+    pub fn held(&self) -> usize {
+        lock(&self.usage).total
+    }
+
+    /// Takes `amount`, unless that exceeds the limit and `tenant` already has its guaranteed share.
+    pub fn try_take(self: &Arc<Quota>, tenant: Tenant, amount: usize) -> Option<QuotaShare> {
+        let mut usage = lock(&self.usage);
+        let shares = if tenant == Tenant::ADMIN { 4 } else { 32 + usage.tenants.len() };
+        let is_guaranteed =
+            usage.tenants.get(&tenant).is_none_or(|held| held + amount <= self.limit / shares);
+        if usage.total + amount > self.limit && !is_guaranteed {
+            return None;
+        }
+        usage.total += amount;
+        *usage.tenants.entry(tenant).or_default() += amount;
+        Some(QuotaShare { quota: Arc::clone(self), tenant, amount })
+    }
+}
+
+impl Drop for QuotaShare {
+    fn drop(&mut self) {
+        let mut usage = lock(&self.quota.usage);
+        usage.total -= self.amount;
+        let held = usage.tenants.entry(self.tenant).or_default();
+        *held -= self.amount;
+        if *held == 0 {
+            usage.tenants.remove(&self.tenant);
+        }
+    }
+}
+
+/// Limits the work that each tenant has in flight for each group.
+pub struct TenantWindows {
+    size: usize,
+    windows: Mutex<HashMap<(Tenant, u32), Arc<Semaphore>>>,
+}
+
+impl TenantWindows {
+    /// Each window admits work with a total cost of `size`.
+    pub fn new(size: usize) -> TenantWindows {
+        TenantWindows { size: size.max(1), windows: Mutex::default() }
+    }
+
+    /// Waits until the window has room for `cost`; work that exceeds the window runs alone. Never returns `None` in practice,
+    /// because the semaphores are never closed.
+    pub async fn enter(&self, tenant: Tenant, group: u32, cost: usize) -> Option<OwnedSemaphorePermit> {
+        let window = {
+            let mut windows = lock(&self.windows);
+            if !windows.contains_key(&(tenant, group)) {
+                windows.retain(|_, window| Arc::strong_count(window) > 1);
+            }
+            Arc::clone(windows.entry((tenant, group)).or_insert_with(|| Arc::new(Semaphore::new(self.size))))
+        };
+        window.acquire_many_owned(cost.min(self.size) as u32).await.ok()
+    }
+}
+
+/// A semaphore of which a tenant other than the admin holds or waits for at most half of the permits.
+pub struct FairSemaphore {
+    shared: Arc<Semaphore>,
+    tenants: TenantWindows,
+}
+
+/// A permit of a [`FairSemaphore`], released when the last clone is dropped. Blocking work must own a clone, because it keeps
+/// running when its client disconnects.
+#[derive(Clone)]
+pub struct FairPermit {
+    _permits: Arc<[Option<OwnedSemaphorePermit>; 2]>,
+}
+
+impl FairSemaphore {
+    /// A semaphore with `permits`, at least one.
+    pub fn new(permits: usize) -> FairSemaphore {
+        FairSemaphore {
+            shared: Arc::new(Semaphore::new(permits.max(1))),
+            tenants: TenantWindows::new(permits / 2),
+        }
+    }
+
+    /// Waits for a permit.
+    pub async fn acquire(&self, tenant: Tenant) -> FairPermit {
+        let own = if tenant == Tenant::ADMIN { None } else { self.tenants.enter(tenant, 0, 1).await };
+        FairPermit { _permits: Arc::new([own, Arc::clone(&self.shared).acquire_owned().await.ok()]) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+
+    #[test]
+    fn no_number_of_tenants_exhausts_a_quota_for_the_next() {
+        let quota = Quota::new(10_000);
+        let mut shares = Vec::new();
+        for tenant in (1..200).map(Tenant).chain([Tenant::ADMIN]) {
+            let before = shares.len();
+            shares.extend(std::iter::from_fn(|| quota.try_take(tenant, 10)));
+            assert!(shares.len() >= before + 4, "{tenant:?}");
+        }
+        assert!(quota.held() < 35_000);
+        drop(shares);
+        assert_eq!((quota.held(), lock(&quota.usage).tenants.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_tenant_queues_behind_its_own_requests() {
+        let semaphore = FairSemaphore::new(2);
+        let first = semaphore.acquire(Tenant::READERS).now_or_never().unwrap();
+        let mut second = Box::pin(semaphore.acquire(Tenant::READERS));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(semaphore.acquire(Tenant::WRITERS).now_or_never().is_some());
+        drop(first);
+        assert!(second.now_or_never().is_some());
+    }
+}
