@@ -29,6 +29,8 @@ pub const PAGE_BYTES: usize = 1 << 20;
 const LISTED_BYTES: usize = 96;
 /// A page ends after so many rows, also where most of them have expired.
 const PAGE_ROWS: usize = 100_000;
+/// A page also ends after scanning this many bytes of rows.
+const PAGE_SCAN_BYTES: usize = 16 << 20;
 
 /// How long a reader waits for a part that another member is asked for, and how often it looks.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -182,7 +184,7 @@ impl Reader {
         Ok(record.filter(|record| !expired(&record.meta, self.published.counters.clock)))
     }
 
-    /// One page of keys in byte order; it ends at `limit` keys or 1 MiB, or after 100,000 rows: then `after` may be
+    /// One page of keys in byte order; it ends at `limit` keys or 1 MiB, or after 100,000 rows or 16 MiB of rows: then `after` may be
     /// behind the last key, or stand there without any.
     ///
     /// Errors: `Frozen` while slots of the group are on their way or have changed hands since this reader was taken.
@@ -257,13 +259,21 @@ impl Reader {
             }
         };
         let mut page = ListPage::default();
-        let (mut bytes, mut rows, mut ended) = (0, 0, false);
+        let (mut bytes, mut rows, mut scanned, mut ended) = (0, 0, 0, false);
+        // Both ranges must show the same moment, or a page could contain half of a batch.
+        let view = (shown.iter().filter(|(from, to)| from < to).count() > 1)
+            .then(|| self.state.view())
+            .transpose()?;
         for (from, to) in shown.into_iter().filter(|(from, to)| from < to) {
             try_scan(
-                |visit| self.state.scan(&from, &to, visit),
+                |visit| match &view {
+                    Some(view) => view.scan(&from, &to, visit),
+                    None => self.state.scan(&from, &to, visit),
+                },
                 |row, value| {
                     rows += 1;
-                    ended = rows >= PAGE_ROWS;
+                    scanned += row.len() + value.len();
+                    ended = rows >= PAGE_ROWS || scanned >= PAGE_SCAN_BYTES;
                     let mut after = keys::record_key(row).map(|key| JsonBytes(key.to_vec()));
                     if let Some(listed) = self.listed(row, value, query.values)? {
                         let size = weight(&listed);

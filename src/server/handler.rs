@@ -25,6 +25,8 @@ use std::time::{Duration, Instant};
 
 /// Every request ends within ten seconds of the last byte of its body; this leaves time to say so.
 const LIMIT: Duration = Duration::from_millis(9000);
+/// After a request that took longer than this, the other connections of the thread run first.
+const YIELD_AFTER: Duration = Duration::from_micros(100);
 
 /// A connection without a slot is closed after one response. This limits the requests pipelined behind it.
 const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
@@ -182,6 +184,10 @@ impl Handler {
         // A request counts where it came in.
         let label = if request.headers().contains_key(FORWARDED) { "internal" } else { endpoint.label };
         node.metrics.finish(1, label, response.status().as_u16(), began.elapsed());
+        // actix handles pipelined requests back to back without yielding, and reads can complete without ever waiting.
+        if endpoint.access != Access::Write && began.elapsed() > YIELD_AFTER {
+            tokio::task::yield_now().await;
+        }
         connection.iter().for_each(|connection| connection.set_busy(false));
         drop(under_way);
         Ok(ServiceResponse::new(request, response))
@@ -216,6 +222,7 @@ impl Handler {
         let uri = request.uri();
         let (endpoint, rest) = route::find(request.method().as_str(), uri.path())?;
         grant.check_role(endpoint.role)?;
+        proxy::check_forwarded_headers(headers)?;
         let host = uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| bytes(HOST));
         // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
         let is_admin = endpoint.role == TokenRole::Admin;

@@ -24,7 +24,7 @@ use actix_web::body::{BoxBody, SizedStream, to_bytes_limited};
 use actix_web::error::PayloadError;
 use actix_web::http::header::{
     ACCEPT_RANGES, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
-    HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE, RETRY_AFTER,
+    HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE, RETRY_AFTER,
 };
 use actix_web::http::{Method, StatusCode};
 use awc::error::{ConnectError, SendRequestError};
@@ -75,6 +75,8 @@ pub const TENANT: HeaderName = HeaderName::from_static("catstore-tenant");
 /// `Catstore-Node`: the address in its cluster of the node that a request is about.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 
+/// Maximum length of each header in [`PASSED_ON`].
+const MAX_HEADER_BYTES: usize = 8 << 10;
 const PASSED_ON: [HeaderName; 4] = [IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE];
 const PASSED_BACK: [HeaderName; 10] = [
     CONTENT_TYPE,
@@ -574,6 +576,16 @@ fn never_sent(error: &SendRequestError) -> bool {
         SendRequestError::Url(_) => true,
         _ => false,
     }
+}
+
+/// Rejects conditional and range headers that are too long to forward: the next node would reject the request head, and be taken
+/// for unreachable.
+pub fn check_forwarded_headers(headers: &HeaderMap) -> Result<()> {
+    let is_too_long =
+        |name: &HeaderName| headers.get(name).is_some_and(|value| value.len() > MAX_HEADER_BYTES);
+    let Some(name) = PASSED_ON.into_iter().find(is_too_long) else { return Ok(()) };
+    Err(Error::new(Kind::TooLarge, format!("the header {name} is longer than {MAX_HEADER_BYTES} bytes"))
+        .hint("send fewer tags or ranges"))
 }
 
 /// Counts a request among those that wait for other nodes, or for somebody to lead. Errors: `Overloaded`.

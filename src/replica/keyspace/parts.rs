@@ -16,7 +16,7 @@ use crate::store::keys;
 use crate::store::record::{Meta, Parts, Record};
 use crate::store::values::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
 
 /// So many parts may come before one that is before them.
@@ -159,7 +159,7 @@ fn next_rows(changes: &mut Changes<'_>, rows: keys::Rows, limit: usize) -> Resul
 
 /// The uploads whose parts somebody is sent by this member; they are not removed meanwhile.
 #[derive(Debug, Default)]
-pub struct Downloads(Mutex<BTreeMap<u64, Weak<()>>>);
+pub struct Downloads(Mutex<HashMap<u64, Weak<()>>>);
 
 /// Keeps the parts of an upload until it is dropped.
 pub type PartsPin = Arc<()>;
@@ -169,7 +169,12 @@ impl Downloads {
     /// garbage just before.
     pub fn begin(&self, upload: u64) -> PartsPin {
         let mut all = lock(&self.0);
-        all.retain(|_, download| download.strong_count() > 0);
+        // Pruning only when the table would have to grow keeps this constant in amortized time.
+        if all.len() == all.capacity() {
+            all.retain(|_, download| download.strong_count() > 0);
+            let live = all.len();
+            all.reserve(live);
+        }
         let download = all.get(&upload).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(upload, Arc::downgrade(&download));
         download
@@ -177,7 +182,10 @@ impl Downloads {
 
     pub(super) fn list(&self) -> Vec<u64> {
         let all = lock(&self.0);
-        all.iter().filter(|(_, download)| download.strong_count() > 0).map(|(upload, _)| *upload).collect()
+        let live = all.iter().filter(|(_, download)| download.strong_count() > 0);
+        let mut uploads: Vec<u64> = live.map(|(upload, _)| *upload).collect();
+        uploads.sort_unstable();
+        uploads
     }
 }
 
