@@ -26,6 +26,7 @@ pub mod net;
 pub mod node;
 pub mod redis;
 pub mod six;
+pub mod tenants;
 
 pub use fleet::Fleet;
 pub use group::Group;
@@ -200,6 +201,11 @@ pub fn copy_folder(from: &Path, to: &Path) {
 /// Resident memory of the process `pid` in bytes.
 pub fn resident(pid: u32) -> u64 {
     memory(pid, "VmRSS:")
+}
+
+/// The highest resident memory that the process `pid` has had, in bytes.
+pub fn peak_resident(pid: u32) -> u64 {
+    memory(pid, "VmHWM:")
 }
 
 /// The memory of a process' own at this moment, in bytes. Files that are mapped are the system's, which takes them

@@ -1,0 +1,110 @@
+//! A cluster with tokens for several tenants.
+
+use super::{Home, Launch, Node, Reply, Session, free_port, until};
+use serde_json::Value;
+
+/// A token of [`TenantCluster`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Token {
+    pub secret: &'static str,
+    pub role: &'static str,
+    pub prefix: &'static str,
+}
+
+pub const ADMIN: Token = Token { secret: "admin-0123456789abcdef0123456789", role: "admin", prefix: "" };
+pub const READER: Token = Token { secret: "reader-0123456789abcdef012345678", role: "read", prefix: "" };
+pub const WRITER: Token = Token { secret: "writer-0123456789abcdef012345678", role: "write", prefix: "" };
+pub const PREFIX_READER: Token =
+    Token { secret: "t-reader-0123456789abcdef0123456", role: "read", prefix: "t/" };
+pub const PREFIX_WRITER: Token =
+    Token { secret: "t-writer-0123456789abcdef0123456", role: "write", prefix: "t/" };
+/// The tenant that must not be affected by the others.
+pub const BYSTANDER: Token =
+    Token { secret: "bystander-0123456789abcdef012345", role: "write", prefix: "b/" };
+
+impl Token {
+    /// The value of the `Authorization` header.
+    pub fn bearer(&self) -> String {
+        format!("Bearer {}", self.secret)
+    }
+
+    /// Sends one request with this token.
+    #[track_caller]
+    pub fn ask(
+        &self,
+        session: &mut Session,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Option<&[u8]>,
+    ) -> Reply {
+        let bearer = self.bearer();
+        session.ask(method, path, &[headers, &[("Authorization", &bearer)]].concat(), body)
+    }
+
+    /// `GET path` on a new connection.
+    #[track_caller]
+    pub fn get(&self, node: &Node, path: &str) -> Reply {
+        self.ask(&mut Session::new(node.port), "GET", path, &[], None)
+    }
+
+    /// `PUT path` on a new connection.
+    #[track_caller]
+    pub fn put(&self, node: &Node, path: &str, body: &[u8]) -> Reply {
+        self.ask(&mut Session::new(node.port), "PUT", path, &[], Some(body))
+    }
+}
+
+/// A master and one group, all of which know the tokens above.
+pub struct TenantCluster {
+    // Dropped in this order: the processes first, then their directories.
+    pub workers: Vec<Node>,
+    pub master: Node,
+    pub home: Home,
+}
+
+impl TenantCluster {
+    /// Starts a group with an odd number of voters.
+    pub fn start(size: usize) -> TenantCluster {
+        TenantCluster::start_with(size, |_, launch| launch)
+    }
+
+    /// The same; `adjust` may change how each worker is launched.
+    pub fn start_with(size: usize, adjust: impl Fn(usize, Launch) -> Launch) -> TenantCluster {
+        let home = Home::new();
+        let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
+        let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
+        std::fs::write(home.path("here/tokens"), lines.concat()).expect("the token file");
+        let master = home.start("master", &["--token-file", "tokens"]);
+        let port = master.port.to_string();
+        let start = |index| {
+            let arguments = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
+            adjust(index, home.launch("worker", free_port(), &arguments)).serve()
+        };
+        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, home };
+        until("all workers vote and follow one leader", || {
+            let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
+            let count = |status: &Value, what: &str| status[what].as_array().map(Vec::len);
+            let is_settled = |status: &Value| {
+                status["leader"].is_u64()
+                    && status["leader"] == statuses[0]["leader"]
+                    && (count(status, "voters"), count(status, "outgoing")) == (Some(size), Some(0))
+            };
+            statuses.iter().all(is_settled).then_some(())
+        });
+        until("the master routes requests", || {
+            (ADMIN.get(&cluster.master, "/kv/absent").status == 404).then_some(())
+        });
+        cluster
+    }
+
+    /// The workers, then the master.
+    pub fn nodes(&self) -> Vec<&Node> {
+        self.workers.iter().chain([&self.master]).collect()
+    }
+}
+
+/// The reply to `GET /worker`.
+pub fn worker_status(worker: &Node) -> Value {
+    READER.get(worker, "/worker").must_be(200).json()
+}

@@ -1,0 +1,116 @@
+//! No HTTP request takes unbounded memory, bypasses `--max-value`, or misreports a partial write.
+
+use crate::common::group::facts;
+use crate::common::{Cluster, Group, Home, Session, peak_resident, shares, until};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+#[test]
+fn a_malformed_batch_takes_little_memory_and_gets_a_short_error() {
+    let cluster = Cluster::start();
+    let before = peak_resident(cluster.worker.pid());
+    let nested = format!(r#"{{"ops":[{{"op":"put","key":[{}0]}}]}}"#, "[0],".repeat(2_000_000));
+    let long_field = format!(r#"{{"ops":[{{"op":"put","{}":0}}]}}"#, "x".repeat(8_000_000));
+    for body in [nested, long_field] {
+        let reply = cluster.worker.ask("POST", "/batch", &[], Some(body.as_bytes()));
+        assert!(reply.body.len() < 2000, "the error has {} bytes", reply.body.len());
+        reply.must_be_problem(400, "bad_request");
+        let growth = peak_resident(cluster.worker.pid()) - before;
+        assert!(growth < 100 * MIB as u64, "{growth} bytes");
+    }
+}
+
+#[test]
+fn every_value_that_a_batch_accepts_can_be_listed_through_any_node() {
+    let cluster = Cluster::start();
+    let put = |size: usize| {
+        Session::new(cluster.master.port)
+            .batch(&[json!({"op": "put", "key": "k", "value": "\0".repeat(size)})])
+    };
+    let error = put(MIB + 1).must_be_problem(413, "value_too_large").text();
+    assert!(error.contains("1048576"), "{error}");
+    put(MIB).must_be(200);
+    let page = cluster.master.get("/kv?values=true").must_be(200).json();
+    assert_eq!(page["keys"][0]["value"].as_str().map(str::len), Some(MIB));
+}
+
+#[test]
+fn large_batches_do_not_share_a_log_entry() {
+    const BATCHES: u64 = 24;
+    let cluster = Cluster::start();
+    let operations: Vec<Value> =
+        (0..10_000).map(|number| json!({"op": "delete", "key": format!("{{t}}{number}")})).collect();
+    let (port, body) = (cluster.worker.port, json!({"ops": operations}).to_string());
+    let last_index = || facts(&cluster.worker)["last"].as_u64().unwrap();
+    let before = last_index();
+    std::thread::scope(|scope| {
+        for _ in 0..BATCHES {
+            scope.spawn(|| Session::new(port).ask("POST", "/batch", &[], Some(body.as_bytes())).must_be(200));
+        }
+    });
+    until("each batch has its own entry", || (last_index() - before >= BATCHES).then_some(()));
+}
+
+#[test]
+fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
+    let home = Home::new();
+    let master = home.master();
+    let leader = home.worker_with(&master, &["--max-value", "3000000"]);
+    let follower = home.worker_with(&master, &["--clone", "0", "--max-value", "1000"]);
+    let group = Group { workers: vec![leader, follower], master, home };
+    assert_eq!(group.settle(), 0);
+    let (leader, follower, master) = (&group.workers[0], &group.workers[1], &group.master);
+
+    let value = "v".repeat(1001);
+    for reply in [
+        follower.ask("PUT", "/kv/A", &[], Some(value.as_bytes())),
+        follower.ask("PUT", "/kv/A?upload=1&part=0", &[], Some(value.as_bytes())),
+        follower.get(&format!("/put/A/{value}")),
+        Session::new(follower.port).batch(&[json!({"op": "put", "key": "A", "value": value})]),
+    ] {
+        reply.must_be_problem(413, "value_too_large");
+    }
+
+    let chunk = vec![7; MIB];
+    let put_chunk =
+        |number: u32| master.ask("PUT", &format!("/kv/A?upload=1&part={number}"), &[], Some(&chunk));
+    put_chunk(0).must_be(204);
+    put_chunk(1).must_be(204);
+    put_chunk(2).must_be_problem(413, "value_too_large");
+    master.ask("DELETE", "/kv/A?upload=1", &[], None).must_be(204);
+    // Only the completion reveals that this one is too large.
+    master.ask("PUT", "/kv/A", &[], Some(&vec![7; 3_000_001])).must_be_problem(413, "value_too_large");
+    until("the rejected chunks are removed", || {
+        (facts(leader)["loose_bytes"].as_u64().unwrap_or(0) == 0).then_some(())
+    });
+    assert_eq!(master.value("A"), None);
+}
+
+#[test]
+fn a_header_that_is_too_long_to_forward_is_rejected() {
+    let cluster = Cluster::start();
+    cluster.worker.put("A", "happy");
+    let tags = "\"0\",".repeat(10_000);
+    for node in [&cluster.worker, &cluster.master] {
+        node.ask("GET", "/kv/A", &[("If-None-Match", &tags)], None).must_be_problem(413, "too_large");
+    }
+}
+
+#[test]
+fn clear_all_reports_a_partial_outcome() {
+    let home = Home::new();
+    let master = home.master();
+    let (first, second) = (home.worker(&master), home.worker(&master));
+    for node in [&master, &first] {
+        until("both groups own slots", || {
+            matches!(shares(node.port), (groups, 0) if groups.len() == 2).then_some(())
+        });
+    }
+    until("both groups can be cleared", || {
+        (home.run_at(&master, &["clear", "--all", "--yes"]).code == 0).then_some(())
+    });
+    second.get("/close/1").must_be(200);
+    let error = home.run_at(&master, &["clear", "--all", "--yes"]).exits(6).err;
+    assert!(error.contains("partial") && !error.contains("nothing was"), "{error}");
+}
