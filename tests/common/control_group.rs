@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A control group (cgroups(7)) of its own, gone when it is dropped. Its processes must have ended by then.
 pub struct ControlGroup {
@@ -15,7 +16,9 @@ impl ControlGroup {
         let root = if first.is_dir() { first } else { PathBuf::from("/sys/fs/cgroup") };
         // Version 2 has to be told; version 1 has no such file.
         let _ = fs::write(root.join("cgroup.subtree_control"), format!("+{what}"));
-        let folder = root.join(format!("catstore-test-{}-{what}", std::process::id()));
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let folder = root.join(format!("catstore-test-{}-{what}-{number}", std::process::id()));
         let limit = [format!("{what}.max"), format!("{what}.limit_in_bytes")];
         let made = fs::create_dir(&folder);
         let group = ControlGroup { folder };

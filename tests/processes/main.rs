@@ -24,6 +24,7 @@ mod cut_off_leader;
 mod damage;
 mod every_path;
 mod exact_repeats;
+mod extreme_requests;
 mod files_of_any_size;
 mod first_session;
 mod full_disk;

@@ -1,0 +1,204 @@
+//! Random HTTP requests with extreme sizes and counts.
+
+use super::{extreme, pick};
+use crate::common::http::{connect_within, read_reply, request};
+use crate::common::tenants::Token;
+use crate::common::{Dice, Session, encode};
+use std::io::{BufReader, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+const MIB: usize = 1 << 20;
+const MAX_KEY: usize = 4096;
+const MAX_OPERATIONS: usize = 10_000;
+const MAX_BATCH: usize = 8 * MIB;
+/// Attackers give up early, which also exercises disconnects.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Request {
+    method: String,
+    path: String,
+    headers: Vec<(&'static str, String)>,
+    body: Option<Vec<u8>>,
+}
+
+impl Request {
+    fn new(method: &str, path: String, body: Option<Vec<u8>>) -> Request {
+        Request { method: method.to_owned(), path, headers: Vec::new(), body }
+    }
+}
+
+/// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it is left unread.
+pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<TcpStream> {
+    let mut chosen = match dice.below(16) {
+        0..=2 => put(dice),
+        3..=5 => get(dice),
+        6..=7 => upload(dice),
+        8..=10 => batch(dice),
+        11 => malformed_batch(dice),
+        12..=13 => list(dice),
+        _ => any_endpoint(dice, port, token)?,
+    };
+    if dice.below(3) == 0 {
+        chosen.headers.push(header(dice));
+    }
+    chosen.headers.push(("Authorization", token.bearer()));
+    let headers: Vec<(&str, &str)> = chosen.headers.iter().map(|(name, value)| (*name, &value[..])).collect();
+    let bytes = request(port, &chosen.method, &chosen.path, &headers, chosen.body.as_deref());
+    let copies = pick(dice, &[1, 1, 1, 20, 1000]).min(MIB / bytes.len()).max(1);
+    let bytes = bytes.repeat(copies);
+
+    let mut stream = connect_within(port, TIMEOUT).ok()?;
+    let is_cut = dice.below(10) == 0;
+    let length = if is_cut { dice.below(bytes.len() as u64) as usize } else { bytes.len() };
+    // The node may reply and close before it has read everything.
+    let _ = stream.write_all(&bytes[..length]);
+    match dice.below(8) {
+        0 => None,
+        1 => Some(stream),
+        _ if is_cut => Some(stream),
+        _ => {
+            let mut stream = BufReader::new(stream);
+            for _ in 0..copies.min(20) {
+                let reply = read_reply(&mut stream, chosen.method == "HEAD").ok()?;
+                assert_ne!(reply.status, 500, "{} {:.100}", chosen.method, chosen.path);
+            }
+            None
+        }
+    }
+}
+
+/// One of a few keys, so that reads and deletes find values; sometimes a very long one.
+fn key(dice: &mut Dice) -> String {
+    let key = format!("t/{{t}}{}", dice.below(8));
+    let length = if dice.below(6) == 0 { extreme(dice, MAX_KEY) } else { 0 };
+    format!("{key:k<length$}")
+}
+
+/// Random bytes, or zeros, which take six times the space in JSON.
+fn value(dice: &mut Dice, limit: usize) -> Vec<u8> {
+    let length = extreme(dice, limit);
+    if dice.below(2) == 0 { vec![0; length] } else { dice.bytes(length) }
+}
+
+fn number(dice: &mut Dice) -> &'static str {
+    let numbers = "0 0 1 2 15 16 10000 10001 1048576 4294967294 4294967295 18446744073709551615 18446744073709551616 -1";
+    pick(dice, &numbers.split(' ').collect::<Vec<_>>())
+}
+
+fn ttl(dice: &mut Dice) -> &'static str {
+    pick(dice, &["1ms", "1s", "36500d", "36500d", "18446744073709551615d"])
+}
+
+fn header(dice: &mut Dice) -> (&'static str, String) {
+    match dice.below(9) {
+        0 => ("Content-Type", "x".repeat(extreme(dice, 255))),
+        1 => ("Catstore-Request-Id", "i".repeat(extreme(dice, 128))),
+        2 => ("Catstore-Request-Id", format!("{:032x}:{}", dice.below(4), number(dice))),
+        3 => ("Catstore-Request-Id", dice.throw().to_string()),
+        4 => {
+            let limit = pick(dice, &[2048, 32_000]);
+            (pick(dice, &["If-Match", "If-None-Match", "If-Range"]), "\"1\",".repeat(extreme(dice, limit)))
+        }
+        5 => ("If-None-Match", "*".to_owned()),
+        6 => ("Range", format!("bytes={}-{}", number(dice), number(dice))),
+        7 => ("Range", format!("bytes={}", "0-0,".repeat(extreme(dice, 2000)))),
+        _ => {
+            let names = ["Catstore-Deadline", "Catstore-Forwarded", "Catstore-Tenant", "Content-Length"];
+            (pick(dice, &names), number(dice).to_owned())
+        }
+    }
+}
+
+fn put(dice: &mut Dice) -> Request {
+    let key = encode(key(dice));
+    let query = if dice.below(4) == 0 { format!("?ttl={}", ttl(dice)) } else { String::new() };
+    match dice.below(8) {
+        0 => Request::new("GET", format!("/put/{key}/{}{query}", "v".repeat(extreme(dice, 65_000))), None),
+        1 => Request::new("DELETE", format!("/kv/{key}"), None),
+        2 => {
+            let body = ["1\r\nx\r\n".repeat(extreme(dice, 100_000)), "0\r\n\r\n".to_owned()].concat();
+            let headers = vec![("Transfer-Encoding", "chunked".to_owned())];
+            Request { headers, ..Request::new("PUT", format!("/kv/{key}{query}"), Some(body.into_bytes())) }
+        }
+        _ => {
+            let limit = pick(dice, &[256, MIB, MIB, 6 * MIB]);
+            Request::new("PUT", format!("/kv/{key}{query}"), Some(value(dice, limit)))
+        }
+    }
+}
+
+fn get(dice: &mut Dice) -> Request {
+    let (path, query) = (pick(dice, &["kv", "get"]), pick(dice, &["", "", "?consistency=stale"]));
+    Request::new(pick(dice, &["GET", "GET", "HEAD"]), format!("/{path}/{}{query}", encode(key(dice))), None)
+}
+
+fn upload(dice: &mut Dice) -> Request {
+    let path = format!("/kv/t/upload?upload={}", "u".repeat(extreme(dice, 128)));
+    match dice.below(6) {
+        0 => Request::new(pick(dice, &["GET", "DELETE"]), path, None),
+        1 => Request::new("POST", format!("{path}&size={}", number(dice)), None),
+        _ => Request::new("PUT", format!("{path}&part={}", number(dice)), Some(value(dice, MIB))),
+    }
+}
+
+/// A valid batch whose operation count or size is near its limit.
+fn batch(dice: &mut Dice) -> Request {
+    let count = pick(dice, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
+    let bytes_each = (pick(dice, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
+    let (kind, is_distinct, ttl, base) = (dice.below(4), dice.below(2) == 0, ttl(dice), dice.below(8));
+    let operation = |number: usize| {
+        let key = format!("t/{{t}}{}", if is_distinct { number } else { base as usize });
+        let long_key = || key.clone() + &"k".repeat(bytes_each.min(MAX_KEY - key.len()));
+        match kind {
+            0 => format!(r#"{{"op":"put","key":"{key}","value":"{}"}}"#, "v".repeat(bytes_each)),
+            1 => format!(r#"{{"op":"put","key":"{}","value":"","ttl":"{ttl}"}}"#, long_key()),
+            2 => format!(r#"{{"op":"delete","key":"{}"}}"#, long_key()),
+            _ => format!(r#"{{"op":"check","key":"{}","version":0}}"#, long_key()),
+        }
+    };
+    let body = format!(r#"{{"ops":[{}]}}"#, (0..count).map(operation).collect::<Vec<_>>().join(","));
+    Request::new("POST", "/batch".to_owned(), Some(body.into_bytes()))
+}
+
+/// JSON that is expensive to parse or to quote in an error.
+fn malformed_batch(dice: &mut Dice) -> Request {
+    let shapes = [
+        (r#"{"ops":[{"op":"put","key":["#, "[0],", "0]}]}"),
+        (r#"{"ops":[{"op":"put","key":"#, "[", ""),
+        (r#"{"ops":[{""#, "x", r#"":0}]}"#),
+        (r#"{"ops":[{"op":"check","key":"t/","version":""#, "\x7f", r#""}]}"#),
+        (r#"{"ops":["#, r#"{"op":"delete","key":"t/"},"#, "0]}"),
+    ];
+    let (start, middle, end) = pick(dice, &shapes);
+    let body = [start, &middle.repeat(extreme(dice, MAX_BATCH - 100) / middle.len()), end].concat();
+    Request::new("POST", "/batch".to_owned(), Some(body.into_bytes()))
+}
+
+fn list(dice: &mut Dice) -> Request {
+    let (limit, values) = (extreme(dice, 10_000), dice.below(3) > 0);
+    let bound = format!("&{}={}", pick(dice, &["prefix", "after"]), encode(key(dice)));
+    let more = pick(dice, &["", "", "&consistency=stale", "&prefix=t/absent", &bound]);
+    Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)
+}
+
+/// Any endpoint that the node documents, so that new ones are covered, or an internal one.
+fn any_endpoint(dice: &mut Dice, port: u16, token: Token) -> Option<Request> {
+    let headers = [("Authorization", &token.bearer()[..])];
+    let reply = Session::patient(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
+    let document = Some(reply).filter(|reply| reply.status == 200)?.json();
+    let mut endpoints =
+        vec![("post", "/internal/raft"), ("post", "/internal/operate/slot/0"), ("options", "/kv")];
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
+    }
+    let (method, template) = pick(dice, &endpoints);
+    // A write token without a prefix is entitled to clear group 0, which would remove the bystander's keys.
+    let may_clear = token.role == "write" && token.prefix.is_empty();
+    let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(dice) };
+    let filler = "x".repeat(extreme(dice, 20_000));
+    let path = template.replace("{key}", &encode(key(dice))).replace("{index}", index);
+    let path = path.replace("{value}", &filler).replace("{path}", &filler);
+    let body = (dice.below(3) == 0).then(|| value(dice, MIB));
+    Some(Request::new(&method.to_uppercase(), path, body))
+}

@@ -1,0 +1,118 @@
+//! Randomized test: clients with read and write tokens send requests of extreme sizes and counts to a group of three, in which
+//! each worker has 1 GiB of memory. No node may stop, no election may happen, and every request of a bystander must succeed.
+//!
+//! `CATSTORE_TEST_SEED` repeats the choices of a run, and `CATSTORE_EXTREME_SECONDS` sets its duration.
+
+mod http;
+
+use crate::common::control_group::ControlGroup;
+use crate::common::tenants::{
+    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status,
+};
+use crate::common::{Dice, Launch, Session, listed, pause, peak_resident};
+use std::collections::VecDeque;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+const MEMORY_LIMIT: u64 = 1 << 30;
+const DEFAULT_SECONDS: u64 = 20;
+/// One thread per entry.
+const ATTACKERS: [Token; 6] = [PREFIX_READER, PREFIX_WRITER, PREFIX_WRITER, PREFIX_WRITER, READER, WRITER];
+/// Maximum number of connections with unread replies that one attacker keeps open.
+const MAX_STALLED: usize = 50;
+
+/// Sends a random request with a token to the node on a port. It may fail in any way, but must only change keys under `t/`.
+/// Returns the connection if it should stay open without being read.
+type Attack = fn(&mut Dice, u16, Token) -> Option<TcpStream>;
+
+/// One entry per protocol.
+const ATTACKS: &[Attack] = &[http::send_random_request];
+
+/// A random element of `choices`.
+fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
+    choices[dice.below(choices.len() as u64) as usize]
+}
+
+/// A size or count for a quantity that is limited to `limit`: often at or next to the limit, sometimes far beyond it.
+fn extreme(dice: &mut Dice, limit: usize) -> usize {
+    let within = dice.below(limit as u64) as usize;
+    pick(dice, &[0, 1, within, within, limit - 1, limit, limit, limit + 1, 3 * limit])
+}
+
+/// Attacks random nodes until `end`; returns the number of attacks.
+fn attack(mut dice: Dice, ports: &[u16], token: Token, end: Instant) -> usize {
+    let (mut stalled, mut count) = (VecDeque::new(), 0);
+    while Instant::now() < end {
+        let (send, port) = (pick(&mut dice, ATTACKS), pick(&mut dice, ports));
+        stalled.extend(send(&mut dice, port, token));
+        if stalled.len() > MAX_STALLED {
+            stalled.pop_front();
+        }
+        count += 1;
+    }
+    count
+}
+
+/// Writes, reads and lists through every node in turn until `end`; returns the number of rounds.
+fn run_bystander(mut dice: Dice, ports: &[u16], end: Instant) -> usize {
+    let mut sessions: Vec<Session> = ports.iter().map(|port| Session::new(*port)).collect();
+    let mut round = 0;
+    while Instant::now() < end {
+        let (key, id) = (format!("b/{round}"), round.to_string());
+        let size = pick(&mut dice, &[10, 10, 10, 1000, 200_000, 1_500_000]);
+        let (path, value) = (format!("/kv/{key}"), dice.bytes(size));
+        let writer = &mut sessions[round % ports.len()];
+        BYSTANDER.ask(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value)).must_be(201);
+        let reader = &mut sessions[dice.below(ports.len() as u64) as usize];
+        assert!(
+            BYSTANDER.ask(reader, "GET", &path, &[], None).must_be(200).body == value,
+            "{key} has another value"
+        );
+        let page = BYSTANDER.ask(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
+        assert_eq!(listed(&page.must_be(200).json()), [key]);
+        round += 1;
+        pause(10);
+    }
+    round
+}
+
+#[test]
+fn extreme_requests_do_not_disturb_the_group() {
+    let mut dice = Dice::fresh();
+    let seconds =
+        std::env::var("CATSTORE_EXTREME_SECONDS").map_or(DEFAULT_SECONDS, |text| text.parse().unwrap());
+    // Without cgroups the peak memory is still checked below.
+    let cgroups = [(); 3].map(|()| ControlGroup::new("memory"));
+    cgroups.iter().flatten().for_each(|cgroup| cgroup.limit(&MEMORY_LIMIT.to_string()));
+    let mut cluster = TenantCluster::start_with(3, |index, launch| {
+        let group = cgroups[index].as_ref().map(ControlGroup::door);
+        // Return freed memory to the system, as the allocator of a release build does.
+        Launch { group, ..launch }.env("MALLOC_MMAP_THRESHOLD_", "131072")
+    });
+    let terms = |cluster: &TenantCluster| -> Vec<u64> {
+        cluster.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
+    };
+    let terms_before = terms(&cluster);
+    let ports: &[u16] = &cluster.nodes().iter().map(|node| node.port).collect::<Vec<_>>();
+
+    let end = Instant::now() + Duration::from_secs(seconds);
+    std::thread::scope(|scope| {
+        let attackers = ATTACKERS.map(|token| {
+            let dice = Dice::new(dice.throw());
+            scope.spawn(move || attack(dice, ports, token, end))
+        });
+        let rounds = run_bystander(Dice::new(dice.throw()), ports, end);
+        println!("{rounds} bystander rounds; attacks: {:?}", attackers.map(|thread| thread.join().unwrap()));
+    });
+
+    for node in cluster.workers.iter_mut().chain([&mut cluster.master]) {
+        assert_eq!(node.exit_code(), None, "a node stopped:\n{}", node.log());
+        let peak = peak_resident(node.pid());
+        println!("port {}: peak memory {} MiB", node.port, peak >> 20);
+        assert!(peak < MEMORY_LIMIT);
+        // A replica can fail while its process keeps running.
+        BYSTANDER.get(node, "/health").must_be(200);
+        assert_eq!(BYSTANDER.put(node, "/kv/b/last", b"x").status / 100, 2);
+    }
+    assert_eq!(terms(&cluster), terms_before, "an election took place");
+}
