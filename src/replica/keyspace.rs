@@ -38,9 +38,10 @@ use crate::store::keys;
 use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
 use key_counts::KeyCounts;
+use foldhash::HashMap;
 use postcard::experimental::serialized_size;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -322,7 +323,7 @@ impl Keyspace {
             return Ok(Reply::TooManyRequestIds);
         }
         let reply = self.execute(changes, command)?;
-        if reply.refuses_an_upload() {
+        if reply.refuses_an_upload() || matches!(reply, Reply::OverBudget { .. }) {
             return Ok(reply);
         }
         let at = self.counters.clock;
@@ -398,21 +399,22 @@ impl Keyspace {
 
     /// Every condition is decided on the state before the batch; then everything is done, or nothing.
     fn batch(&mut self, changes: &mut Changes<'_>, commands: &[BatchCommand]) -> Result<Reply> {
-        // A row can be large, so it is read once however often the batch checks it.
-        let mut checked = BTreeMap::new();
+        // Rows of computed values are large. Each is read once, and before any write, so that the batch can still be rejected.
+        let mut before: HashMap<&[u8], Option<Meta>> = HashMap::default();
         for (position, command) in commands.iter().enumerate() {
             let (key, condition) = match command {
                 BatchCommand::Put(put) => (&put.key, put.condition),
                 BatchCommand::Delete { key } => (key, Condition::Any),
                 BatchCommand::Check { key, condition } => (key, *condition),
             };
-            if condition == Condition::Any {
-                continue;
-            }
-            let current = match checked.entry(key) {
-                Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(unknown) => *unknown.insert(self.live(self.current(changes, key)?.as_ref())),
+            let meta = match before.entry(key) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => unknown.insert(self.current(changes, key)?),
             };
+            if self.budget.is_exceeded() {
+                return Ok(Reply::OverBudget { retry: self.budget.is_reduced() });
+            }
+            let current = self.live(meta.as_ref());
             if !holds(condition, current) {
                 return Ok(Reply::ConditionFailed { current, op: u32::try_from(position).ok() });
             }
@@ -421,14 +423,18 @@ impl Keyspace {
         for command in commands {
             versions.push(match command {
                 BatchCommand::Put(put) => {
-                    let old = self.current(changes, &put.key)?;
+                    let old =
+                        before.remove(&put.key[..]).map_or_else(|| self.current(changes, &put.key), Ok)?;
                     Some(self.store(changes, put, old, None))
                 }
                 BatchCommand::Delete { key } => {
-                    // It takes a version even if the key is absent: see `expand_reply`.
-                    if self.delete(changes, key, Condition::Any)? == Reply::Absent {
-                        self.counters.version += 1;
+                    if let Some(old) =
+                        before.remove(&key[..]).map_or_else(|| self.current(changes, key), Ok)?
+                    {
+                        self.remove(changes, key, &old);
                     }
+                    // It takes a version even if the key is absent: see `expand_reply`.
+                    self.counters.version += 1;
                     None
                 }
                 BatchCommand::Check { .. } => None,

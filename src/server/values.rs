@@ -301,6 +301,16 @@ pub fn judge(reply: Reply) -> Result<Reply> {
             "this token used too many request ids in the last ten minutes (65536 with a prefix, otherwise 1048576)".to_owned(),
             "try again later, or use numbered ids (SESSION:NUMBER), which count once per session",
         ),
+        Reply::OverBudget { retry: true } => (
+            Kind::Overloaded,
+            "the group is busy with large values; nothing was written".to_owned(),
+            "try again a little later",
+        ),
+        Reply::OverBudget { retry: false } => (
+            Kind::TooLarge,
+            "the batch touches more than 256 MiB of values that were built by APPEND or SETRANGE; nothing was written".to_owned(),
+            "split it into smaller batches",
+        ),
         Reply::RequestIdReused => (
             Kind::Conflict,
             "the request id belongs to another request of the last ten minutes".to_owned(),

@@ -1,6 +1,7 @@
 //! No HTTP request takes unbounded memory, bypasses `--max-value`, or misreports a partial write.
 
 use crate::common::group::facts;
+use crate::common::redis::{Redis, Value as RedisValue};
 use crate::common::{Cluster, Group, Home, Session, peak_resident, shares, until};
 use serde_json::{Value, json};
 
@@ -50,6 +51,22 @@ fn large_batches_do_not_share_a_log_entry() {
         }
     });
     until("each batch has its own entry", || (last_index() - before >= BATCHES).then_some(()));
+}
+
+#[test]
+fn a_batch_cannot_make_replicas_read_unlimited_computed_values() {
+    const KEYS: usize = 264;
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    for number in 0..KEYS {
+        let reply = redis.ask(&format!("SETRANGE {{t}}{number} {} x", MIB - 1)).unwrap();
+        assert_eq!(reply, RedisValue::Integer(MIB as i64));
+    }
+    let delete = |number: usize| json!({"op": "delete", "key": format!("{{t}}{number}")});
+    let mut session = Session::new(cluster.worker.port);
+    session.batch(&(0..KEYS).map(delete).collect::<Vec<_>>()).must_be_problem(413, "too_large");
+    let version = cluster.worker.get("/kv/%7Bt%7D0").must_be(200).version();
+    session.batch(&vec![json!({"op": "check", "key": "{t}0", "version": version}); 10_000]).must_be(200);
 }
 
 #[test]
