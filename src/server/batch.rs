@@ -36,7 +36,7 @@ fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
 pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
     let id = unconditional(&it, "put a check into the batch")?;
     let body::Body { bytes, mut lease } = body::read(it.context, BYTES).await?;
-    let parser = it.context.node.batch_parsers.acquire(it.context.tenant);
+    let parser = it.context.node.batch_parsers.acquire_for(it.context.tenant);
     let permit = timeout_at(it.context.deadline()?.into(), parser).await.map_err(|_| {
         Error::new(Kind::Overloaded, "too many batches are waiting at this node; nothing was written")
             .hint("send fewer batches concurrently")

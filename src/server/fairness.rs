@@ -7,7 +7,7 @@ use super::node::lock;
 use crate::replica::tenant::Tenant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// A limit on a resource, with a guaranteed share for each tenant.
 ///
@@ -118,8 +118,13 @@ impl FairSemaphore {
         }
     }
 
-    /// Waits for a permit.
-    pub async fn acquire(&self, tenant: Tenant) -> FairPermit {
+    /// Waits for a permit that is not charged to any tenant.
+    pub async fn acquire(&self) -> Result<SemaphorePermit<'_>, AcquireError> {
+        self.shared.acquire().await
+    }
+
+    /// Waits for a permit on behalf of `tenant`.
+    pub async fn acquire_for(&self, tenant: Tenant) -> FairPermit {
         let own = if tenant == Tenant::ADMIN { None } else { self.tenants.enter(tenant, 0, 1).await };
         FairPermit { _permits: Arc::new([own, Arc::clone(&self.shared).acquire_owned().await.ok()]) }
     }
@@ -147,10 +152,10 @@ mod tests {
     #[test]
     fn a_tenant_queues_behind_its_own_requests() {
         let semaphore = FairSemaphore::new(2);
-        let first = semaphore.acquire(Tenant::READERS).now_or_never().unwrap();
-        let mut second = Box::pin(semaphore.acquire(Tenant::READERS));
+        let first = semaphore.acquire_for(Tenant::READERS).now_or_never().unwrap();
+        let mut second = Box::pin(semaphore.acquire_for(Tenant::READERS));
         assert!(second.as_mut().now_or_never().is_none());
-        assert!(semaphore.acquire(Tenant::WRITERS).now_or_never().is_some());
+        assert!(semaphore.acquire_for(Tenant::WRITERS).now_or_never().is_some());
         drop(first);
         assert!(second.now_or_never().is_some());
     }

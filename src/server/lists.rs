@@ -127,7 +127,7 @@ impl<'a> Listing<'a> {
         stale: bool,
     ) -> Result<Listing<'a>> {
         let deadline = context.deadline()?;
-        let permit = timeout_at(deadline.into(), places.acquire(context.tenant)).await.map_err(|_| {
+        let permit = timeout_at(deadline.into(), places.acquire_for(context.tenant)).await.map_err(|_| {
             Error::new(Kind::Overloaded, "too many lists are being read here").hint("ask again in a moment")
         })?;
         Ok(Listing { context, query, deadline, stale, permit })

@@ -676,7 +676,7 @@ pub async fn get(
     let message = Box::new(|| Message { method: Method::GET, path: path.to_owned(), body: Bytes::new() });
     let proxy = Proxy { context, target: Target::Group(0), intent: Intent::Read, deadline, message };
     let peer = PeerAddress { index: 0, address: address.to_owned() };
-    let _waiting = wait(context.node)?;
+    let _waiting = wait(context)?;
     let authorization = context.node.wire.authorization().and_then(|text| text.try_into().ok());
     let reply = proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)?;
     body_of(reply, limit).await

@@ -300,7 +300,7 @@ impl ValueStream {
             self.part = None;
             let Some(part) = self.next_part.take().or_else(|| self.read(number)) else {
                 let (parts, range) = (self.parts.clone(), range.clone());
-                let permit = self.node.unbuffered_reads.acquire(self.tenant).await;
+                let permit = self.node.unbuffered_reads.acquire_for(self.tenant).await;
                 let piece = blocking(move || {
                     let _permit = permit;
                     parts.read_piece(number as u32, range)
