@@ -128,6 +128,9 @@ pub struct Sweep {
     pub noted: u64,
     /// Not those of these uploads: this leader sends them to somebody.
     pub read: Vec<u64>,
+    /// The row of the expiry index at which to resume; empty for the first row.
+    #[serde(with = "serde_bytes")]
+    pub expiry_cursor: Vec<u8>,
 }
 
 /// One operation of a batch.

@@ -126,6 +126,9 @@ pub struct Keyspace {
     frees: bool,
     more_to_sweep: bool,
     swept_at: u64,
+    /// No row of the expiry index before this one belongs to a served slot, so rows of other slots are skipped only
+    /// once. It is not persisted and may differ between replicas: the leader's cursor travels in each [`Sweep`].
+    expiry_cursor: Vec<u8>,
     /// The rows of sessions that had a request about a slot on its way, in the entry that is applied.
     followed: BTreeSet<Vec<u8>>,
     /// The work done so far by the entry that is being applied.
@@ -214,7 +217,7 @@ impl Machine for Keyspace {
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied<Reply>> {
         let mut changes = Changes::new(state, payload);
         let mut replies = Vec::new();
-        let shifts = self.shifts;
+        let (shifts, previous_clock) = (self.shifts, self.counters.clock);
         if !payload.bytes.is_empty() {
             let (clock, commands) = open_payload(&payload.bytes, PAYLOAD)?;
             let begin = payload.bytes.len() - commands.len();
@@ -237,6 +240,9 @@ impl Machine for Keyspace {
         let counters = (keys::COUNTERS_ROW.to_vec(), self.counters.encode());
         let digest = changes.digest.take();
         let shifts = self.shifts != shifts;
+        if shifts || self.counters.clock < previous_clock {
+            self.expiry_cursor.clear();
+        }
         let frees = std::mem::take(&mut self.frees);
         let work = std::mem::take(&mut self.budget).spent();
         Ok(Applied { effect: changes.into_effect(counters), replies, digest, shifts, frees, work })
@@ -253,7 +259,11 @@ impl Machine for Keyspace {
         };
         let due = self.more_to_sweep || now >= self.swept_at.saturating_add(pause);
         // What is noted from here on may be of a value that somebody begins to read.
-        let sweep = || Sweep { noted: self.counters.version, read: self.downloads.list() };
+        let sweep = || Sweep {
+            noted: self.counters.version,
+            read: self.downloads.list(),
+            expiry_cursor: self.expiry_cursor.clone(),
+        };
         due.then(|| Request { id: None, command: Command::Sweep(sweep()) })
     }
 

@@ -354,6 +354,58 @@ fn a_sweep_is_bounded_and_asks_for_more() {
     assert!(fixture.machine.due(fixture.clock + 5000).is_none());
 }
 
+/// Applies sweeps until none is due, and returns how many there were.
+fn sweep_until_idle(fixture: &mut Fixture) -> usize {
+    for count in 0..10 {
+        let Some(request) = fixture.machine.due(fixture.clock) else { return count };
+        fixture.entry(&[request]);
+    }
+    panic!("sweeps are proposed in a busy loop");
+}
+
+#[test]
+fn rows_of_frozen_slots_are_kept_and_do_not_starve_other_slots() {
+    use crate::cluster::migrations::Span;
+    let mut fixture = Fixture::new();
+    // The frozen slot comes first in both the expiry index and the garbage table.
+    let (frozen, served) = (slot(b"b"), slot(b"a"));
+    assert!(frozen < served);
+    let mut commands = Vec::new();
+    for (tag, count, ttl) in [("b", SWEEP_ROWS + 5, 1), ("a", 1, 2)] {
+        for number in 0..count {
+            let (key, upload) = (format!("{{{tag}}}{number}").into_bytes(), [0; 16]);
+            let (value, checksum) = (b"x".to_vec().into(), record::checksum(b"x"));
+            commands.push(Command::PutPart(PutPart { key: key.clone(), upload, number: 0, value, checksum }));
+            let overwrite = Command::Put(put_with(&key, b"", Condition::Any, Some(ttl)));
+            let (content_type, condition) = (String::new(), Condition::Any);
+            let finish =
+                FinishUpload { key, upload, size: 1, checksum: None, content_type, ttl: None, condition };
+            commands.extend([Command::FinishUpload(finish), overwrite]);
+        }
+    }
+    fixture.entry(&commands.into_iter().map(|command| Request { id: None, command }).collect::<Vec<_>>());
+    let slots = SlotSet::of([Span { first: frozen, last: frozen }]);
+    fixture.one(Command::Migration(MigrationStep::Begin { id: 1, slots, to: 1 }));
+    fixture.one(Command::Migration(MigrationStep::Freeze(1)));
+    let left = |fixture: &Fixture| [fixture.machine.counters.keys, fixture.machine.counters.loose];
+
+    for sweeps in [2, 1] {
+        fixture.clock += 1000;
+        assert_eq!(sweep_until_idle(&mut fixture), sweeps);
+        assert_eq!(left(&fixture), [SWEEP_ROWS as u64 + 5; 2]);
+    }
+
+    let stale = fixture.machine.due(u64::MAX).unwrap();
+    fixture.one(Command::Migration(MigrationStep::Cancel(1)));
+    fixture.entry(&[stale]);
+    while left(&fixture) != [0, 0] {
+        assert!(fixture.clock < 60_000, "{:?} keys and chunks are never removed", left(&fixture));
+        fixture.clock += 1000;
+        let request = fixture.machine.due(fixture.clock).unwrap();
+        fixture.entry(&[request]);
+    }
+}
+
 #[test]
 fn a_repeat_of_a_request_gets_the_first_reply_for_ten_minutes() {
     let mut fixture = Fixture::new();
@@ -727,7 +779,7 @@ fn parts_become_a_value_and_garbage_once_it_is_replaced() {
 
 /// A sweep as it would be proposed now, by somebody who sees no reader.
 fn sweep_now(fixture: &Fixture) -> Command {
-    Command::Sweep(Sweep { noted: fixture.machine.counters.version, read: Vec::new() })
+    Command::Sweep(Sweep { noted: fixture.machine.counters.version, ..Sweep::default() })
 }
 
 #[test]

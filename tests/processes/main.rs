@@ -24,6 +24,7 @@ mod cut_off_leader;
 mod damage;
 mod every_path;
 mod exact_repeats;
+mod expiry_during_migration;
 mod extreme_requests;
 mod files_of_any_size;
 mod first_session;

@@ -5,11 +5,14 @@ use crate::planted::Bug;
 use crate::world::{Caller, World};
 use catstore::cluster::slots::slot;
 use catstore::replica::command::{Command, Condition, Request};
+use catstore::replica::keyspace::expired;
 use catstore::replica::migrations::{Import, MigratedRow, MigrationStep, TransferPosition as Position};
-use catstore::store::keys::record_key;
+use catstore::store::keys::{RECORDS, part, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
+use catstore::store::record::decode_meta;
 use raft::eraftpb::{ConfState, Message, MessageType};
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 /// The last index of a log, and what it holds beside entries.
 pub fn facts_of(log: &dyn RaftLog) -> (u64, LogWrite) {
@@ -95,6 +98,29 @@ impl World {
             let command = Command::Migration(MigrationStep::Import(Import { to, ..import.clone() }));
             self.write(leader, Caller::Nobody, Request { id: None, command });
         }
+    }
+
+    /// [`Bug::ExpireImported`]: the target deletes each chunked value that its imported copy shows as expired. The
+    /// deletions are prepended to the next batch of imported rows.
+    pub fn expire_imported(&self, import: &mut Import) {
+        let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);
+        let Some((_, target)) = target else { return };
+        let (state, published) = &target.live;
+        let mut deleted = Vec::new();
+        // A failed scan only means that the bug does not strike this time.
+        let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
+            if let (Some(slot), Ok((meta, _))) = (record_key(row).map(slot), decode_meta(value))
+                && import.slots.contains(slot)
+                && expired(&meta, published.counters.clock)
+                && let Some(parts) = meta.parts
+            {
+                let count = meta.size.div_ceil(parts.length.into()) as u32;
+                deleted.push(row.to_vec());
+                deleted.extend((0..count).map(|number| part(slot, parts.upload, number)));
+            }
+            ControlFlow::Continue(())
+        });
+        import.rows.splice(..0, deleted.into_iter().map(|row| MigratedRow { row, value: None }));
     }
 
     /// [`Bug::ReleaseOwned`]: a group removes a key whose slot it had given away, and has again.

@@ -12,6 +12,9 @@ use catstore::store::{keys, record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+/// An expired key, imported or not, must be removed within this time.
+const EXPIRY_DELAY_MS: u64 = 5000;
+
 impl World {
     /// Errors say what does not hold.
     pub fn judge(&mut self) -> Result<(), String> {
@@ -89,7 +92,8 @@ fn nothing_left(up: &Up<Keyspace>, published: &Published) -> Result<(), String> 
             needed.extend(
                 meta.parts.map(|parts| ((slot(key), parts.upload), meta.size.div_ceil(parts.length.into()))),
             );
-            strange.extend(published.slots.owner(slot(key)).is_none().then(|| row.to_vec()));
+            let overdue = meta.expires.is_some_and(|at| at + EXPIRY_DELAY_MS < published.counters.clock);
+            strange.extend((overdue || published.slots.owner(slot(key)).is_none()).then(|| row.to_vec()));
         } else if let Some(upload) = keys::part_of(row) {
             *parts.entry(upload).or_default() += 1;
         } else if keys::outbox_number(row).is_some() || keys::record_key(row).is_some() {

@@ -28,6 +28,7 @@ mod operator;
 mod outgoing;
 mod planted;
 mod pull;
+mod renewal;
 mod run;
 mod system;
 mod themes;

@@ -106,7 +106,11 @@ impl World {
             MigrationStep::Cancel(_) => "migration ended in vain",
             _ => "another step of a migration",
         });
+        if let MigrationStep::Begin { slots, .. } = &step {
+            self.renew_during_migration(id, slots);
+        }
         if let MigrationStep::Import(import) = &mut step {
+            self.expire_imported(import);
             forgery::changed(self.sys.bug, &mut self.copied, import);
             let import = import.clone();
             self.tell_a_third(from, &import);

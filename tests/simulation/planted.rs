@@ -48,6 +48,8 @@ pub enum Bug {
     ReleaseOwned,
     /// What travels is decided anew at the target: it gets versions of its own.
     DecidedAnew,
+    /// The target expires keys, and collects their chunks, in slots that it is still importing.
+    ExpireImported,
     /// A reader does not say which parts it reads.
     ReaderNotNoted,
     /// Parts are removed of which a value is about to be made.
@@ -55,7 +57,7 @@ pub enum Bug {
 }
 
 /// The bugs, and the theme in whose seeds each is looked for; none: in all.
-const PLANTED: [(Bug, &str); 22] = [
+const PLANTED: [(Bug, &str); 23] = [
     (Bug::NoSync, ""),
     (Bug::ReadWithoutLease, ""),
     (Bug::VoteAfterRestart, "reads"),
@@ -76,6 +78,7 @@ const PLANTED: [(Bug, &str); 22] = [
     (Bug::LateChunk, "migrations"),
     (Bug::ReleaseOwned, "migrations"),
     (Bug::DecidedAnew, "migrations"),
+    (Bug::ExpireImported, "migrations"),
     (Bug::ReaderNotNoted, ""),
     (Bug::UploadForgotten, ""),
 ];

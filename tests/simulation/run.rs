@@ -17,7 +17,7 @@ const KINDS: &str = "asked the wrong group, chunk damaged, clear, closed, follow
     message delayed, message lost, message repeated, migration begun, migration ended in vain, migration finished, \
     pages that do not fit together, power lost, read by lease, read by round, removed worker stopped, \
     replaced worker came back, request repeated, snapshot installed, somebody lost in a migration, state flushed, \
-    upload broken off, value in parts read, value written anew, worker joined, worker replaced, write given up";
+    TTL renewed during a migration, upload broken off, value in parts read, value written anew, worker joined, worker replaced, write given up";
 
 thread_local! {
     /// The last panic of a seed, while one is under way.

@@ -267,7 +267,10 @@ impl World {
             ));
         }
         if is_newer {
-            self.served.insert(node.group, (index, own));
+            let before = self.served.insert(node.group, (index, own.clone()));
+            if before.is_some_and(|(_, before)| before != own) {
+                self.check_chunks(id);
+            }
         }
     }
 

@@ -302,7 +302,7 @@ impl Keyspace {
     }
 
     /// Removes a row that goes with its slot, with what follows from it.
-    pub(super) fn remove_row(&mut self, changes: &mut Changes<'_>, row: Vec<u8>) -> Result<()> {
+    fn remove_row(&mut self, changes: &mut Changes<'_>, row: Vec<u8>) -> Result<()> {
         if let Some(key) = keys::record_key(&row) {
             // Its parts are rows of the same slot, and go by themselves.
             let Some(old) = self.current(changes, key)? else { return Ok(()) };

@@ -310,8 +310,8 @@ impl Keyspace {
             let Some(upload) = changes.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else {
                 continue;
             };
-            let owned = keys::slot_in(&row).filter(|slot| self.slots.owner(*slot).is_some());
-            if let Some(slot) = owned.filter(|_| upload.expires <= self.counters.clock) {
+            let served = keys::slot_in(&row).filter(|slot| self.serves(*slot));
+            if let Some(slot) = served.filter(|_| upload.expires <= self.counters.clock) {
                 self.drop_upload(changes, slot, row, &upload)?;
             }
         }
@@ -322,7 +322,10 @@ impl Keyspace {
             let Some(mut garbage) = changes.get(&row)?.map(|row| decode::<Garbage>(&row)).transpose()? else {
                 continue;
             };
-            if self.slots.owner(slot).is_none() || garbage.noted > noted || read.contains(&upload) {
+            if !self.serves(slot) {
+                continue;
+            }
+            if garbage.noted > noted || read.contains(&upload) {
                 continue;
             }
             let (until, parts) =

@@ -1,4 +1,11 @@
-//! Sweeps: what has expired or is too old goes, some thousands of rows at a time.
+//! Expiry: removes expired keys, unreferenced chunks and old request-id records, a bounded number per log entry.
+//!
+//! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends (the
+//! source may since have removed its TTL), a frozen slot must not change because its outbox is final, and the rows of
+//! a slot that was given away are removed by the migration's purge.
+//!
+//! Request-id records belong to no slot. Importing one restarts its retention period, so it is never forgotten
+//! earlier on the target than on the source.
 
 use super::{Keyspace, REMEMBER_MS, quotas};
 use crate::cluster::slots::slot;
@@ -12,33 +19,8 @@ use crate::store::keys;
 pub(super) const SWEEP_ROWS: usize = 4000;
 
 impl Keyspace {
-    /// While requests for slots wait, because another group is about to own them, nothing is removed: what follows the
-    /// copy has come to its end.
     pub(super) fn sweep(&mut self, changes: &mut Changes<'_>, sweep: &Sweep) -> Result<Reply> {
-        if self.migrations.freezes_any() {
-            self.more_to_sweep = false;
-            self.swept_at = self.counters.clock;
-            return Ok(Reply::Swept { rows: 0 });
-        }
-        let (from, to) = keys::expiries_until(self.counters.clock);
-        let expiries = changes.first_rows(&from, &to, SWEEP_ROWS)?;
-        let (mut rows, mut full) = (expiries.len() as u64, expiries.len() >= SWEEP_ROWS);
-        for row in expiries {
-            let Some((at, key)) = keys::expiry_parts(&row) else { continue };
-            match self.current(changes, key)? {
-                Some(meta) if meta.expires == Some(at) => {
-                    self.counters.version += 1;
-                    let garbage =
-                        meta.parts.map(|parts| changes.get(&keys::garbage(slot(key), parts.upload)));
-                    // Of a slot that is being imported its parts may have come as garbage before the record is seen to be gone.
-                    match garbage.transpose()?.flatten() {
-                        Some(_) => self.remove_row(changes, keys::record(key))?,
-                        None => self.remove(changes, key, &meta),
-                    }
-                }
-                _ => changes.delete(row),
-            }
-        }
+        let (mut rows, mut full) = self.expire_keys(changes, &sweep.expiry_cursor)?;
         if let Some(until) = self.counters.clock.checked_sub(REMEMBER_MS) {
             let (forgotten, more) = self.forget_sessions(changes, until)?;
             (rows, full) = (rows + forgotten, full | more);
@@ -50,6 +32,45 @@ impl Keyspace {
         self.more_to_sweep = full;
         self.swept_at = self.counters.clock;
         Ok(Reply::Swept { rows })
+    }
+
+    /// Removes expired keys, visiting the expiry index from `cursor` on. Returns how many index rows were removed, and
+    /// whether more may be due.
+    fn expire_keys(&mut self, changes: &mut Changes<'_>, cursor: &[u8]) -> Result<(u64, bool)> {
+        let (first, to) = keys::expiries_until(self.counters.clock);
+        let from = cursor.clamp(&first[..], &to[..]);
+        let expiries = changes.first_rows(from, &to, SWEEP_ROWS)?;
+        let full = expiries.len() >= SWEEP_ROWS;
+        // A command that was proposed before the cursor was reset has skipped rows, and must not advance it.
+        if cursor <= &self.expiry_cursor[..] {
+            // Keys can still be written that expire in the current millisecond.
+            let now = keys::expiry(self.counters.clock, &[]);
+            self.expiry_cursor = match expiries.last().filter(|_| full) {
+                Some(last) => [last, &[0][..]].concat().min(now),
+                None => now,
+            };
+        }
+        let mut removed = 0;
+        for row in expiries {
+            let Some((at, key)) = keys::expiry_parts(&row) else { continue };
+            if !self.serves(slot(key)) {
+                continue;
+            }
+            removed += 1;
+            match self.current(changes, key)? {
+                Some(meta) if meta.expires == Some(at) => {
+                    self.counters.version += 1;
+                    self.remove(changes, key, &meta);
+                }
+                _ => changes.delete(row),
+            }
+        }
+        Ok((removed, full))
+    }
+
+    /// Whether the group owns `slot` and has not frozen it.
+    pub(super) fn serves(&self, slot: u16) -> bool {
+        self.slots.owner(slot).is_some() && !self.migrations.freezes(slot)
     }
 
     /// Forgets sessions whose last request was up to `until`: how many, and whether there may be more.

@@ -1,0 +1,68 @@
+//! The target of a migration must not expire its copy of a key: the source may have changed the TTL since.
+
+use crate::common::group::facts;
+use crate::common::redis::{Redis, Value, request};
+use crate::common::{Dice, Home, shares, until};
+use catstore::cluster::slots::{SLOTS, slot};
+
+/// Whichever half of the slots moves, it includes the slot of exactly one of these tags.
+const TAGS: [&str; 2] = ["b", "a"];
+
+#[test]
+fn values_survive_ttl_changes_while_their_slots_are_copied() {
+    assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOTS / 2), [true, false]);
+    let home = Home::new();
+    let master = home.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
+    let (source, target) = (home.worker(&master), home.worker(&master));
+    let mut redis = Redis::connect(source.port).unwrap();
+    let mut dice = Dice::new(1);
+    let (chunked, filler) = (dice.bytes((1 << 20) + 1000), dice.bytes(512 << 10));
+    let keys = |name: &str| TAGS.map(|tag| format!("{{{tag}}}{name}"));
+    let mut each = |command: &str, name: &str, argument: &[u8]| {
+        keys(name).map(|key| {
+            let words = [command.as_bytes(), key.as_bytes(), argument];
+            redis.send(&request(&words[..if argument.is_empty() { 2 } else { 3 }])).unwrap();
+            redis.read().unwrap()
+        })
+    };
+    let ok = [Value::Simple("OK".into()), Value::Simple("OK".into())];
+    let changed = [Value::Integer(1), Value::Integer(1)];
+
+    // Keys are copied in order, so the fillers keep the migration going until the copied TTLs have ended.
+    for number in 0..18 {
+        assert_eq!(each("SET", &format!("~filler{number}"), &filler), ok);
+    }
+    let names = ["expired", "extended", "overwritten", "persisted"];
+    for name in names {
+        assert_eq!(each("SET", name, &chunked), ok);
+    }
+    until("the second group can take slots", || {
+        let plan = home.run_at(&master, &["rebalance", "--dry-run"]);
+        plan.text().contains("8192 slots").then_some(())
+    });
+    for name in names {
+        assert_eq!(each("EXPIRE", name, b"8"), changed);
+    }
+    home.run_at(&master, &["rebalance", "--no-wait"]).exits(0);
+    until("the target has the keys with their TTLs", || {
+        (facts(&target)["bytes"].as_u64()? > 4 << 20).then_some(())
+    });
+    assert_eq!(each("PERSIST", "persisted", b""), changed);
+    assert_eq!(each("EXPIRE", "extended", b"3600"), changed);
+    assert_eq!(each("SET", "overwritten", b"short"), ok);
+    until("the migration is finished", || {
+        (shares(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+
+    // The imported key that did expire is removed, and so are all unreferenced chunks.
+    until("the target has collected its garbage", || {
+        let facts = facts(&target);
+        (facts["keys"] == 18 + 3 && facts["loose_bytes"] == 0).then_some(())
+    });
+    for key in keys("persisted").into_iter().chain(keys("extended")) {
+        master.holds(key, &chunked);
+    }
+    for key in keys("overwritten") {
+        master.holds(key, "short");
+    }
+}
