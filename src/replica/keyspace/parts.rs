@@ -325,6 +325,9 @@ impl Keyspace {
             if !self.serves(slot) {
                 continue;
             }
+            // Removing a key does not always raise the version afterwards. Without this, the chunks would stay until
+            // the next write.
+            self.counters.version = self.counters.version.max(garbage.noted);
             if garbage.noted > noted || read.contains(&upload) {
                 continue;
             }
