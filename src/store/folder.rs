@@ -193,7 +193,7 @@ impl Folder {
         let folder = self.path.join(LOG);
         fs::create_dir(&folder).map_err(|cause| system("create", &folder, cause))?;
         let disk = Arc::new(SystemDisk::new(&folder));
-        SegmentLog::create(disk.clone(), self.identity.secret(), SEGMENT, membership)?.close()?;
+        SegmentLog::create(disk.clone(), self.identity.log_secret, SEGMENT, membership)?.close()?;
         let shared = self.shared(disk, cache)?;
         LevelGenerations::create(&self.path.join(STATE), rows, shared)?.close(CLOSE_PATIENCE)?;
         files::sync_folder(&self.path)?;
@@ -222,7 +222,7 @@ impl Folder {
             }
         }
         let disk = Arc::new(SystemDisk::new(&log_folder));
-        let log = SegmentLog::open(disk.clone(), self.identity.secret(), SEGMENT)?;
+        let log = SegmentLog::open(disk.clone(), self.identity.log_secret, SEGMENT)?;
         let state = LevelGenerations::open(&state_folder, log.generation(), self.shared(disk, cache)?)?;
         let counters = state.live().get(&keys::COUNTERS_ROW)?.unwrap_or_default();
         let (applied, term) =

@@ -43,6 +43,9 @@ pub struct Identity {
     pub role: Role,
     /// 32 random hexadecimal digits, made with the folder.
     pub uuid: String,
+    /// Authenticates the frames of the log, so that a client cannot store a value that recovery takes for a frame.
+    /// Unlike the uuid, it never leaves the data directory.
+    pub log_secret: u64,
     /// The cluster, once it is known.
     pub cluster: Option<String>,
     /// The worker's (or master's) index, once it is known.
@@ -70,11 +73,6 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// What only this folder and its copies know: the log tells its own bytes from others by it.
-    pub(super) fn secret(&self) -> u64 {
-        u64::from_str_radix(self.uuid.get(..16).unwrap_or_default(), 16).unwrap_or_default()
-    }
-
     /// The identity of a new folder: a fresh uuid, no cluster, no stores.
     ///
     /// Errors: [`Kind::System`] if the operating system has no randomness.
@@ -83,6 +81,7 @@ impl Identity {
             format: FORMAT,
             role,
             uuid: random_id()?,
+            log_secret: random()?,
             cluster: None,
             index: None,
             group: None,

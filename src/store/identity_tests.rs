@@ -8,6 +8,7 @@ fn identity() -> Identity {
         format: FORMAT,
         role: Role::Worker,
         uuid: "00112233445566778899aabbccddeeff".into(),
+        log_secret: 9,
         cluster: Some("c1".into()),
         index: Some(0),
         group: Some(0),
@@ -26,6 +27,7 @@ const GOLDEN: &str = r#"{
   "format": 2,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
+  "log_secret": 9,
   "cluster": "c1",
   "index": 0,
   "group": 0,
@@ -38,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot": "b1",
   "booted": 5
 }
-crc32 9f4057b5
+crc32 dbc36a0e
 "#;
 
 #[test]

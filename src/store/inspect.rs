@@ -82,7 +82,7 @@ pub fn inspect(path: &Path, tell: &mut dyn FnMut(u64, u64)) -> Result<Inspection
 /// Reads the log and the state, and compares each value with its checksum. Errors: `Damaged`, naming the file, or LevelDB's folder.
 fn read_values(path: &Path, identity: &Identity, tell: &mut dyn FnMut(u64)) -> Result<Findings> {
     let disk = Arc::new(SystemDisk::new(&path.join(folder::LOG)));
-    let generation = SegmentLog::read_generation(disk.clone(), identity.secret())?;
+    let generation = SegmentLog::read_generation(disk.clone(), identity.log_secret)?;
     let live = path_of(&path.join(folder::STATE), generation);
     let scratch = tempfile::tempdir().map_err(|cause| files::system("use", &std::env::temp_dir(), cause))?;
     link(&live, scratch.path())?;

@@ -57,6 +57,7 @@ mod redis_limits;
 mod redis_nonsense;
 mod redis_transactions;
 mod replace;
+mod restart_cost;
 mod roles;
 mod routes_come_late;
 mod short_of_everything;

@@ -1,9 +1,19 @@
 //! Frames: what one write of the log puts on the disk, whole or not at all.
 //!
-//! A frame begins at a multiple of [`BLOCK`]. Integers are little-endian: CRC-32C of what follows up to the data u32; length of the
-//! facts u32; length of the data u32; CRC-32C of the data u32; the facts ([`Facts`], postcard); the data of all entries, one behind
-//! the other; zeros up to the next block. The first checksum begins with what only this place of this log has, so that neither the
-//! bytes of a file's former life nor those of a client pass for a frame.
+//! A frame begins at a multiple of [`BLOCK`] and is padded with zeros to the next one. Integers are little-endian.
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 8 | header tag: BLAKE3 of the [`Salt`] and the next 16 bytes, truncated |
+//! | 4 | length of the facts |
+//! | 4 | length of the data |
+//! | 4 | CRC-32C of the data |
+//! | 4 | CRC-32C of the facts |
+//! | | the facts ([`Facts`], postcard), then the data of all entries |
+//!
+//! Recovery looks for frames in the stale part of a recycled segment, which holds bytes that clients chose. The tag
+//! covers a fixed number of bytes and is verified before any length is used, so rejecting a block takes constant time.
+//! The salt includes a secret and the frame's position, so neither a client's value nor an old frame has a valid tag.
 
 use crate::store::disk::DiskFile;
 use protobuf::Message as _;
@@ -13,7 +23,8 @@ use std::io;
 
 /// Frames begin at multiples of it: what a disk writes as one.
 pub(super) const BLOCK: usize = 512;
-const HEAD: usize = 16;
+const TAG: usize = 8;
+const HEAD: usize = TAG + 16;
 /// So many bytes are read first; the facts of most frames are shorter.
 const FIRST_READ: usize = BLOCK;
 /// Facts are never longer: entries are taken together up to some thousand.
@@ -106,49 +117,76 @@ impl Head {
     }
 }
 
-/// What the first checksum of a frame begins with.
-pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> u32 {
+/// Binds a frame to its position in one log: the log's secret, the segment number and the offset.
+#[derive(Clone, Copy)]
+pub(super) struct Salt(u64, u32, u32);
+
+/// The salt of the frame at `offset` of `segment`.
+pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> Salt {
     #[cfg(test)]
     let segment = if super::planted::SAME_SALT.get() { 0 } else { segment };
-    let place = [&secret.to_le_bytes()[..], &segment.to_le_bytes(), &offset.to_le_bytes()].concat();
-    crc32c::crc32c(&place)
+    Salt(secret, segment, offset)
+}
+
+/// The tag of a header with these `fields`.
+fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG] {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&secret.to_le_bytes()).update(&segment.to_le_bytes()).update(&offset.to_le_bytes());
+    let mut tag = [0; TAG];
+    tag.copy_from_slice(&hasher.update(fields).finalize().as_bytes()[..TAG]);
+    tag
+}
+
+/// The verified fields of a frame header.
+pub(super) struct Header {
+    facts_length: usize,
+    data_length: u32,
+    data_checksum: u32,
+    facts_checksum: u32,
+}
+
+impl Header {
+    /// The header at the start of `block`, if one was written there with this `salt`.
+    pub(super) fn parse(block: &[u8], salt: Salt) -> Option<Header> {
+        let (found, fields) = block.get(..HEAD)?.split_at(TAG);
+        let numbers: [[u8; 4]; 4] = fields.as_chunks().0.try_into().ok()?;
+        let [facts_length, data_length, data_checksum, facts_checksum] = numbers.map(u32::from_le_bytes);
+        let facts_length = facts_length as usize;
+        let is_valid = (1..=LONGEST_FACTS).contains(&facts_length) && found == tag(salt, fields);
+        is_valid.then_some(Header { facts_length, data_length, data_checksum, facts_checksum })
+    }
 }
 
 /// Puts the beginning of a frame in place of what `buffer` holds, up to the data of the entries.
-pub(super) fn encode(buffer: &mut Vec<u8>, salt: u32, facts: &Facts, entries: &[Entry]) -> io::Result<()> {
+pub(super) fn encode(buffer: &mut Vec<u8>, salt: Salt, facts: &Facts, entries: &[Entry]) -> io::Result<()> {
     buffer.clear();
     buffer.resize(HEAD, 0);
     postcard::to_io(facts, &mut *buffer).map_err(io::Error::other)?;
     let data = buffer.len();
     let length: usize = entries.iter().map(|entry| entry.data.len()).sum();
     let checksum = entries.iter().fold(0, |checksum, entry| crc32c::crc32c_append(checksum, &entry.data));
-    let numbers = [(data - HEAD) as u32, length as u32, checksum];
-    for (number, place) in numbers.into_iter().zip(buffer[4..HEAD].chunks_exact_mut(4)) {
+    let numbers = [(data - HEAD) as u32, length as u32, checksum, crc32c::crc32c(&buffer[HEAD..])];
+    for (number, place) in numbers.into_iter().zip(buffer[TAG..HEAD].chunks_exact_mut(4)) {
         place.copy_from_slice(&number.to_le_bytes());
     }
-    let checksum = crc32c::crc32c_append(salt, &buffer[4..data]);
-    buffer[..4].copy_from_slice(&checksum.to_le_bytes());
+    let tag = tag(salt, &buffer[TAG..HEAD]);
+    buffer[..TAG].copy_from_slice(&tag);
     Ok(())
 }
 
 /// The frame that begins at `offset`, without a look at its data. None if there is no whole one.
-pub(super) fn read(file: &dyn DiskFile, salt: u32, offset: u32) -> io::Result<Option<Frame>> {
+pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<Option<Frame>> {
     let mut bytes = vec![0; FIRST_READ];
-    if file.read_at(&mut bytes, offset.into())? < HEAD {
-        return Ok(None);
-    }
-    let number = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-    let (sum, facts, length, checksum) = (number(0), number(4) as usize, number(8), number(12));
-    if facts == 0 || facts > LONGEST_FACTS {
-        return Ok(None);
-    }
+    let read = file.read_at(&mut bytes, offset.into())?;
+    let Some(header) = Header::parse(&bytes[..read], salt) else { return Ok(None) };
+    let Header { facts_length: facts, data_length: length, data_checksum: checksum, facts_checksum } = header;
     if HEAD + facts > bytes.len() {
         bytes.resize(HEAD + facts, 0);
         if file.read_at(&mut bytes, offset.into())? < HEAD + facts {
             return Ok(None);
         }
     }
-    if crc32c::crc32c_append(salt, &bytes[4..HEAD + facts]) != sum {
+    if crc32c::crc32c(&bytes[HEAD..HEAD + facts]) != facts_checksum {
         return Ok(None);
     }
     let data = offset + (HEAD + facts) as u32;
@@ -227,7 +265,7 @@ mod tests {
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
             let file = tempfile::tempfile().unwrap();
             file.write_at(&bytes, 0).unwrap();
-            prop_assert!(read(&file, 1, 0).unwrap().is_none());
+            prop_assert!(read(&file, salt(1, 1, 0), 0).unwrap().is_none());
         }
     }
 }

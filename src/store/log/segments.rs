@@ -12,7 +12,7 @@
 //! damaged; else that is what a crash tore off. The last whole frame is written once more, in its place, and synced: a sync that
 //! failed leaves pages that are read back and are on no disk.
 
-use super::frame::{self, BLOCK, Facts, Frame, Head, LogState, salt};
+use super::frame::{self, BLOCK, Facts, Frame, Head, Header, LogState, salt};
 use super::{LogWrite, RaftLog};
 use crate::error::{Error, Kind, Result};
 use crate::store::disk::{Disk, DiskFile, failed};
@@ -341,10 +341,8 @@ impl SegmentLog {
             bytes.resize(SCANNED, 0);
             let read = file.read_at(&mut bytes, offset.into())?;
             for (block, at) in bytes[..read].chunks(BLOCK).zip((offset..).step_by(BLOCK)) {
-                // Most blocks are zeros, or say nothing of the form of a frame.
-                if block.iter().take(16).any(|byte| *byte != 0)
-                    && frame::read(file, salt(self.secret, number, at), at)?.is_some()
-                {
+                let salt = salt(self.secret, number, at);
+                if Header::parse(block, salt).is_some() && frame::read(file, salt, at)?.is_some() {
                     return Ok(Some(at));
                 }
             }

@@ -1,0 +1,40 @@
+//! The work of a restart does not depend on the values that a recycled log segment used to hold.
+
+use crate::common::{Cluster, Node, Session, files_below};
+use std::path::PathBuf;
+
+/// The newest log segment, and whether a spare file is waiting to be recycled.
+fn segments(node: &Node) -> (PathBuf, bool) {
+    let mut files = files_below(&node.data.join("log"));
+    let has_spare = files.iter().any(|file| file.ends_with("spare-0") || file.ends_with("spare-1"));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
+    (files.pop().expect("a segment"), has_spare)
+}
+
+fn bytes_read(node: &Node) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("rchar")
+}
+
+#[test]
+fn stale_values_that_look_like_frame_headers_are_read_once() {
+    let mut cluster = Cluster::start();
+    let worker = &mut cluster.worker;
+    // At any alignment, these bytes read as a plausible length: 65,793 bytes or about 16 MiB.
+    let value: Vec<u8> = [1, 1, 1, 0].repeat(1 << 18);
+    let mut session = Session::new(worker.port);
+    let recycled = (0..2000).any(|_| {
+        let (before, had_spare) = segments(worker);
+        assert!(session.ask("PUT", "/kv/key", &[], Some(&value)).status < 300);
+        let (newest, _) = segments(worker);
+        had_spare && newest != before && newest.metadata().unwrap().len() > 32 << 20
+    });
+    assert!(recycled, "no segment was recycled");
+    worker.stop();
+
+    let on_disk: u64 = files_below(&worker.data).iter().map(|file| file.metadata().unwrap().len()).sum();
+    worker.restart();
+    worker.holds("key", &value);
+    let read = bytes_read(worker);
+    assert!(read < 2 * on_disk, "the restart read {read} bytes of a data directory with {on_disk}");
+}
