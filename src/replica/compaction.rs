@@ -1,38 +1,146 @@
-//! The space of rows that are gone comes back when what is left around them is written anew. That is done slice by slice,
-//! so that a replica that is closed meanwhile, or a state that is given up, waits for one slice at most.
+//! Index compaction: returns the space of deleted and overwritten rows to the file system.
+//!
+//! LevelDB compacts only as a side effect of writes, so an index that is idle, or whose disk is full, would keep its
+//! garbage forever. [`run`] compares the size of the live rows with the size of the files, and rewrites the index if
+//! they differ enough. It works in slices, which bounds both the temporary disk space and the time to stop.
 
 use crate::error::Result;
 use crate::store::keys;
-use crate::store::state::State;
+use crate::store::state::{DiskUsage, State};
 use std::ops::ControlFlow;
 
-/// A slice holds about so many bytes of rows.
-const SLICE: usize = 64 << 20;
-/// After so many rows it is asked again whether it is to go on: who answers takes a lock that readers take too.
-const ROWS: usize = 1000;
+/// The minimum and maximum size of the live rows in a slice, in bytes.
+const MIN_SLICE: u64 = 1 << 20;
+const MAX_SLICE: u64 = 64 << 20;
+/// Checking for cancellation takes a lock that readers also take, so it is done once per this many rows.
+const ROWS_PER_CHECK: u64 = 1000;
+/// Bytes that a table needs for each row in addition to its key and value.
+const ROW_OVERHEAD: u64 = 16;
+/// Allowance for the deletion markers that a compaction rewrites before it can drop them.
+const TOMBSTONE_BYTES: u64 = 16 << 20;
+/// Compaction is postponed while open views pin more garbage than this, which it would rewrite instead of dropping.
+const MAX_PINNED_BYTES: u64 = 4 << 20;
 
-/// Writes all rows of `state` anew, until `ended`. Errors: as [`State::scan`].
-pub(super) fn run(state: &dyn State, ended: &dyn Fn() -> bool) -> Result<()> {
-    let (first, last) = keys::ALL;
-    let mut from = first.to_vec();
-    loop {
-        let (mut rows, mut bytes, mut end) = (0, 0, None);
-        state.scan(&from, last, &mut |row, value| {
-            rows += 1;
-            bytes += row.len() + value.len();
-            if bytes < SLICE && (rows % ROWS != 0 || !ended()) {
-                return ControlFlow::Continue(());
-            }
-            end = Some(row.to_vec());
-            ControlFlow::Break(())
-        })?;
-        if ended() {
-            return Ok(());
+/// How much garbage may stay in the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tolerance {
+    /// Always compact.
+    Zero,
+    /// For a replica that is quiet or short of space.
+    Low,
+    /// For a busy replica with enough space.
+    High,
+}
+
+impl Tolerance {
+    /// The largest acceptable size of an index whose live rows take `live` bytes.
+    fn limit(self, live: u64) -> u64 {
+        match self {
+            Tolerance::Zero => 0,
+            Tolerance::Low => live + live / 4 + (4 << 20),
+            Tolerance::High => 2 * live + (64 << 20),
         }
-        state.compact(&from, end.as_deref().unwrap_or(last));
-        match end {
-            Some(end) => from = end,
-            None => return Ok(()),
+    }
+}
+
+/// The result of [`run`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The index is within the tolerance, or has been compacted.
+    Done {
+        /// The estimated size of its live rows.
+        live_bytes: u64,
+    },
+    /// Cancelled, or postponed because a backup, snapshot or digest still reads the deleted rows.
+    Postponed,
+    /// The disk has too little free space to compact safely.
+    NoSpace,
+}
+
+/// Compacts `state` if it holds more garbage than `tolerance` allows. Blocks; others can read and write meanwhile.
+///
+/// # Errors
+/// Those of [`State::scan`] and [`State::flush`].
+pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() -> bool) -> Result<Outcome> {
+    let usable = || state.disk_usage().filter(|usage| usage.pinned <= MAX_PINNED_BYTES && !cancelled());
+    let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
+    if usage.bytes <= tolerance.limit(0) {
+        return Ok(Outcome::Done { live_bytes: 0 });
+    }
+    let (mut live_bytes, mut next) = (0, Some(Vec::new()));
+    while let Some(from) = next {
+        let slice = next_slice(state, &from, MAX_SLICE, cancelled)?;
+        if cancelled() {
+            return Ok(Outcome::Postponed);
         }
+        (live_bytes, next) = (live_bytes + slice.bytes, slice.end);
+    }
+    if usage.bytes <= tolerance.limit(live_bytes) {
+        return Ok(Outcome::Done { live_bytes });
+    }
+    let mut next = Some(Vec::new());
+    while let Some(from) = next {
+        let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
+        let Some(limit) = slice_limit(usage, live_bytes) else { return Ok(Outcome::NoSpace) };
+        if from.is_empty() {
+            // LevelDB may write a memtable directly to a level that the same compaction then skips.
+            state.flush()?;
+        }
+        next = next_slice(state, &from, limit, cancelled)?.end;
+        if cancelled() {
+            return Ok(Outcome::Postponed);
+        }
+        state.compact(&from, next.as_deref().unwrap_or(keys::END));
+    }
+    Ok(Outcome::Done { live_bytes })
+}
+
+/// The size of the largest slice that can be compacted in the free space, or `None` if none can. A compaction writes
+/// its output before it removes its input, but the output holds only live rows and deletion markers.
+fn slice_limit(usage: DiskUsage, live_bytes: u64) -> Option<u64> {
+    let overhead = usage.compaction_overhead.min(live_bytes + TOMBSTONE_BYTES).min(usage.bytes);
+    let limit = usage.free.checked_sub(overhead)? / 2;
+    (limit >= MIN_SLICE).then_some(limit.min(MAX_SLICE))
+}
+
+/// Consecutive live rows.
+struct Slice {
+    /// Their estimated size in LevelDB's tables.
+    bytes: u64,
+    /// The first row after them, if there is one.
+    end: Option<Vec<u8>>,
+}
+
+/// Scans about `limit` bytes of rows, starting at `from`.
+fn next_slice(state: &dyn State, from: &[u8], limit: u64, cancelled: &dyn Fn() -> bool) -> Result<Slice> {
+    let (mut slice, mut rows, mut previous) = (Slice { bytes: 0, end: None }, 0, Vec::new());
+    state.scan(from, keys::END, &mut |row, value| {
+        rows += 1;
+        if slice.bytes >= limit || (rows % ROWS_PER_CHECK == 0 && cancelled()) {
+            slice.end = Some(row.to_vec());
+            return ControlFlow::Break(());
+        }
+        // Tables omit the prefix that a key shares with the previous one, except at restart points.
+        let shared = row.iter().zip(&previous).take_while(|(one, other)| one == other).count();
+        slice.bytes += (row.len() - shared + shared / 4 + value.len()) as u64 + ROW_OVERHEAD;
+        row.clone_into(&mut previous);
+        ControlFlow::Continue(())
+    })?;
+    Ok(slice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_shrink_with_the_free_space() {
+        let limit = |free: u64, live: u64| {
+            let usage =
+                DiskUsage { bytes: 1 << 30, free: free << 20, compaction_overhead: 60 << 20, pinned: 0 };
+            slice_limit(usage, live << 20).map(|bytes| bytes >> 20)
+        };
+        assert_eq!([limit(1024, 500), limit(70, 500), limit(60, 500)], [Some(64), Some(5), None]);
+        assert_eq!([limit(20, 0), limit(10, 0)], [Some(2), None], "an index of garbage needs little space");
     }
 }

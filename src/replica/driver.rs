@@ -416,7 +416,7 @@ where
         if self.ticks % TICKS_PER_LOOK == 1 {
             let bytes = self.member.look_at_log(free.map(|free| free.bytes), self.world.reserve)?;
             lock(&self.inbox.shared.numbers).log_bytes = bytes;
-            self.reclaim();
+            self.reclaim(free.map(|free| free.bytes), bytes);
         }
         self.mend();
         self.publish_members();
@@ -496,7 +496,7 @@ where
             self.flush(flush);
         }
         if outputs.frees {
-            self.compact();
+            self.request_compaction();
         }
         if self.leaving.is_some() && self.member.has_left(now_ms()) {
             // Who asked may have stopped waiting.

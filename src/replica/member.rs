@@ -16,6 +16,7 @@ mod proposing;
 mod snapshots;
 
 use super::change::decode_change;
+use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
 use super::machine::{DigestOrder, Effect, Machine, Payload, Position};
@@ -73,6 +74,9 @@ pub struct Member<M: Machine, L: RaftLog, G: Generations> {
     unflushed: u64,
     flushing: bool,
     flushed: u64,
+    /// The log may be cut up to this index as soon as it is flushed. See [`Member::trim_log`].
+    trim_index: u64,
+    churn: Churn,
     clock: GroupClock,
 }
 
@@ -115,6 +119,8 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             unflushed: 0,
             flushing: false,
             flushed: 0,
+            trim_index: 0,
+            churn: Churn::default(),
             clock: GroupClock::new(setup.now, setup.day),
         })
     }
@@ -251,7 +257,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let kept = if alone || is_long {
             index
         } else {
-            index.min(self.flushed).min(self.core.lowest_needed(now).saturating_sub(1))
+            index.min(self.flushed.max(self.trim_index)).min(self.core.lowest_needed(now).saturating_sub(1))
         };
         self.flushed = index;
         self.core.cut(kept)
@@ -267,6 +273,18 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         self.core.log_mut().seal()?;
         Ok(bytes)
+    }
+
+    /// Flushes the state and then cuts the log up to the last applied entry, except for entries that an active
+    /// follower still needs. Values can be garbage-collected only after the log has released their segments.
+    pub(super) fn trim_log(&mut self) {
+        self.trim_index = self.machine.position().index;
+        self.unflushed = self.setup.flush_bytes;
+    }
+
+    /// The changes applied since the previous call.
+    pub(super) fn take_churn(&mut self) -> Churn {
+        std::mem::take(&mut self.churn)
     }
 
     /// Values were written anew: rows that still name the old places name the new ones from here on. Errors: those of the state; the
@@ -410,6 +428,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         match applied.effect {
             Effect::Write(batch) => {
+                self.churn.record(entry.data.len(), &batch);
                 self.state.apply(batch)?;
                 self.core.applied(now, entry.index, entry.term);
             }

@@ -85,6 +85,7 @@ pub mod blob;
 pub mod bootstrap;
 mod change;
 mod changes;
+mod churn;
 mod clock;
 pub mod command;
 mod compaction;

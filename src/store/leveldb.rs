@@ -5,8 +5,8 @@
 //! append may be unreadable later.
 
 use super::filter::Filter;
-use super::state::{Batch, InlineKey, State, View, Visit};
-use super::values::{Pin, Values};
+use super::state::{Batch, DiskUsage, InlineKey, State, View, Visit};
+use super::values::{Pin, Values, lock};
 use super::{files, keys};
 use crate::error::{Error, Kind, Result};
 use crate::store::clock::now_ms;
@@ -32,7 +32,7 @@ use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Once, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Once, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// What a memtable holds before it becomes a table, in bytes; there are two of them for a moment. The larger, the less often a
@@ -67,6 +67,11 @@ const USUAL_ROW: usize = 256;
 
 /// A step to the next row that takes so long may have passed over thousands that were deleted.
 const LONG_STEP: Duration = Duration::from_millis(5);
+
+/// LevelDB merges level 0 once it has this many tables. They are its largest files, and are rewritten together.
+const LEVEL_0_TABLES: usize = 4;
+/// Allowance for the tables of the next level that a compaction rewrites although they extend beyond its range.
+const OVERLAPPING_BYTES: u64 = 24 << 20;
 
 unsafe extern "C" {
     /// `leveldb::EnvPosixTestHelper::SetReadOnlyMMapLimit(int)` (LevelDB, util/env_posix_test_helper.h), which neither
@@ -143,6 +148,10 @@ pub struct LevelState {
     failure: OnceLock<Error>,
     /// [`LevelState::forget_deleted`] does nothing before, in milliseconds of [`now_ms`].
     rests_until: AtomicU64,
+    /// The approximate size of all rows written or deleted since the database was opened.
+    changed_bytes: AtomicU64,
+    /// For each open view, the value of `changed_bytes` when it was taken.
+    views: Mutex<Vec<Weak<u64>>>,
     itself: Weak<LevelState>,
     shared: LevelContext,
 }
@@ -192,6 +201,8 @@ impl LevelState {
             folder: folder.to_owned(),
             failure: OnceLock::new(),
             rests_until: AtomicU64::new(0),
+            changed_bytes: AtomicU64::new(0),
+            views: Mutex::default(),
             itself: itself.clone(),
             shared: shared.clone(),
         });
@@ -287,8 +298,9 @@ impl LevelState {
     }
 
     fn put(&self, batch: &Batch, sync: bool) -> Result<()> {
-        let mut changes = Writebatch::new();
+        let (mut changes, mut bytes) = (Writebatch::new(), 0);
         for (row, value) in &batch.changes {
+            bytes += row.len() + value.as_ref().map_or(USUAL_ROW, Vec::len);
             match value {
                 Some(value) => {
                     self.filter.add(row);
@@ -298,6 +310,7 @@ impl LevelState {
             }
         }
         self.check_latch()?;
+        self.changed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.ask("write to", true, || self.database.write(WriteOptions { sync }, &changes))
     }
 
@@ -390,7 +403,9 @@ impl LevelState {
             let (before, snapshot) = (spent(), state.database.snapshot());
             let _ = state.scan_on(&mut from.clone(), &to, &snapshot, &mut |_, _| ControlFlow::Break(()));
             drop(snapshot);
-            if Duration::try_from(spent() - before).is_ok_and(|step| step > LONG_STEP) {
+            if Duration::try_from(spent() - before).is_ok_and(|step| step > LONG_STEP)
+                && state.disk_usage().is_some_and(|usage| usage.free >= usage.compaction_overhead)
+            {
                 state.compact(&from, &to);
             }
             let now = now_ms();
@@ -484,6 +499,20 @@ impl State for LevelState {
         self.database.compact(&Row(from.to_vec()), &Row(to.to_vec()));
     }
 
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        let sizes = file_sizes(&self.folder).ok()?;
+        // LevelDB keeps every version that is newer than its oldest snapshot, even those that no snapshot sees.
+        let now = self.changed_bytes.load(Ordering::Relaxed);
+        let pinned = |then: Arc<u64>| now.saturating_sub(*then);
+        let pinned = lock(&self.views).iter().filter_map(Weak::upgrade).map(pinned).max().unwrap_or(0);
+        Some(DiskUsage {
+            bytes: sizes.iter().sum(),
+            free: files::free(&self.folder).ok()?.bytes,
+            compaction_overhead: sizes.iter().rev().take(LEVEL_0_TABLES).sum::<u64>() + OVERLAPPING_BYTES,
+            pinned,
+        })
+    }
+
     fn view(&self) -> Result<Arc<dyn View>> {
         let gone = || Error::new(Kind::Failed, "this generation is being closed");
         let (state, pin) = (self.itself.upgrade().ok_or_else(gone)?, self.shared.values.pin());
@@ -492,7 +521,11 @@ impl State for LevelState {
         let snapshot = unsafe {
             std::mem::transmute::<Snapshot<'_, Row>, Snapshot<'static, Row>>(state.database.snapshot())
         };
-        Ok(Arc::new(Moment { snapshot, state, _pin: pin }))
+        let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
+        let mut views = lock(&self.views);
+        views.retain(|view| view.strong_count() > 0);
+        views.push(Arc::downgrade(&taken_at));
+        Ok(Arc::new(Moment { snapshot, state, _pin: pin, _taken_at: taken_at }))
     }
 
     fn failure(&self) -> Option<Error> {
@@ -509,6 +542,7 @@ struct Moment {
     snapshot: Snapshot<'static, Row>,
     state: Arc<LevelState>,
     _pin: Pin,
+    _taken_at: Arc<u64>,
 }
 
 // SAFETY: a LevelDB snapshot is a sequence number in a list that the database's own lock guards; any thread may read
@@ -541,6 +575,15 @@ fn files_with(folder: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
     // By number: names have more digits from the millionth file on.
     files.sort_by_cached_key(|path| (path.as_os_str().len(), path.clone()));
     Ok(files)
+}
+
+/// The sizes of the tables and write-ahead logs in `folder`, ascending. A log becomes a table of about its size.
+fn file_sizes(folder: &Path) -> io::Result<Vec<u64>> {
+    let files = files_with(folder, &[TABLES, &["log"]].concat())?;
+    // A compaction may have removed a file since it was listed.
+    let mut sizes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).collect();
+    sizes.sort_unstable();
+    Ok(sizes)
 }
 
 /// Removes what LevelDB must not read in `folder`, and refuses what it would trust blindly.

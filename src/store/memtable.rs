@@ -2,7 +2,7 @@
 //! values of many rows at once, in order, on another thread; after a crash it is where one of these batches left it, and the log
 //! replays the rest.
 
-use super::state::{Batch, InlineKey, RowValues, State, View, Visit, get_each};
+use super::state::{Batch, DiskUsage, InlineKey, RowValues, State, View, Visit, get_each};
 use super::values::Values;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
@@ -189,6 +189,10 @@ impl State for Memtable {
 
     fn compact(&self, from: &[u8], to: &[u8]) {
         self.state.compact(from, to);
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        self.state.disk_usage()
     }
 
     fn view(&self) -> Result<Arc<dyn View>> {

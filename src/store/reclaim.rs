@@ -94,12 +94,14 @@ pub struct SpaceFacts {
     pub removed: bool,
     /// The disk is nearly full: less may be dead.
     pub tight: bool,
+    /// The maximum number of bytes to copy, so that collecting garbage does not fill the disk.
+    pub copy_budget: u64,
 }
 
 /// Gives space back, until `stopped`. False if there was none to give. Errors: those of the disk, and of `relocate`.
 pub fn run(
     state: &dyn State,
-    SpaceFacts { first_segment, installs, slack, mut removed, tight }: SpaceFacts,
+    SpaceFacts { first_segment, installs, slack, mut removed, tight, mut copy_budget }: SpaceFacts,
     relocate: &mut Relocate<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
@@ -143,13 +145,16 @@ pub fn run(
         let mut deadest: Vec<(u64, u32)> =
             files.iter().map(|(file, length)| (left(file) * 1000 / length.max(&1), *file)).collect();
         deadest.sort_unstable();
-        let mut bytes = 0;
-        let chosen = deadest.into_iter().map(|(_, file)| file).take_while(|file| {
-            let fits = bytes < ROUND;
-            bytes += left(file);
-            fits
-        });
-        if !copy(state, &chosen.collect(), relocate, stopped)? {
+        let (mut bytes, mut chosen) = (0, BTreeSet::new());
+        for (_, file) in deadest {
+            if bytes >= ROUND || bytes + left(&file) > copy_budget {
+                break;
+            }
+            bytes += left(&file);
+            chosen.insert(file);
+        }
+        copy_budget -= bytes;
+        if chosen.is_empty() || !copy(state, &chosen, relocate, stopped)? {
             return Ok(given);
         }
         // The files that were copied are dead now.

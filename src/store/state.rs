@@ -69,6 +69,19 @@ pub(super) fn get_each(
     Ok(Some(values))
 }
 
+/// The disk usage of an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Bytes in its files, including deleted and overwritten rows.
+    pub bytes: u64,
+    /// Free bytes on its file system.
+    pub free: u64,
+    /// An estimate of the free bytes that compacting any range needs, in addition to the live rows of that range.
+    pub compaction_overhead: u64,
+    /// An estimate of the deleted or overwritten bytes that compaction cannot drop while a [`View`] is open.
+    pub pinned: u64,
+}
+
 /// One generation of rows. All methods may be called from any thread.
 ///
 /// Errors: [`crate::error::Kind::Damaged`] when stored bytes fail their check (the detail names the file where it
@@ -112,6 +125,11 @@ pub trait State: Send + Sync {
     /// left of them anew; others read and write meanwhile. Changes no row.
     fn compact(&self, from: &[u8], to: &[u8]) {
         let _ = (from, to);
+    }
+
+    /// The current disk usage, or `None` if it cannot be determined. Lists a directory, so it blocks.
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        None
     }
 
     /// All rows as of now.

@@ -539,7 +539,14 @@ mod tests {
         let before = old.values().installs();
         let sweep = || {
             let installs = if bug == Bug::SweepBesideInstall { old.values().installs() } else { before };
-            let look = SpaceFacts { first_segment, installs, slack: 1 << 40, removed: true, tight: false };
+            let look = SpaceFacts {
+                first_segment,
+                installs,
+                slack: 1 << 40,
+                removed: true,
+                tight: false,
+                copy_budget: u64::MAX,
+            };
             run(&*old, look, &mut |_| Ok(()), &|| false)
         };
         let mut rows = Batch::default();
@@ -618,6 +625,7 @@ mod tests {
                     slack: 1000,
                     removed: random.up_to(1) == 0,
                     tight: random.up_to(3) == 0,
+                    copy_budget: u64::MAX,
                 };
                 let mut relocate = |relocations: Vec<Relocation>| {
                     moved += relocations.len() as u64;
@@ -704,6 +712,7 @@ mod tests {
             slack: 0,
             removed: true,
             tight: false,
+            copy_budget: u64::MAX,
         };
         run(&*state, look, &mut |_| Ok(()), &|| false).unwrap();
         assert_eq!(count(), before);

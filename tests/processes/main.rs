@@ -65,6 +65,7 @@ mod sigterm_under_load;
 mod slots_move_while_you_write;
 mod small_container;
 mod source_dies_while_cloned;
+mod space_reclamation;
 mod status_of_many;
 mod stopped_owner;
 mod tenant_isolation;

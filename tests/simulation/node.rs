@@ -478,6 +478,7 @@ impl<M: Subject> Node<M> {
             slack: sys.between(0, 4000),
             removed: sys.one_in(2),
             tight: sys.one_in(3),
+            copy_budget: u64::MAX,
         };
         let flushed = if sys.bug == Bug::CutBeyondTables { Ok(()) } else { state.flush() };
         let mut relocate = |migrations: Vec<_>| {

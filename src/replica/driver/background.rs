@@ -3,7 +3,8 @@
 use super::Driver;
 use crate::cluster::membership::index_of;
 use crate::error::{Error, Kind, Result};
-use crate::replica::compaction;
+use crate::replica::churn::{Monitor, Pressure, Sample};
+use crate::replica::compaction::{self, Outcome, Tolerance};
 use crate::replica::digest;
 use crate::replica::envelope;
 use crate::replica::fetch;
@@ -16,32 +17,94 @@ use crate::store::log::RaftLog;
 use crate::store::reclaim::{self, Relocation};
 use crate::store::state::Generations;
 use crate::system::{spawn, yield_to_others};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-/// Between two rounds that give space back pass so much, and several times as long as the last one took if there was none to give.
-const PAUSE: Duration = Duration::from_secs(1);
-const RESTS: u32 = 9;
-/// A round that is under way rests for longer than it takes.
-const FOREVER: Duration = Duration::from_secs(3600);
+/// Unless space is short, a background pass is followed by a pause this many times as long as the pass.
+const PAUSE_RATIO: u32 = 9;
 /// Keys and values of so many bytes that were removed are worth a look at once.
 const MUCH: u64 = 16 << 20;
-/// With fewer bytes free above the reserve, the disk is nearly full.
-const TIGHT: u64 = 256 << 20;
+/// A quiet replica with less data than this does not keep spare log segments.
+const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
+/// With less free space than this, GC does not copy values while the index is being compacted: each budgets for the
+/// free space as if it were alone.
+const MIN_FREE_FOR_BOTH: u64 = 512 << 20;
 
 /// Damaged values that nobody gave are asked for again after so many ticks, if they are read.
 const TICKS_PER_TRY: u64 = 100;
 
-/// When it was looked for values that are gone last.
+/// State of the background work that reclaims disk space.
 #[derive(Default)]
 pub(super) struct Reclaiming {
-    /// The first segment that the log needed then, how many bytes there were, and whether the disk was nearly full.
-    seen: Option<(u32, u64, bool)>,
-    /// The most bytes that there were since all rows were looked at.
-    most: u64,
-    rests_until: Arc<Mutex<Option<Instant>>>,
+    monitor: Monitor,
+    /// Value-log GC. A pass reports whether it freed space.
+    values: Task<bool>,
+    /// The conditions under which the last pass of value-log GC began.
+    seen: Option<GcConditions>,
+    /// The largest size of the data since GC last scanned all rows.
+    peak_bytes: u64,
+    /// Whether the log has been asked to release segments that GC has not seen yet.
+    trimmed: bool,
+    /// Whether the last pass of GC freed space.
+    freed: bool,
+    /// Index compaction.
+    index: Task<(Tolerance, Outcome)>,
+    /// Whether the last compaction lacked disk space.
+    lacks_space: bool,
+}
+
+/// Value-log GC runs when one of these changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct GcConditions {
+    first_segment: u32,
+    data_bytes: u64,
+    pressure: Pressure,
+    removes_spares: bool,
+    may_copy: bool,
+}
+
+/// Work that runs on its own thread, one pass at a time.
+struct Task<T> {
+    running: Option<Receiver<(T, Duration)>>,
+    /// When the last pass was found finished, and how long it took.
+    last: Option<(Instant, Duration)>,
+}
+
+impl<T> Default for Task<T> {
+    fn default() -> Self {
+        Task { running: None, last: None }
+    }
+}
+
+impl<T: Send + 'static> Task<T> {
+    fn start(&mut self, name: &str, pass: impl FnOnce() -> T + Send + 'static) {
+        let (sender, receiver) = channel();
+        self.running = Some(receiver);
+        spawn(name, move || {
+            yield_to_others();
+            let began = Instant::now();
+            // The replica may have been closed.
+            let _ = sender.send((pass(), began.elapsed()));
+        });
+    }
+
+    /// The result of a pass that has finished since the last call.
+    fn poll(&mut self) -> Option<T> {
+        let received = self.running.as_ref()?.try_recv();
+        if !matches!(received, Err(TryRecvError::Empty)) {
+            self.running = None;
+        }
+        let (result, took) = received.ok()?;
+        self.last = Some((Instant::now(), took));
+        Some(result)
+    }
+
+    /// Whether no pass is running, and the pause since the last one is `ratio` times as long as that pass took.
+    fn has_paused(&self, ratio: u32) -> bool {
+        self.running.is_none() && self.last.is_none_or(|(ended, took)| ended.elapsed() >= ratio * took)
+    }
 }
 
 impl<M, L, G> Driver<M, L, G>
@@ -63,15 +126,9 @@ where
         });
     }
 
-    /// Gives the space of rows that are gone back to the system, on a thread of its own.
-    pub(super) fn compact(&self) {
-        let (state, shared) = (self.member.state(), self.inbox.shared.clone());
-        spawn("compaction", move || {
-            yield_to_others();
-            if let Err(error) = compaction::run(&*state, &|| !shared.serves(&state)) {
-                shared.suffer(&state, &error);
-            }
-        });
+    /// Schedules a compaction of the whole index.
+    pub(super) fn request_compaction(&mut self) {
+        self.reclaiming.monitor.request_compaction(Tolerance::Zero);
     }
 
     /// Pulls a snapshot on a thread of its own; the copy that was under way is no longer wanted.
@@ -141,48 +198,100 @@ where
         }
     }
 
-    /// Gives the space of values that are gone back, on a thread of its own, if there may be some.
-    pub(super) fn reclaim(&mut self) {
-        let (member, world) = (&self.member, &self.world);
-        let tight = (world.free)().is_some_and(|free| free.bytes < world.reserve + TIGHT);
-        let (first_segment, bytes) = (member.core().log().first_segment(), member.machine().size_of_state());
-        let now = (first_segment, bytes, tight);
-        let Reclaiming { seen, most, rests_until } = &mut self.reclaiming;
-        let mut rests = lock(rests_until);
-        *most = bytes.max(*most);
-        if *seen.get_or_insert(now) == now || rests.is_some_and(|until| Instant::now() < until) {
+    /// Starts whatever is due to reclaim disk space in the log, the value log and the index. Called once a second.
+    pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64) {
+        let (churn, data_bytes) = (self.member.take_churn(), self.member.machine().size_of_state());
+        let monitor = &mut self.reclaiming.monitor;
+        monitor.observe(Sample { churn, free, reserve: self.world.reserve, log_bytes, data_bytes });
+        // A trim flushes the index, which needs the same free space as deletions do.
+        if self.space.admit(0, false).is_ok() && monitor.take_trim() {
+            self.member.trim_log();
+            self.reclaiming.trimmed = true;
+        }
+        let Reclaiming { values, freed, .. } = &mut self.reclaiming;
+        *freed = values.poll().unwrap_or(*freed);
+        let fits_both = free.is_none_or(|free| free >= MIN_FREE_FOR_BOTH);
+        self.compact_index(fits_both || self.reclaiming.values.running.is_none());
+        self.collect_values(free, data_bytes, fits_both || self.reclaiming.index.running.is_none());
+    }
+
+    /// Starts a pass of value-log GC if there may be new garbage.
+    fn collect_values(&mut self, free: Option<u64>, data_bytes: u64, may_copy: bool) {
+        let mut relocate = self.relocate();
+        let Reclaiming { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaiming;
+        *peak_bytes = data_bytes.max(*peak_bytes);
+        let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
+        let tight = pressure >= Pressure::Tight;
+        let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
+        let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
+        // The last pass may have spent its copy budget, or retired a segment to a spare after spares were removed.
+        let resumes = *freed && (tight || monitor.is_quiet());
+        let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
+        if !has_paused || (*seen == Some(now) && !resumes) {
             return;
         }
-        // The last look may have met a store that was still filling; a small one is looked at in no time.
-        let removed = bytes < MUCH || *most > bytes + MUCH;
+        // Scanning all rows is expensive unless there are few, so it needs a reason to expect garbage.
+        let before = seen.replace(now);
+        let released = before.is_some_and(|before| before.first_segment != first_segment);
+        let removed = (released && std::mem::take(trimmed))
+            || resumes
+            || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
+            || pressure == Pressure::Full
+            || data_bytes < MUCH
+            || *peak_bytes > data_bytes + MUCH;
         if removed {
-            *most = bytes;
+            *peak_bytes = data_bytes;
         }
-        *seen = Some(now);
-        *rests = Some(Instant::now() + FOREVER);
-        drop(rests);
         let slack = if tight { reclaim::SLACK / 16 } else { reclaim::SLACK };
-        let state = member.state();
+        let (state, shared) = (self.member.state(), self.inbox.shared.clone());
         let installs = state.values().installs();
-        let look = reclaim::SpaceFacts { first_segment, installs, slack, removed, tight };
-        let (shared, rests_until) = (self.inbox.shared.clone(), self.reclaiming.rests_until.clone());
-        let mut relocate = self.relocate();
-        spawn("reclaim", move || {
-            yield_to_others();
-            let began = Instant::now();
+        let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
+        let facts = reclaim::SpaceFacts { first_segment, installs, slack, removed, tight, copy_budget };
+        values.start("reclaim", move || {
             let stopped = || !shared.serves(&state);
-            let given = reclaim::run(&*state, look, &mut relocate, &stopped).unwrap_or_else(|error| {
+            let freed = reclaim::run(&*state, facts, &mut relocate, &stopped).unwrap_or_else(|error| {
                 if !stopped() {
-                    // What is damaged here somebody who reads or writes will meet.
-                    log::warn!("the space of values that are gone does not come back: {error}");
+                    // If the cause is corruption, the next read or write of those rows reports it.
+                    log::warn!("value-log garbage collection failed: {error}");
                 }
                 false
             });
-            if tight {
+            if removes_spares {
                 state.values().remove_spares();
             }
-            let rests = if given || tight { PAUSE } else { PAUSE.max(RESTS * began.elapsed()) };
-            *lock(&rests_until) = Some(Instant::now() + rests);
+            freed
+        });
+    }
+
+    /// Starts a compaction of the index if one is due.
+    fn compact_index(&mut self, may_start: bool) {
+        let Reclaiming { monitor, index, lacks_space, .. } = &mut self.reclaiming;
+        if let Some((tolerance, outcome)) = index.poll() {
+            match outcome {
+                Outcome::Done { live_bytes } => monitor.set_index_bytes(live_bytes),
+                Outcome::Postponed | Outcome::NoSpace => monitor.request_compaction(tolerance),
+            }
+            if outcome == Outcome::NoSpace && !*lacks_space {
+                log::warn!("the disk is too full to compact the index; free about 100 MiB on it");
+            }
+            *lacks_space = outcome == Outcome::NoSpace;
+        }
+        let ratio = if monitor.pressure() == Pressure::Full && !*lacks_space { 1 } else { PAUSE_RATIO };
+        if !may_start || !index.has_paused(ratio) {
+            return;
+        }
+        let Some(tolerance) = monitor.take_compaction() else { return };
+        let (state, shared) = (self.member.state(), self.inbox.shared.clone());
+        index.start("compaction", move || {
+            let outcome = compaction::run(&*state, tolerance, &|| !shared.serves(&state));
+            let outcome = outcome.unwrap_or_else(|error| {
+                // A shortage of file descriptors is temporary.
+                if error.kind() != Kind::Overloaded {
+                    shared.suffer(&state, &error);
+                }
+                Outcome::Postponed
+            });
+            (tolerance, outcome)
         });
     }
 

@@ -1,0 +1,215 @@
+//! Decides when to reclaim disk space, from how much a replica has changed and how full its disk is. No I/O.
+//!
+//! Every replica decides for itself. Nothing here is persisted: after a restart the replica assumes that there is
+//! garbage, and looks for it once.
+
+use super::compaction::Tolerance;
+use crate::store::state::Batch;
+
+/// The assumed size of the value of a deleted row.
+const DELETED_VALUE_BYTES: u64 = 256;
+/// A replica is quiet after this many consecutive samples with less than [`QUIET_BYTES`] of changes.
+const QUIET_SAMPLES: u32 = 3;
+const QUIET_BYTES: u64 = 64 << 10;
+/// The disk is tight when less than this is free above the reserve.
+const TIGHT_BYTES: u64 = 256 << 20;
+/// A shorter log is not trimmed early. The first limit applies while writes are rejected.
+const MIN_TRIM_BYTES_WHEN_FULL: u64 = 2 << 20;
+const MIN_TRIM_BYTES: u64 = 16 << 20;
+/// The number of samples to wait after a trim.
+const TRIM_BACKOFF_SAMPLES: u32 = 2;
+/// Fewer changes than this never cause the index to be examined.
+const MIN_CHURN_BYTES: u64 = 1 << 20;
+
+/// The volume of applied changes, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Churn {
+    logged: u64,
+    written: u64,
+    deleted: u64,
+}
+
+impl Churn {
+    /// Counts a log entry of `entry_bytes` that resulted in `batch`.
+    pub(super) fn record(&mut self, entry_bytes: usize, batch: &Batch) {
+        self.logged += entry_bytes as u64;
+        for (row, value) in &batch.changes {
+            match value {
+                Some(value) => self.written += (row.len() + value.len()) as u64,
+                None => self.deleted += row.len() as u64 + DELETED_VALUE_BYTES,
+            }
+        }
+    }
+}
+
+/// The state of a replica, sampled about once a second.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    /// The changes since the previous sample.
+    pub churn: Churn,
+    /// Free bytes on the disk, if known.
+    pub free: Option<u64>,
+    /// Writes are rejected when fewer bytes are free.
+    pub reserve: u64,
+    pub log_bytes: u64,
+    /// The size of all keys and values.
+    pub data_bytes: u64,
+}
+
+/// How urgently a replica needs disk space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pressure {
+    #[default]
+    Low,
+    /// The disk is nearly full.
+    Tight,
+    /// Writes are rejected, or would be if this replica were the leader.
+    Full,
+}
+
+/// Accumulates samples, and schedules log trimming and index compaction.
+#[derive(Debug, Default)]
+pub(super) struct Monitor {
+    pressure: Pressure,
+    quiet_samples: u32,
+    log_bytes: u64,
+    data_bytes: u64,
+    /// The largest `data_bytes` since the log was last short.
+    peak_data_bytes: u64,
+    trim_backoff: u32,
+    /// Bytes deleted since the index was last examined, and by how much the data shrank in that time.
+    deleted: u64,
+    shrunk: u64,
+    /// Bytes changed since the index was last examined with a low tolerance. `None` until it has been.
+    changed: Option<u64>,
+    /// Bytes deleted since the index was last compacted unconditionally. `None` until it has been.
+    deleted_since_forced: Option<u64>,
+    /// The size of the index's live rows when it was last examined.
+    index_bytes: u64,
+    /// A compaction that was requested or could not finish.
+    pending: Option<Tolerance>,
+}
+
+impl Monitor {
+    pub(super) fn observe(&mut self, Sample { churn, free, reserve, log_bytes, data_bytes }: Sample) {
+        let Churn { logged, written, deleted } = churn;
+        self.pressure = match free {
+            Some(free) if free < reserve => Pressure::Full,
+            Some(free) if free - reserve < TIGHT_BYTES => Pressure::Tight,
+            _ => Pressure::Low,
+        };
+        let is_quiet = logged + written + deleted < QUIET_BYTES;
+        self.quiet_samples = if is_quiet { self.quiet_samples.saturating_add(1) } else { 0 };
+        let shrunk = self.data_bytes.saturating_sub(data_bytes);
+        self.deleted += deleted;
+        self.shrunk += shrunk;
+        self.changed = self.changed.map(|changed| changed + written + deleted.max(shrunk));
+        self.deleted_since_forced = self.deleted_since_forced.map(|before| before + deleted);
+        self.peak_data_bytes =
+            if log_bytes < MIN_TRIM_BYTES { data_bytes } else { self.peak_data_bytes.max(data_bytes) };
+        (self.log_bytes, self.data_bytes) = (log_bytes, data_bytes);
+        self.trim_backoff = self.trim_backoff.saturating_sub(1);
+    }
+
+    pub(super) fn pressure(&self) -> Pressure {
+        self.pressure
+    }
+
+    /// Whether there have been few changes for a few seconds.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.quiet_samples >= QUIET_SAMPLES
+    }
+
+    /// Whether to trim the log now. Normally only further writes cut it, so it would keep its deleted values
+    /// indefinitely once writes stop or are rejected.
+    pub(super) fn take_trim(&mut self) -> bool {
+        let shrunk = self.peak_data_bytes - self.data_bytes;
+        // A member that is down needs a snapshot after a trim, so the gain must be large relative to the data.
+        let has_garbage =
+            self.log_bytes > 2 * self.data_bytes || shrunk >= MIN_TRIM_BYTES.max(self.data_bytes / 8);
+        let is_useful = match self.pressure {
+            Pressure::Full => self.log_bytes >= MIN_TRIM_BYTES_WHEN_FULL,
+            _ => self.log_bytes >= MIN_TRIM_BYTES && self.is_quiet() && has_garbage,
+        };
+        let is_due = is_useful && self.trim_backoff == 0;
+        if is_due {
+            self.trim_backoff = TRIM_BACKOFF_SAMPLES;
+        }
+        is_due
+    }
+
+    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so the
+    /// changes that trigger it are proportional to its size, unless writes are being rejected.
+    pub(super) fn take_compaction(&mut self) -> Option<Tolerance> {
+        let threshold = MIN_CHURN_BYTES.max(self.index_bytes / 8);
+        let reaches = |bytes: Option<u64>, threshold| bytes.is_none_or(|bytes| bytes >= threshold);
+        let wanted = match self.pressure {
+            Pressure::Full if reaches(self.deleted_since_forced, MIN_CHURN_BYTES) => Some(Tolerance::Zero),
+            Pressure::Full if reaches(self.changed, MIN_CHURN_BYTES) => Some(Tolerance::Low),
+            Pressure::Tight if reaches(self.changed, threshold) => Some(Tolerance::Low),
+            _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Low),
+            // LevelDB's own compactions keep up with overwrites while they continue.
+            _ if self.deleted.max(self.shrunk) >= threshold => Some(Tolerance::High),
+            _ => None,
+        };
+        let tolerance = wanted.into_iter().chain(self.pending.take()).min()?;
+        (self.deleted, self.shrunk) = (0, 0);
+        if tolerance <= Tolerance::Low {
+            self.changed = Some(0);
+        }
+        if tolerance == Tolerance::Zero {
+            self.deleted_since_forced = Some(0);
+        }
+        Some(tolerance)
+    }
+
+    /// Makes the next [`Monitor::take_compaction`] return `tolerance` or a lower one.
+    pub(super) fn request_compaction(&mut self, tolerance: Tolerance) {
+        self.pending = Some(self.pending.map_or(tolerance, |pending| pending.min(tolerance)));
+    }
+
+    /// Records the size of the index's live rows.
+    pub(super) fn set_index_bytes(&mut self, bytes: u64) {
+        self.index_bytes = bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn sample(free: u64, written: u64, deleted: u64) -> Sample {
+        let churn = Churn { logged: 0, written, deleted };
+        Sample { churn, free: Some(free), reserve: 1024 * MIB, log_bytes: 64 * MIB, data_bytes: MIB }
+    }
+
+    #[test]
+    fn overwrites_are_cleaned_up_once_after_they_stop() {
+        let mut monitor = Monitor::default();
+        let mut step = |written| {
+            monitor.observe(sample(u64::MAX, written, 0));
+            (monitor.take_trim(), monitor.take_compaction())
+        };
+        for written in [100 * MIB, 100 * MIB, 0, 0] {
+            assert_eq!(step(written), (false, None));
+        }
+        assert_eq!(step(0), (true, Some(Tolerance::Low)));
+        assert_eq!(step(0), (false, None));
+    }
+
+    #[test]
+    fn a_full_disk_is_compacted_after_a_restart_and_then_only_after_deletions() {
+        let mut monitor = Monitor::default();
+        monitor.set_index_bytes(100_000 * MIB);
+        let mut step = |deleted| {
+            monitor.observe(sample(1000 * MIB, 0, deleted));
+            monitor.take_compaction()
+        };
+        assert_eq!(
+            [0, 0, 2 * MIB, 0].map(&mut step),
+            [Some(Tolerance::Zero), None, Some(Tolerance::Zero), None]
+        );
+    }
+}
