@@ -5,6 +5,7 @@
 //!     cargo test --test simulation                    new seeds, a few
 //!     SEEDS=10000 cargo test --release --test simulation every_promise
 //!     SEED=1234 cargo test --release --test simulation every_promise
+//!     BUG=ExpireImported cargo test --test simulation every_planted_bug
 //!
 //! What happens is a closure on the queue of `system`, which gets the `world`. A `node` hosts the code of production; `operator` and
 //! `migrator` do what the servers do around it. `trouble` is what goes wrong, `history` and `judge` are what must hold, and `planted`

@@ -90,6 +90,9 @@ const SEARCH: usize = 1000;
 fn every_planted_bug_is_found() {
     run::on_all_cores(0..PLANTED.len() as u64, |number| {
         let (bug, about) = PLANTED[number as usize];
+        if std::env::var("BUG").is_ok_and(|only| only != format!("{bug:?}")) {
+            return;
+        }
         // The search for the rarest ones begins where it ended the last time.
         let first = match bug {
             Bug::VoteAfterRestart => 171,
