@@ -7,7 +7,7 @@ use super::node::lock;
 use crate::replica::tenant::Tenant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limit on a resource, with a guaranteed share for each tenant.
 ///
@@ -116,11 +116,6 @@ impl FairSemaphore {
             shared: Arc::new(Semaphore::new(permits.max(1))),
             tenants: TenantWindows::new(permits / 2),
         }
-    }
-
-    /// Waits for a permit that is not charged to any tenant.
-    pub async fn acquire(&self) -> Result<SemaphorePermit<'_>, AcquireError> {
-        self.shared.acquire().await
     }
 
     /// Waits for a permit on behalf of `tenant`.

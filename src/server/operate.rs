@@ -4,6 +4,7 @@
 
 use super::blocking;
 use super::body::{self, Body, Budget, BudgetShare, Intake};
+use super::fairness::{FairPermit, FairSemaphore};
 use super::handler::Context;
 use super::node::Node;
 use super::params::number;
@@ -16,11 +17,14 @@ use crate::error::{Error, Kind, Result};
 use crate::replica::blob;
 use crate::replica::command::{Command, Condition, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
+use crate::replica::keyspace::Keyspace;
+use crate::replica::machine::Machine as _;
 use crate::replica::operation::{
     Action, Expiry, LONGEST, MAX_REPLY_BYTES, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS,
     MAX_TRANSACTION_WORK, Operation, Operations, Outcome, Refusal, Ttl,
 };
 use crate::replica::reader::{Progress, ReadBudget};
+use crate::replica::tenant::Tenant;
 use crate::replica::wall_clock;
 use crate::system::budget;
 use actix_http::BoxedPayloadStream;
@@ -30,11 +34,12 @@ use actix_web::http::{Method, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{join_all, ready};
 use futures_util::stream::once;
+use postcard::experimental::serialized_size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::OwnedSemaphorePermit;
 
 /// Maximum size of a forwarded request or its reply, in bytes.
 const LONGEST_BODY: usize = MAX_REPLY_BYTES + (8 << 20);
@@ -64,29 +69,29 @@ pub enum GroupRequest {
 /// Bounds the memory of large replies on the leader.
 pub struct LargeReplies {
     /// One permit for each reply that is being read on the blocking pool.
-    reads: Semaphore,
+    reads: FairSemaphore,
     /// Replies that are being sent to the nodes that forwarded their requests.
     unsent: Arc<Budget>,
 }
 
 impl Default for LargeReplies {
     fn default() -> LargeReplies {
-        LargeReplies { reads: Semaphore::new(budget(MAX_LARGE_READS).max(1)), unsent: Arc::default() }
+        LargeReplies { reads: FairSemaphore::new(budget(MAX_LARGE_READS)), unsent: Arc::default() }
     }
 }
 
 impl LargeReplies {
     /// Waits until there is memory for another large reply. Fails with `Overloaded` at `deadline`.
-    async fn admit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+    async fn admit(&self, tenant: Tenant, deadline: Instant) -> Result<FairPermit> {
         let wait = async {
-            let permit = self.reads.acquire().await.ok();
+            let permit = self.reads.acquire_for(tenant).await;
             while self.unsent.lease().grow(1).is_err() {
                 tokio::time::sleep(PAUSE).await;
             }
             permit
         };
-        let permit = tokio::time::timeout_at(deadline.into(), wait).await.ok().flatten();
-        permit.ok_or_else(|| Error::new(Kind::Overloaded, "too many large reads are in progress"))
+        let permit = tokio::time::timeout_at(deadline.into(), wait).await;
+        permit.map_err(|_| Error::new(Kind::Overloaded, "too many large reads are in progress"))
     }
 }
 
@@ -336,6 +341,7 @@ pub async fn ask(
     request: &GroupRequest,
     deadline: Instant,
 ) -> Result<Reply> {
+    let _permit = enter_write_window(context, target, request, deadline).await?;
     let message = Box::new(move || {
         let path = match target {
             Target::Slot(slot) => format!("/internal/operate/slot/{slot}"),
@@ -346,7 +352,7 @@ pub async fn ask(
         Message { method: Method::POST, path, body }
     });
     let proxy = Proxy { context, target, intent: request.intent(), deadline, message };
-    match proxy.run(async |replica| here(context.node, replica, target, request, deadline).await).await? {
+    match proxy.run(async |replica| here(context, replica, target, request, deadline).await).await? {
         ProxyAnswer::Here(reply) => Ok(reply),
         ProxyAnswer::There(answer) => {
             let body = body_of(answer, LONGEST_BODY).await?;
@@ -354,6 +360,46 @@ pub async fn ask(
             postcard::from_bytes(&body).map_err(broken)
         }
     }
+}
+
+/// Waits until the tenant may have `request` in flight, if it is a write from a client. The leader's queue is first come, first
+/// served, so without this a tenant could fill it or delay other writes past their deadline. The admin's ordinary writes are exempt.
+async fn enter_write_window(
+    context: &Context<'_>,
+    target: Target,
+    request: &GroupRequest,
+    deadline: Instant,
+) -> Result<Option<OwnedSemaphorePermit>> {
+    /// The load that a write puts on the leader is its size, plus these costs for its queue slot and for each key.
+    const COMMAND_COST: usize = 4096;
+    const KEY_COST: usize = 512;
+    /// No single-key write or batch of a Redis pipeline costs more than this.
+    const ORDINARY_COST: usize = 3 << 20;
+
+    let (bytes, keys) = match request {
+        GroupRequest::Write(request) => (Keyspace::size(request), Keyspace::keys(request)),
+        GroupRequest::Operate(operations) if request.intent() != Intent::Read => {
+            let keys = operations.list.iter().flat_map(Operation::keys).count() + operations.watched.len();
+            (serialized_size(operations).unwrap_or_default(), keys)
+        }
+        GroupRequest::Operate(_) | GroupRequest::Count => return Ok(None),
+    };
+    let cost = bytes + COMMAND_COST + KEY_COST * keys;
+    let is_batch = matches!(request, GroupRequest::Write(Request { command: Command::Batch(_), .. }));
+    if context.hops() > 0 || context.tenant == Tenant::ADMIN && cost <= ORDINARY_COST && !is_batch {
+        return Ok(None);
+    }
+    let group = match target {
+        Target::Group(group) => group,
+        // If no owner is known, routing reports it.
+        Target::Slot(slot) => context.node.owners()(slot).unwrap_or_default(),
+    };
+    let window = context.node.write_windows.enter(context.tenant, group, cost);
+    // The other half is left for the write, so that overload does not turn into unknown outcomes.
+    tokio::time::timeout(deadline.saturating_duration_since(Instant::now()) / 2, window).await.map_err(|_| {
+        Error::new(Kind::Overloaded, "this token has too many writes in flight; nothing was written")
+            .hint("send fewer or smaller requests concurrently")
+    })
 }
 
 /// `POST /internal/operate/slot/N` and `…/group/N`: another node asks.
@@ -393,12 +439,13 @@ impl GroupRequest {
 
 /// Answers for this member, which leads. Clients say and hear times of day, the log those of the group's clock.
 async fn here(
-    node: &Node,
+    context: &Context<'_>,
     replica: &KeyspaceHandle,
     target: Target,
     request: &GroupRequest,
     deadline: Instant,
 ) -> Result<Reply> {
+    let node = context.node;
     let ahead = match wall_clock() as i64 - replica.clock()? as i64 {
         ahead if ahead.abs() <= SAME_TIME => 0,
         ahead => ahead,
@@ -414,7 +461,7 @@ async fn here(
         }
         GroupRequest::Operate(operations) => {
             if request.intent() == Intent::Read {
-                match read(node, replica, operations, deadline).await {
+                match read(context, replica, operations, deadline).await {
                     Ok((Progress::NeedsLog, _)) => {}
                     Ok((Progress::WatchFailed, _)) => return Ok(Reply::Operated(None)),
                     Ok((_, outcomes)) => return Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
@@ -435,7 +482,7 @@ async fn here(
     match submit(node, replica, request, deadline).await? {
         Reply::NotOwner { slot } => elsewhere(slot),
         Reply::Operated(Some(outcomes)) => {
-            Ok(Reply::Operated(Some(by_day(read_chunked(node, replica, outcomes).await?, ahead))))
+            Ok(Reply::Operated(Some(by_day(read_chunked(context, replica, outcomes).await?, ahead))))
         }
         reply => judge(reply),
     }
@@ -453,7 +500,7 @@ fn by_day(mut outcomes: Vec<Outcome>, ahead: i64) -> Vec<Outcome> {
 
 /// Evaluates read-only transactions: on this thread while they are small, and then on the blocking pool.
 async fn read(
-    node: &Node,
+    context: &Context<'_>,
     replica: &KeyspaceHandle,
     operations: &Operations,
     deadline: Instant,
@@ -465,7 +512,7 @@ async fn read(
         return Ok((progress, outcomes));
     }
     drop(reader);
-    let _permit = node.large_replies.admit(deadline).await?;
+    let _permit = context.node.large_replies.admit(context.tenant, deadline).await?;
     let (reader, _) = values::reader(replica, false, deadline).await?;
     let (operations, now) = (operations.clone(), replica.clock()?);
     blocking(move || Ok((reader.read(&operations, &mut outcomes, now, ReadBudget::LARGE)?, outcomes))).await
@@ -473,7 +520,7 @@ async fn read(
 
 /// Reads the chunked values among the outcomes of a committed write. Never fails with an error that invites a retry.
 async fn read_chunked(
-    node: &Node,
+    context: &Context<'_>,
     replica: &KeyspaceHandle,
     mut outcomes: Vec<Outcome>,
 ) -> Result<Vec<Outcome>> {
@@ -481,7 +528,7 @@ async fn read_chunked(
         return Ok(outcomes);
     }
     // The write may have deleted the values, so this is the only chance to return them: wait longer than a read would.
-    let permit = node.large_replies.admit(Instant::now() + body::SILENCE).await;
+    let permit = context.node.large_replies.admit(context.tenant, Instant::now() + body::SILENCE).await;
     let reader = replica.stale_reader().ok().filter(|_| permit.is_ok());
     let read = blocking(move || {
         for outcome in &mut outcomes {

@@ -15,18 +15,14 @@ use crate::cluster::slots::slot;
 use crate::error::{Error, Kind, Result};
 use crate::replica::command::{BatchCommand, Command, Condition, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
-use crate::replica::keyspace::{Keyspace, frozen};
-use crate::replica::machine::Machine as _;
+use crate::replica::keyspace::frozen;
 use crate::replica::reader::Reader;
-use crate::replica::tenant::Tenant;
 use actix_web::HttpResponse;
 use actix_web::http::header::{
     CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, IF_MATCH, IF_NONE_MATCH,
     TRANSFER_ENCODING,
 };
 use std::time::Instant;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
 
 /// `GET /kv/KEY` and `/get/KEY`.
 pub async fn get(mut it: Call<'_>) -> Result<HttpResponse> {
@@ -220,40 +216,7 @@ pub async fn write(
     if let Some(worker) = context.node.as_worker() {
         check_length(&command, worker.max_value)?;
     }
-    let (request, deadline) = (Request { id, command }, context.deadline()?);
-    let _permit = enter_write_window(context, target, &request, deadline).await?;
-    ask(context, target, &GroupRequest::Write(request), deadline).await
-}
-
-/// Waits until the tenant may have `request` in flight. The leader's queue is first come, first served, so without this a tenant
-/// could fill it or delay other writes past their deadline. The admin's single-key writes are exempt.
-async fn enter_write_window(
-    context: &Context<'_>,
-    target: Target,
-    request: &Request,
-    deadline: Instant,
-) -> Result<Option<OwnedSemaphorePermit>> {
-    if context.tenant == Tenant::ADMIN && !matches!(request.command, Command::Batch(_)) {
-        return Ok(None);
-    }
-    let group = match target {
-        Target::Group(group) => group,
-        // If no owner is known, routing reports it.
-        Target::Slot(slot) => context.node.owners()(slot).unwrap_or_default(),
-    };
-    let window = context.node.write_windows.enter(context.tenant, group, write_cost(request));
-    // The other half is left for the write, so that overload does not turn into unknown outcomes.
-    timeout(deadline.saturating_duration_since(Instant::now()) / 2, window).await.map_err(|_| {
-        Error::new(Kind::Overloaded, "this token has too many writes in flight; nothing was written")
-            .hint("send fewer or smaller requests concurrently")
-    })
-}
-
-/// The load that a write puts on the leader: its bytes, plus fixed costs for its queue slot and for each key.
-fn write_cost(request: &Request) -> usize {
-    const COMMAND_COST: usize = 4096;
-    const KEY_COST: usize = 512;
-    Keyspace::size(request) + COMMAND_COST + KEY_COST * Keyspace::keys(request)
+    ask(context, target, &GroupRequest::Write(Request { id, command }), context.deadline()?).await
 }
 
 /// Hands a command to this worker's replica, which must lead. Errors: as the replica's; `ValueTooLarge`.

@@ -291,12 +291,13 @@ impl RespSession {
             return Ok(page);
         }
         // Matching runs off the network thread, and shares the limit on concurrent lists.
-        let permit = timeout(STEP_TIMEOUT, self.handler.node.lists.acquire()).await;
-        let _permit = permit.ok().and_then(Result::ok).ok_or_else(|| {
+        let permit = timeout(STEP_TIMEOUT, self.handler.node.lists.acquire_for(self.context().tenant)).await;
+        let permit = permit.map_err(|_| {
             Error::new(Kind::Overloaded, "too many scans are in progress").hint("retry in a moment")
         })?;
         let pattern = pattern.to_vec();
         blocking(move || {
+            let _permit = permit;
             let (mut matcher, mut keys) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
             for key in page.keys {
                 if matcher.matches(&pattern, &key)? {

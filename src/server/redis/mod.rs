@@ -215,7 +215,11 @@ impl RespSession {
 
     /// What requests between nodes are made with. Each command is held against the token before.
     fn context(&self) -> Context<'_> {
-        Context::new(&self.handler, &self.head, Payload::None, Grant::all())
+        let mut context = Context::new(&self.handler, &self.head, Payload::None, Grant::all());
+        if let Some(grant) = &self.grant {
+            (context.tenant, context.grant.quota_id) = (grant.tenant(), grant.quota_id);
+        }
+        context
     }
 
     fn quit(&mut self) -> RespResult {
