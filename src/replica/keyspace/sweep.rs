@@ -40,18 +40,13 @@ impl Keyspace {
         let (first, to) = keys::expiries_until(self.counters.clock);
         let from = cursor.clamp(&first[..], &to[..]);
         let expiries = changes.first_rows(from, &to, SWEEP_ROWS)?;
-        let full = expiries.len() >= SWEEP_ROWS;
-        // A command that was proposed before the cursor was reset has skipped rows, and must not advance it.
-        if cursor <= &self.expiry_cursor[..] {
-            // Keys can still be written that expire in the current millisecond.
-            let now = keys::expiry(self.counters.clock, &[]);
-            self.expiry_cursor = match expiries.last().filter(|_| full) {
-                Some(last) => [last, &[0][..]].concat().min(now),
-                None => now,
-            };
-        }
-        let mut removed = 0;
+        let (mut removed, mut last, mut full) = (0, None, expiries.len() >= SWEEP_ROWS);
         for row in expiries {
+            if self.budget.is_exceeded() {
+                full = true;
+                break;
+            }
+            last = Some(row.clone());
             let Some((at, key)) = keys::expiry_parts(&row) else { continue };
             if !self.serves(slot(key)) {
                 continue;
@@ -64,6 +59,15 @@ impl Keyspace {
                 }
                 _ => changes.delete(row),
             }
+        }
+        // A command that was proposed before the cursor was reset has skipped rows, and must not advance it.
+        if cursor <= &self.expiry_cursor[..] {
+            // Keys can still be written that expire in the current millisecond.
+            let now = keys::expiry(self.counters.clock, &[]);
+            self.expiry_cursor = match last.filter(|_| full) {
+                Some(last) => [&last[..], &[0]].concat().min(now),
+                None => now,
+            };
         }
         Ok((removed, full))
     }
