@@ -4,8 +4,10 @@
 //! `CATSTORE_TEST_SEED` repeats the choices of a run, and `CATSTORE_EXTREME_SECONDS` sets its duration.
 
 mod http;
+mod redis;
 
 use crate::common::control_group::ControlGroup;
+use crate::common::redis::{Redis, Value};
 use crate::common::tenants::{
     BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status,
 };
@@ -26,7 +28,7 @@ const MAX_STALLED: usize = 50;
 type Attack = fn(&mut Dice, u16, Token) -> Option<TcpStream>;
 
 /// One entry per protocol.
-const ATTACKS: &[Attack] = &[http::send_random_request];
+const ATTACKS: &[Attack] = &[http::send_random_request, redis::send_random_request];
 
 /// A random element of `choices`.
 fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
@@ -56,6 +58,8 @@ fn attack(mut dice: Dice, ports: &[u16], token: Token, end: Instant) -> usize {
 /// Writes, reads and lists through every node in turn until `end`; returns the number of rounds.
 fn run_bystander(mut dice: Dice, ports: &[u16], end: Instant) -> usize {
     let mut sessions: Vec<Session> = ports.iter().map(|port| Session::new(*port)).collect();
+    let mut clients: Vec<Redis> = ports.iter().map(|port| Redis::connect(*port).unwrap()).collect();
+    clients.iter_mut().for_each(|client| assert_eq!(client.call(&["AUTH", BYSTANDER.secret]), Value::ok()));
     let mut round = 0;
     while Instant::now() < end {
         let (key, id) = (format!("b/{round}"), round.to_string());
@@ -70,6 +74,9 @@ fn run_bystander(mut dice: Dice, ports: &[u16], end: Instant) -> usize {
         );
         let page = BYSTANDER.ask(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
         assert_eq!(listed(&page.must_be(200).json()), [key]);
+        let client = &mut clients[dice.below(ports.len() as u64) as usize];
+        let replies = client.pipeline(&["INCR b/rounds", "GET b/rounds"]);
+        assert_eq!(replies, [Value::Integer(round as i64 + 1), Value::Bulk((round + 1).to_string().into())]);
         round += 1;
         pause(10);
     }

@@ -1,0 +1,138 @@
+//! Random Redis commands with extreme sizes and counts.
+
+use super::{extreme, pick};
+use crate::common::Dice;
+use crate::common::http::connect_within;
+use crate::common::redis::{Redis, Value, request};
+use crate::common::tenants::Token;
+use std::io::BufReader;
+use std::net::TcpStream;
+use std::time::Duration;
+
+const MIB: usize = 1 << 20;
+const MAX_KEY: usize = 4096;
+const MAX_KEYS: usize = 32 << 10;
+const MAX_TRANSACTION: usize = 8 * MIB;
+/// Requests are cut at this size to keep the test itself cheap. It is above every limit but that of a plain `SET`.
+const MAX_SENT: usize = 20 * MIB;
+/// Attackers give up early, which also exercises disconnects.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Argument patterns: `k` is a key, `v` a value, `n` a number, `p` a glob pattern, `s` a script; `...` repeats all of them.
+/// Commands that are not listed get random arguments.
+const PATTERNS: &[(&str, &str)] = &[
+    ("append getset set setnx", "k v"),
+    ("set", "k v GET"),
+    ("set", "k v IFEQ v"),
+    ("setex psetex setrange", "k n v"),
+    ("get getdel getex incr decr persist strlen ttl type", "k"),
+    ("expire pexpire expireat pexpireat incrby decrby incrbyfloat", "k n"),
+    ("getrange substr", "k n n"),
+    ("copy rename renamenx", "k k"),
+    ("del exists mget touch unlink watch", "k ..."),
+    ("mset msetnx", "k v ..."),
+    ("keys", "p"),
+    ("scan", "n MATCH p COUNT n"),
+    ("config", "GET p ..."),
+    ("command", "INFO get ..."),
+    ("client", "SETNAME v"),
+    ("script", "LOAD s"),
+    ("eval", "s 1 k v"),
+    ("echo ping", "v"),
+];
+/// The lock release script of the `SET` documentation.
+const SCRIPT: &str =
+    "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
+
+/// Sends a random command, possibly many times in a pipeline or a transaction. Returns the connection if it is left unread.
+pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<TcpStream> {
+    let mut client = Redis(BufReader::new(connect_within(port, TIMEOUT).ok()?));
+    client.ask(&format!("AUTH {}", token.secret)).ok()?;
+    let (name, pattern) = match dice.below(3) {
+        0 => (any_command(dice, &mut client)?, pick(dice, &["", "k", "v", "n n", "k v n", "p ...", "n ..."])),
+        _ => {
+            let (names, pattern) = pick(dice, PATTERNS);
+            (pick(dice, &names.split(' ').collect::<Vec<_>>()).to_owned(), pattern)
+        }
+    };
+    // These would rightly delete the bystander's keys.
+    if name.starts_with("flush") {
+        return None;
+    }
+    let (mut bytes, mut commands) = (Vec::new(), 0);
+    let wanted = pick(dice, &[1, 1, 20, 1000, MAX_KEYS]);
+    while commands < wanted && bytes.len() < MAX_TRANSACTION / 2 {
+        bytes.extend(command(dice, &name, pattern, wanted > 20));
+        commands += 1;
+    }
+    if dice.below(3) == 0 {
+        bytes = [request(&["MULTI"]), bytes, request(&["INCR", "t/count"]), request(&["EXEC"])].concat();
+        commands += 3;
+    }
+
+    let is_cut = dice.below(10) == 0;
+    let length = if is_cut { dice.below(bytes.len() as u64) as usize } else { bytes.len() };
+    // The node may reply and close before it has read everything.
+    let _ = client.send(&bytes[..length]);
+    if is_cut || dice.below(8) == 0 {
+        return Some(client.0.into_inner());
+    }
+    for _ in 0..commands {
+        client.read().ok()?;
+    }
+    None
+}
+
+/// The name of a random command from the node's own table.
+fn any_command(dice: &mut Dice, client: &mut Redis) -> Option<String> {
+    let Value::Array(names) = client.ask("COMMAND LIST").ok()? else { return None };
+    let Value::Bulk(name) = &names[dice.below(names.len() as u64) as usize] else { return None };
+    String::from_utf8(name.clone()).ok()
+}
+
+/// Encodes one command. If `is_small`, it is short on the wire, though it may still be expensive to execute.
+fn command(dice: &mut Dice, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
+    let kinds: Vec<&str> = pattern.split_whitespace().filter(|kind| *kind != "...").collect();
+    let repeats = if pattern.ends_with("...") && !is_small { extreme(dice, MAX_KEYS) } else { 1 };
+    let is_small = is_small || repeats > 100 && dice.below(4) > 0;
+    let (mut words, mut size) = (vec![name.as_bytes().to_vec()], 0);
+    for _ in 0..repeats {
+        for kind in &kinds {
+            let word = argument(dice, kind, is_small);
+            size += word.len();
+            words.push(word);
+        }
+        if size > MAX_SENT {
+            break;
+        }
+    }
+    request(&words)
+}
+
+fn argument(dice: &mut Dice, kind: &str, is_small: bool) -> Vec<u8> {
+    let mut length = |limit| if is_small { 1 } else { extreme(dice, limit).min(MAX_SENT) };
+    match kind {
+        "k" => {
+            let length = length(MAX_KEY);
+            // Mostly the few keys of the HTTP attacks, so that reads find large values.
+            let range = pick(dice, &[8, 8, 8, 1000]);
+            let length = if dice.below(4) == 0 { length } else { 0 };
+            format!("{:k<length$}", format!("t/{{t}}{}", dice.below(range))).into_bytes()
+        }
+        "v" => {
+            let lengths = [length(100), length(MIB), length(MAX_TRANSACTION)];
+            vec![b'7'; pick(dice, &lengths)]
+        }
+        "n" => {
+            let mib = MIB as i64;
+            pick(dice, &[0, 1, -1, 1000, mib - 2, mib - 2, mib, i64::MAX, i64::MIN]).to_string().into_bytes()
+        }
+        "p" => {
+            let limits = [length(100), length(MAX_KEY), length(MIB)];
+            let part = pick(dice, &["*", "*k", "?", "[a-z]", "[^", "\\"]);
+            format!("t/{}x", part.repeat(pick(dice, &limits) / part.len())).into_bytes()
+        }
+        "s" => format!("{SCRIPT}{}", " ".repeat(length(MIB))).into_bytes(),
+        literal => literal.as_bytes().to_vec(),
+    }
+}
