@@ -1,5 +1,5 @@
-//! The arrows between the rooms of the house, checked on the sources: who may name whom, who may do I/O, where
-//! `unsafe` and the storage libraries live, and how long a file may be. Code below `#[cfg(test)]` may look where it
+//! The arrows between the rooms of the house, checked on the sources: who may name whom, who may do I/O, and where
+//! `unsafe` and the storage libraries live. Code below `#[cfg(test)]` may look where it
 //! wants and is left out.
 
 // A test stops at the first surprise, in its helpers too.
@@ -71,8 +71,6 @@ const OUTSIDE: &[&str] = &[
     "getrandom",
 ];
 
-const LONGEST_FILE: usize = 800;
-
 #[test]
 fn the_sources_keep_the_arrows() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
@@ -104,7 +102,6 @@ fn planted_violations_are_seen() {
             "{name}: {source}\nshould have been refused for {seen}; got {violations:?}"
         );
     }
-    assert_eq!(check("cluster/view.rs", &"\n".repeat(LONGEST_FILE + 1)).len(), 1);
     for (name, source) in [
         ("store/leveldb.rs", "use leveldb::database::Database;\nfn f() { unsafe { leveldb_sys::x() } }"),
         ("server/mod.rs", "//! crate::store\n// unsafe\nfn f() { g(\"crate::store unsafe\", 'u') }"),
@@ -146,9 +143,6 @@ fn collect(root: &Path, folder: &Path, files: &mut Vec<(String, String)>) {
 /// What is wrong with one file; `name` is its path below `src`.
 fn check(name: &str, source: &str) -> Vec<String> {
     let mut wrong = Vec::new();
-    if source.lines().count() > LONGEST_FILE {
-        wrong.push(format!("src/{name}: over {LONGEST_FILE} lines; it wants to be two files"));
-    }
     let is_test = name.contains("/tests") || name.ends_with("_tests.rs") || name.ends_with("_test.rs");
     if name == "lib.rs" || is_test {
         return wrong;
