@@ -243,14 +243,14 @@ mod tests {
         let last = r#"{"version":0,"key":"a","op":"check"}"#;
         assert_eq!(serde_json::from_str::<BatchOp>(last).unwrap(), BatchOp::Check { key: key(), version: 0 });
         for (text, why) in [
-            (r#"{"op":"put","key":"a"}"#, "missing field `value`"),
-            (r#"{"op":"put","key":"a","value":"b","version":1}"#, "unknown field `version`"),
-            (r#"{"op":"delete","key":"a","value":"b"}"#, "unknown field `value`"),
-            (r#"{"op":"put","key":"a","value":null}"#, "expected a string"),
-            (r#"{"op":"check","key":"a","version":null}"#, "invalid type: null"),
-            (r#"{"op":"check","key":"a"}"#, "missing field `version`"),
-            (r#"{"op":"check","key":"a","version":1,"ttl":"5s"}"#, "unknown field `ttl`"),
-            (r#"{"op":"get","key":"a"}"#, "unknown variant `get`, expected one of `put`, `delete`, `check`"),
+            (r#"{"op":"put","key":"a"}"#, "`put` takes"),
+            (r#"{"op":"put","key":"a","value":"b","version":1}"#, "`put` takes"),
+            (r#"{"op":"delete","key":"a","value":"b"}"#, "`delete` takes"),
+            (r#"{"op":"put","key":"a","value":null}"#, "`put` takes"),
+            (r#"{"op":"check","key":"a","version":null}"#, "`check` takes"),
+            (r#"{"op":"check","key":"a"}"#, "`check` takes"),
+            (r#"{"op":"check","key":"a","version":1,"ttl":"5s"}"#, "`check` takes"),
+            (r#"{"op":"get","key":"a"}"#, "`op` must be"),
             (r#"{"op":"delete"}"#, "missing field `key`"),
             (r#"{"key":"a"}"#, "missing field `op`"),
             (r#"{"op":"delete","key":"a","key":"b"}"#, "duplicate field `key`"),

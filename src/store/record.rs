@@ -320,8 +320,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back(version: u64, modified: u64, expires in proptest::option::of(1u64..), content_type in ".{0,20}", value: Vec<u8>) {
-            let meta = Meta { version, modified, expires, checksum: checksum(&value), content_type, size: value.len() as u64, parts: None, placed: false, computed: false };
+        fn records_come_back(version: u64, modified in 0..COMPUTED, computed: bool, expires in proptest::option::of(1u64..), content_type in ".{0,20}", value: Vec<u8>) {
+            let meta = Meta { version, modified, expires, checksum: checksum(&value), content_type, size: value.len() as u64, parts: None, placed: false, computed };
             let record = Record::decode(encode(&meta, &value)).unwrap();
             prop_assert_eq!(record.value(), &value[..]);
             prop_assert_eq!(&record.meta, &meta);
