@@ -53,7 +53,7 @@ check: setup
 	$(CARGO) clippy --locked --all-targets -- -D warnings
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --no-deps --document-private-items
-	$(CARGO) test --locked --quiet --test arrows
+	$(CARGO) test --locked --quiet --test layering
 	@$(MAKE) --no-print-directory deny
 
 # Advisories need their database from the network, so they are for a human: `cargo deny check advisories`.

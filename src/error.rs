@@ -10,7 +10,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// What went wrong, as a stable word. [`Kind::word`] is what travels in `application/problem+json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum ErrorCode {
     /// The key (or worker, or path) does not exist.
     NotFound,
     /// A condition (`If-Match`, `If-None-Match`, `check`) did not hold; nothing was written.
@@ -28,13 +28,13 @@ pub enum Kind {
     /// A put has no body, not even an empty one.
     LengthRequired,
     /// The request as a whole is larger than this node takes.
-    TooLarge,
+    RequestTooLarge,
     /// The keys of a batch lie in more than one slot.
     CrossSlot,
     /// The range that was asked for lies outside the value.
     OutOfRange,
     /// The request came too slowly and was cut off.
-    TooSlow,
+    RequestTimeout,
     /// The token is missing or wrong.
     Unauthorized,
     /// The request is refused by a guard (another site, a foreign host, a path outside `--files`).
@@ -42,9 +42,9 @@ pub enum Kind {
     /// The request contradicts what this node or cluster is (another worker, a clone's index, a used folder).
     Conflict,
     /// No worker holds slots yet.
-    NoWorker,
+    NoWorkers,
     /// The group has no leader that answers; nothing was written.
-    NoMajority,
+    NoQuorum,
     /// This node was closed by `/close`.
     Closed,
     /// A queue or a limit is full; nothing was written.
@@ -56,119 +56,123 @@ pub enum Kind {
     /// The slot belongs to another group than the one that was asked.
     Moved,
     /// The slot is on its way to another group, or the group is in a migration: nothing was done, a little later it may be.
-    Frozen,
+    Migrating,
     /// This node's disk returned an error and it stopped serving.
-    Failed,
+    StorageFailure,
     /// Stored bytes fail their checksum or their format.
-    Damaged,
+    Corrupt,
     /// No member that answers has the value of a key whole.
-    ValueHurt,
+    ValueUnrecoverable,
     /// A data folder belongs to another cluster, role or a newer format, or is in use.
-    Foreign,
+    IncompatibleDataDir,
     /// No node of the cluster answered.
     Unreachable,
     /// The command line or configuration is wrong.
     Usage,
     /// The operating system refused something outside the store (a port in use, a file that cannot be read).
-    System,
+    Io,
 }
 
 /// What a caller can do about an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Advice {
+pub enum RetryAdvice {
     /// The same request will get the same answer.
     Never,
     /// Nothing was written; the same request may succeed a little later.
-    Retry,
+    Later,
     /// Nothing was written; another node may answer.
-    Elsewhere,
+    OtherNode,
     /// It may have been written; only a read or the same request id can tell.
-    Unknown,
+    OutcomeUnknown,
 }
 
-impl Kind {
+impl ErrorCode {
     /// Every kind, for tests and documentation.
-    pub const ALL: [Kind; 30] = [
-        Kind::NotFound,
-        Kind::ConditionFailed,
-        Kind::BadRequest,
-        Kind::MethodNotAllowed,
-        Kind::KeyEmpty,
-        Kind::KeyTooLong,
-        Kind::ValueTooLarge,
-        Kind::LengthRequired,
-        Kind::TooLarge,
-        Kind::CrossSlot,
-        Kind::OutOfRange,
-        Kind::TooSlow,
-        Kind::Unauthorized,
-        Kind::Forbidden,
-        Kind::Conflict,
-        Kind::NoWorker,
-        Kind::NoMajority,
-        Kind::Closed,
-        Kind::Overloaded,
-        Kind::DiskFull,
-        Kind::UnknownOutcome,
-        Kind::Moved,
-        Kind::Frozen,
-        Kind::Failed,
-        Kind::Damaged,
-        Kind::ValueHurt,
-        Kind::Foreign,
-        Kind::Unreachable,
-        Kind::Usage,
-        Kind::System,
+    pub const ALL: [ErrorCode; 30] = [
+        ErrorCode::NotFound,
+        ErrorCode::ConditionFailed,
+        ErrorCode::BadRequest,
+        ErrorCode::MethodNotAllowed,
+        ErrorCode::KeyEmpty,
+        ErrorCode::KeyTooLong,
+        ErrorCode::ValueTooLarge,
+        ErrorCode::LengthRequired,
+        ErrorCode::RequestTooLarge,
+        ErrorCode::CrossSlot,
+        ErrorCode::OutOfRange,
+        ErrorCode::RequestTimeout,
+        ErrorCode::Unauthorized,
+        ErrorCode::Forbidden,
+        ErrorCode::Conflict,
+        ErrorCode::NoWorkers,
+        ErrorCode::NoQuorum,
+        ErrorCode::Closed,
+        ErrorCode::Overloaded,
+        ErrorCode::DiskFull,
+        ErrorCode::UnknownOutcome,
+        ErrorCode::Moved,
+        ErrorCode::Migrating,
+        ErrorCode::StorageFailure,
+        ErrorCode::Corrupt,
+        ErrorCode::ValueUnrecoverable,
+        ErrorCode::IncompatibleDataDir,
+        ErrorCode::Unreachable,
+        ErrorCode::Usage,
+        ErrorCode::Io,
     ];
 
     /// The stable word, as it stands in the `type` of a problem document.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Kind::NotFound => "not_found",
-            Kind::ConditionFailed => "condition_failed",
-            Kind::BadRequest => "bad_request",
-            Kind::MethodNotAllowed => "method_not_allowed",
-            Kind::KeyEmpty => "key_empty",
-            Kind::KeyTooLong => "key_too_long",
-            Kind::ValueTooLarge => "value_too_large",
-            Kind::LengthRequired => "length_required",
-            Kind::TooLarge => "too_large",
-            Kind::CrossSlot => "cross_slot",
-            Kind::OutOfRange => "out_of_range",
-            Kind::TooSlow => "too_slow",
-            Kind::Unauthorized => "unauthorized",
-            Kind::Forbidden => "forbidden",
-            Kind::Conflict => "conflict",
-            Kind::NoWorker => "no_worker",
-            Kind::NoMajority => "no_majority",
-            Kind::Closed => "closed",
-            Kind::Overloaded => "overloaded",
-            Kind::DiskFull => "disk_full",
-            Kind::UnknownOutcome => "unknown_outcome",
-            Kind::Moved => "moved",
-            Kind::Frozen => "moving",
-            Kind::Failed => "failed",
-            Kind::Damaged => "damaged",
-            Kind::ValueHurt => "value_hurt",
-            Kind::Foreign => "foreign",
-            Kind::Unreachable => "unreachable",
-            Kind::Usage => "usage",
-            Kind::System => "system",
+            ErrorCode::NotFound => "not_found",
+            ErrorCode::ConditionFailed => "condition_failed",
+            ErrorCode::BadRequest => "bad_request",
+            ErrorCode::MethodNotAllowed => "method_not_allowed",
+            ErrorCode::KeyEmpty => "key_empty",
+            ErrorCode::KeyTooLong => "key_too_long",
+            ErrorCode::ValueTooLarge => "value_too_large",
+            ErrorCode::LengthRequired => "length_required",
+            ErrorCode::RequestTooLarge => "too_large",
+            ErrorCode::CrossSlot => "cross_slot",
+            ErrorCode::OutOfRange => "out_of_range",
+            ErrorCode::RequestTimeout => "too_slow",
+            ErrorCode::Unauthorized => "unauthorized",
+            ErrorCode::Forbidden => "forbidden",
+            ErrorCode::Conflict => "conflict",
+            ErrorCode::NoWorkers => "no_worker",
+            ErrorCode::NoQuorum => "no_majority",
+            ErrorCode::Closed => "closed",
+            ErrorCode::Overloaded => "overloaded",
+            ErrorCode::DiskFull => "disk_full",
+            ErrorCode::UnknownOutcome => "unknown_outcome",
+            ErrorCode::Moved => "moved",
+            ErrorCode::Migrating => "moving",
+            ErrorCode::StorageFailure => "failed",
+            ErrorCode::Corrupt => "damaged",
+            ErrorCode::ValueUnrecoverable => "value_hurt",
+            ErrorCode::IncompatibleDataDir => "foreign",
+            ErrorCode::Unreachable => "unreachable",
+            ErrorCode::Usage => "usage",
+            ErrorCode::Io => "system",
         }
     }
 
     /// The kind whose [`Kind::word`] is `word`.
-    pub fn from_word(word: &str) -> Option<Kind> {
-        Kind::ALL.into_iter().find(|kind| kind.word() == word)
+    pub fn parse(word: &str) -> Option<ErrorCode> {
+        ErrorCode::ALL.into_iter().find(|kind| kind.as_str() == word)
     }
 
     /// What the caller can do next.
-    pub fn advice(self) -> Advice {
+    pub fn retry_advice(self) -> RetryAdvice {
         match self {
-            Kind::NoWorker | Kind::NoMajority | Kind::Overloaded | Kind::Frozen => Advice::Retry,
-            Kind::Moved | Kind::Closed | Kind::Failed | Kind::Unreachable => Advice::Elsewhere,
-            Kind::UnknownOutcome => Advice::Unknown,
-            _ => Advice::Never,
+            ErrorCode::NoWorkers | ErrorCode::NoQuorum | ErrorCode::Overloaded | ErrorCode::Migrating => {
+                RetryAdvice::Later
+            }
+            ErrorCode::Moved | ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Unreachable => {
+                RetryAdvice::OtherNode
+            }
+            ErrorCode::UnknownOutcome => RetryAdvice::OutcomeUnknown,
+            _ => RetryAdvice::Never,
         }
     }
 }
@@ -176,7 +180,7 @@ impl Kind {
 /// An error: its kind, one sentence of what happened to what, a hint of what to do, and the cause.
 #[derive(Debug, Clone)]
 pub struct Error {
-    kind: Kind,
+    code: ErrorCode,
     detail: String,
     hint: Option<String>,
     cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
@@ -184,8 +188,8 @@ pub struct Error {
 
 impl Error {
     /// An error of `kind`; `detail` says what happened, and to what.
-    pub fn new(kind: Kind, detail: impl Into<String>) -> Error {
-        Error { kind, detail: detail.into(), hint: None, cause: None }
+    pub fn new(kind: ErrorCode, detail: impl Into<String>) -> Error {
+        Error { code: kind, detail: detail.into(), hint: None, cause: None }
     }
 
     /// Adds what to do next.
@@ -201,14 +205,14 @@ impl Error {
     }
 
     /// The same, of `place`.
-    pub fn within(mut self, place: &str) -> Error {
+    pub fn context(mut self, place: &str) -> Error {
         self.detail = format!("{place}: {}", self.detail);
         self
     }
 
     /// What went wrong.
-    pub fn kind(&self) -> Kind {
-        self.kind
+    pub fn code(&self) -> ErrorCode {
+        self.code
     }
 
     /// What happened, and to what.
@@ -247,9 +251,9 @@ mod tests {
 
     #[test]
     fn words_are_distinct_and_come_back() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::from_word(kind.word()), Some(kind));
+        for kind in ErrorCode::ALL {
+            assert_eq!(ErrorCode::parse(kind.as_str()), Some(kind));
         }
-        assert_eq!(Kind::from_word("nonsense"), None);
+        assert_eq!(ErrorCode::parse("nonsense"), None);
     }
 }

@@ -1,7 +1,7 @@
 //! catstore: parse, log, run, exit code.
 
 use catstore::cmd::{Cli, output, text};
-use catstore::error::{Error, Kind};
+use catstore::error::{Error, ErrorCode};
 use catstore::stderr;
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -23,8 +23,8 @@ fn main() -> ExitCode {
         Err(error) if !error.use_stderr() => error.exit(),
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         Err(error) => {
-            output::note(output::usage_line(&error.render().to_string()));
-            return ExitCode::from(exit_code(Kind::Usage));
+            output::eprint_line(output::format_usage_error(&error.render().to_string()));
+            return ExitCode::from(exit_code(ErrorCode::Usage));
         }
     };
     start_log(cli.is_node());
@@ -39,20 +39,20 @@ fn main() -> ExitCode {
 
 /// The error of ours that is the root of what a command gives up with; anything else is the system's.
 fn of_catstore(error: anyhow::Error) -> Error {
-    error.downcast::<Error>().unwrap_or_else(|other| Error::new(Kind::System, format!("{other:#}")))
+    error.downcast::<Error>().unwrap_or_else(|other| Error::new(ErrorCode::Io, format!("{other:#}")))
 }
 
 /// Tells the error and turns it into an exit code.
 fn fail(error: &Error, json: bool) -> ExitCode {
-    if output::is_reader_gone(error) {
+    if output::is_broken_pipe(error) {
         return ExitCode::SUCCESS;
     }
-    if json && !output::is_written() {
+    if json && !output::has_written() {
         // If standard output fails too, the line below is all that can be done.
-        let _ = output::json(&output::problem(error));
+        let _ = output::write_json(&output::problem_details(error));
     }
-    output::note(output::error_line(error));
-    ExitCode::from(exit_code(error.kind()))
+    output::eprint_line(output::format_error(error));
+    ExitCode::from(exit_code(error.code()))
 }
 
 /// Nodes say what they do, with times. Client commands say one line if they fail, and log only what `RUST_LOG` asks for.
@@ -68,7 +68,7 @@ fn start_log(is_node: bool) {
     let begin = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
     builder.format(move |out, record| {
         // Messages may quote what a client sent, which must not control a terminal or forge a line.
-        let message = text::printable(&record.args().to_string());
+        let message = text::sanitize(&record.args().to_string());
         if !is_node {
             return writeln!(out, "catstore: {message}");
         }
@@ -76,40 +76,40 @@ fn start_log(is_node: bool) {
         let (level, style) = (record.level(), out.default_level_style(record.level()));
         writeln!(out, "{begin}[{now} {style}{level:<5}{style:#} {}] {message}", record.target())
     });
-    builder.target(env_logger::Target::Pipe(Box::new(stderr::Lines))).init();
+    builder.target(env_logger::Target::Pipe(Box::new(stderr::NonBlockingWriter))).init();
 }
 
 /// The exit code for an error of `kind`: 1 the answer is no, 2 usage, 3 the cluster cannot be reached or cannot serve,
 /// 4 refused, 5 a damaged or foreign data folder, 6 it may have been written.
-fn exit_code(kind: Kind) -> u8 {
+fn exit_code(kind: ErrorCode) -> u8 {
     match kind {
-        Kind::NotFound | Kind::ConditionFailed => 1,
-        Kind::BadRequest
-        | Kind::MethodNotAllowed
-        | Kind::LengthRequired
-        | Kind::KeyEmpty
-        | Kind::KeyTooLong
-        | Kind::CrossSlot
-        | Kind::OutOfRange
-        | Kind::Usage => 2,
-        Kind::TooSlow
-        | Kind::NoWorker
-        | Kind::NoMajority
-        | Kind::Closed
-        | Kind::Overloaded
-        | Kind::Moved
-        | Kind::Frozen
-        | Kind::Failed
-        | Kind::Unreachable => 3,
-        Kind::Unauthorized
-        | Kind::Forbidden
-        | Kind::Conflict
-        | Kind::ValueTooLarge
-        | Kind::TooLarge
-        | Kind::DiskFull
-        | Kind::System => 4,
-        Kind::Damaged | Kind::ValueHurt | Kind::Foreign => 5,
-        Kind::UnknownOutcome => 6,
+        ErrorCode::NotFound | ErrorCode::ConditionFailed => 1,
+        ErrorCode::BadRequest
+        | ErrorCode::MethodNotAllowed
+        | ErrorCode::LengthRequired
+        | ErrorCode::KeyEmpty
+        | ErrorCode::KeyTooLong
+        | ErrorCode::CrossSlot
+        | ErrorCode::OutOfRange
+        | ErrorCode::Usage => 2,
+        ErrorCode::RequestTimeout
+        | ErrorCode::NoWorkers
+        | ErrorCode::NoQuorum
+        | ErrorCode::Closed
+        | ErrorCode::Overloaded
+        | ErrorCode::Moved
+        | ErrorCode::Migrating
+        | ErrorCode::StorageFailure
+        | ErrorCode::Unreachable => 3,
+        ErrorCode::Unauthorized
+        | ErrorCode::Forbidden
+        | ErrorCode::Conflict
+        | ErrorCode::ValueTooLarge
+        | ErrorCode::RequestTooLarge
+        | ErrorCode::DiskFull
+        | ErrorCode::Io => 4,
+        ErrorCode::Corrupt | ErrorCode::ValueUnrecoverable | ErrorCode::IncompatibleDataDir => 5,
+        ErrorCode::UnknownOutcome => 6,
     }
 }
 
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn every_kind_of_error_has_an_exit_code_that_is_not_success() {
-        for kind in Kind::ALL {
+        for kind in ErrorCode::ALL {
             assert!((1..=6).contains(&exit_code(kind)), "{kind:?}");
         }
-        assert_eq!(exit_code(Kind::NotFound), 1);
-        assert_eq!(exit_code(Kind::ValueTooLarge), 4);
-        assert_eq!(exit_code(Kind::UnknownOutcome), 6);
+        assert_eq!(exit_code(ErrorCode::NotFound), 1);
+        assert_eq!(exit_code(ErrorCode::ValueTooLarge), 4);
+        assert_eq!(exit_code(ErrorCode::UnknownOutcome), 6);
     }
 }

@@ -1,6 +1,6 @@
 //! Files that may be replaced while a process runs: tokens, certificates, certificate authorities.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -24,7 +24,7 @@ impl<T> Reloadable<T> {
     /// Reads the files; `parse` gets their texts one behind the other. Errors: `Usage`, and those of `parse`; all name the files.
     pub fn open(paths: Vec<PathBuf>, parse: fn(&str) -> Result<T>) -> Result<Reloadable<T>> {
         let text = read(&paths)?;
-        let current = parse(&text).map_err(|error| error.within(&names(&paths)))?;
+        let current = parse(&text).map_err(|error| error.context(&names(&paths)))?;
         let last_read = Mutex::new(LastRead { text: Some(text), rejected: None });
         Ok(Reloadable { paths, parse, last_read, current: RwLock::new(Arc::new(current)) })
     }
@@ -83,7 +83,7 @@ impl<T> fmt::Debug for Reloadable<T> {
 fn read(paths: &[PathBuf]) -> Result<String> {
     let read = |path: &PathBuf| match std::fs::read_to_string(path) {
         Ok(text) => Ok(text + "\n"),
-        Err(error) => Err(Error::new(Kind::Usage, format!("{} cannot be read", path.display()))
+        Err(error) => Err(Error::new(ErrorCode::Usage, format!("{} cannot be read", path.display()))
             .cause(error)
             .hint("`catstore token` makes tokens and certificates")),
     };

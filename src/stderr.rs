@@ -20,7 +20,7 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 /// From now on nobody waits for the reader of standard error: neither logs, nor [`write()`], nor panics.
 ///
 /// Errors: the thread cannot be started.
-pub fn unblock() -> io::Result<()> {
+pub fn init_non_blocking() -> io::Result<()> {
     let (queue, lines) = sync_channel::<Vec<u8>>(MOST);
     std::thread::Builder::new().name("log".to_owned()).spawn(move || {
         for line in lines {
@@ -71,9 +71,9 @@ pub fn flush() {
 }
 
 /// [`write()`] for a logger, which hands over whole lines.
-pub struct Lines;
+pub struct NonBlockingWriter;
 
-impl Write for Lines {
+impl Write for NonBlockingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         write(line);
         Ok(line.len())

@@ -1,6 +1,6 @@
 //! What the system gives to a process, and what to do where it gives little: memory and threads.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -29,12 +29,12 @@ static MEMORY: LazyLock<u64> = LazyLock::new(|| {
 });
 
 /// Bytes for rows that were read or written lately.
-pub fn memory_for_rows() -> usize {
+pub fn default_row_cache_size() -> usize {
     usize::try_from((*MEMORY / ROWS).min(MOST_ROWS)).unwrap_or(usize::MAX)
 }
 
 /// How large a budget of memory is here that is `full` where there is plenty.
-pub fn budget(full: usize) -> usize {
+pub fn scale_to_memory(full: usize) -> usize {
     part(full, *MEMORY)
 }
 
@@ -44,7 +44,7 @@ fn part(full: usize, memory: u64) -> usize {
 
 /// This thread, and those that it starts, get the processor where threads that serve do not want it.
 #[cfg(feature = "server")]
-pub fn yield_to_others() {
+pub fn lower_thread_priority() {
     /// Of 40 steps of niceness; the system lets nobody take them back.
     const NICE: i32 = 10;
     // On Linux a niceness belongs to a thread. Where it cannot be set, the work is done all the same.
@@ -59,7 +59,7 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 }
 
 /// Starts the threads that could not be made before.
-pub fn catch_up() {
+pub fn retry_pending_spawns() {
     let later = std::mem::take(&mut *lock(&LATER));
     later.into_iter().for_each(|(name, work)| begin(name, work));
 }
@@ -77,12 +77,12 @@ fn begin(name: String, work: Work) {
 }
 
 /// Does `work` for all `items` at once, each on a thread of its own, or one after the other as far as the system makes none.
-pub fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Vec<Result<R>> {
-    at_once_while(items, work, || ())
+pub fn parallel_map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Vec<Result<R>> {
+    parallel_map_while(items, work, || ())
 }
 
 /// As [`at_once`], and does something else `meanwhile`.
-pub fn at_once_while<T: Sync, R: Send>(
+pub fn parallel_map_while<T: Sync, R: Send>(
     items: &[T],
     work: impl Fn(&T) -> Result<R> + Sync,
     meanwhile: impl FnOnce(),
@@ -92,7 +92,7 @@ pub fn at_once_while<T: Sync, R: Send>(
         let begin = |item| Builder::new().spawn_scoped(scope, move || work(item)).map_err(|_| item);
         let begun: Vec<_> = items.iter().map(begin).collect();
         meanwhile();
-        let lost = |_| Err(Error::new(Kind::Failed, "a thread panicked"));
+        let lost = |_| Err(Error::new(ErrorCode::StorageFailure, "a thread panicked"));
         let end = |thread: std::result::Result<thread::ScopedJoinHandle<'_, Result<R>>, &T>| match thread {
             Ok(thread) => thread.join().unwrap_or_else(lost),
             Err(item) => work(item),
@@ -153,9 +153,9 @@ mod tests {
     fn all_is_done_at_once_and_in_order() {
         let half = |number: &u32| match number % 2 {
             0 => Ok(number / 2),
-            _ => Err(Error::new(Kind::BadRequest, "odd")),
+            _ => Err(Error::new(ErrorCode::BadRequest, "odd")),
         };
-        let done = at_once(&[2, 3, 8], half).into_iter().map(Result::ok).collect::<Vec<_>>();
+        let done = parallel_map(&[2, 3, 8], half).into_iter().map(Result::ok).collect::<Vec<_>>();
         assert_eq!(done, [Some(1), None, Some(4)]);
     }
 
@@ -166,7 +166,7 @@ mod tests {
         for text in ["", "MemTotal: x kB", "MemTotal: 5", "MemTotal: 99999999999999999999 kB"] {
             assert_eq!(total(text), None, "{text}");
         }
-        assert!(memory_for_rows() > 0);
+        assert!(default_row_cache_size() > 0);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! `ureq`'s own TLS fixes its authorities for good, and its errors do not tell a failed handshake, after which nothing was written,
 //! from a connection that broke later. So it gets a connector of ours.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -20,23 +20,25 @@ use ureq::unversioned::transport::{
 
 /// The certificate authorities of a PEM file, which is read again for each new connection.
 #[derive(Debug)]
-pub struct Authorities(Reloadable<Arc<WebPkiServerVerifier>>);
+pub struct CaBundle(Reloadable<Arc<WebPkiServerVerifier>>);
 
-impl Authorities {
+impl CaBundle {
     /// Errors: `Usage` if the file cannot be read or holds no certificate.
-    pub fn open(path: &Path) -> Result<Arc<Authorities>> {
+    pub fn open(path: &Path) -> Result<Arc<CaBundle>> {
         let parse = |text: &str| {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
-            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider()).build();
-            verifier.map_err(|_| Error::new(Kind::Usage, "there is no certificate in PEM form"))
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider()).build();
+            verifier.map_err(|_| Error::new(ErrorCode::Usage, "there is no certificate in PEM form"))
         };
-        Ok(Arc::new(Authorities(Reloadable::open(vec![path.to_owned()], parse)?)))
+        Ok(Arc::new(CaBundle(Reloadable::open(vec![path.to_owned()], parse)?)))
     }
 
     /// TLS 1.2 and 1.3 with servers that these authorities vouch for.
-    pub fn client_config(self: &Arc<Authorities>) -> Arc<ClientConfig> {
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    pub fn client_config(self: &Arc<CaBundle>) -> Arc<ClientConfig> {
+        let builder =
+            ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
         let builder = builder.expect("ring has the default versions").dangerous();
         let mut config = builder.with_custom_certificate_verifier(self.clone()).with_no_client_auth();
         // A resumed session shows no certificate, and would outlive an authority that was taken out.
@@ -50,12 +52,12 @@ impl Authorities {
     deprecated,
     reason = "ring has no post-quantum key exchange; docs/dependencies.md says why it is used"
 )]
-pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// All checks are those of rustls.
-impl ServerCertVerifier for Authorities {
+impl ServerCertVerifier for CaBundle {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -92,7 +94,7 @@ impl ServerCertVerifier for Authorities {
 }
 
 /// Why a certificate or a handshake was refused, and what to do; of the kind `Unreachable`.
-pub fn refusal(error: &rustls::Error) -> Error {
+pub fn handshake_error(error: &rustls::Error) -> Error {
     use rustls::CertificateError::{
         BadEncoding, BadSignature, ExpiredContext, InvalidPurposeContext, NotValidForNameContext,
         NotValidYetContext, Other, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
@@ -146,13 +148,13 @@ pub fn refusal(error: &rustls::Error) -> Error {
             "inspect its certificate, or make a new one with `catstore token --tls NAME`",
         ),
     };
-    Error::new(Kind::Unreachable, detail).hint(hint)
+    Error::new(ErrorCode::Unreachable, detail).hint(hint)
 }
 
 /// Connections for `ureq`: with `authorities` every one is TLS, whatever its URL says. A handshake that is refused ends as
 /// [`ureq::Error::Other`], one that breaks off as [`ureq::Error::ConnectionFailed`].
-pub(crate) fn connector(authorities: Option<&Arc<Authorities>>) -> impl Connector + use<> {
-    ().chain(TcpConnector::default()).chain(TlsConnector(authorities.map(Authorities::client_config)))
+pub(crate) fn connector(authorities: Option<&Arc<CaBundle>>) -> impl Connector + use<> {
+    ().chain(TcpConnector::default()).chain(TlsConnector(authorities.map(CaBundle::client_config)))
 }
 
 #[derive(Debug)]
@@ -164,7 +166,7 @@ impl<In: Transport> Connector<In> for TlsConnector {
     fn connect(&self, to: &ConnectionDetails, tcp: Option<In>) -> Result<Option<Self::Out>, ureq::Error> {
         let tcp = tcp.ok_or(ureq::Error::ConnectionFailed)?.boxed();
         let Some(config) = self.0.clone() else { return Ok(Some(tcp)) };
-        let refused = |error: &rustls::Error| ureq::Error::Other(refusal(error).into());
+        let refused = |error: &rustls::Error| ureq::Error::Other(handshake_error(error).into());
         let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let name = host.try_into().map_err(|_| ureq::Error::HostNotFound)?;
         let mut conn = ClientConnection::new(config, name).map_err(|error| refused(&error))?;

@@ -2,7 +2,7 @@
 
 use crate::report::Report;
 use crate::shared::cluster::{Cluster, first_start};
-use crate::shared::common::{Node, private_memory, resident};
+use crate::shared::common::{Node, anon_rss_bytes, rss_bytes};
 use crate::shared::load::Data;
 use crate::shared::{Measure, Result, VALUE, note};
 use std::path::Path;
@@ -37,5 +37,5 @@ pub fn measure(measure: &Measure, folder: &Path, report: &mut Report) -> Result<
 /// All of it, and the part that is not backed by files, in MiB.
 fn memory(node: &Node) -> (f64, f64) {
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    (mebibytes(resident(node.pid())), mebibytes(private_memory(node.pid())))
+    (mebibytes(rss_bytes(node.pid())), mebibytes(anon_rss_bytes(node.pid())))
 }

@@ -4,7 +4,7 @@
 //! Left out on purpose: failures. What happens then must work, and need not be fast.
 
 use crate::shared::cluster::Cluster;
-use crate::shared::common::{Dice, Node};
+use crate::shared::common::{Node, Rng};
 use crate::shared::hello::Hello;
 use crate::shared::load::{Data, get};
 use crate::shared::{CONNECTIONS, Result, VALUE, leveldb, note, wrk};
@@ -64,7 +64,7 @@ fn others(cluster: &Cluster, folder: &Path) -> Result<()> {
 fn files(master: &str, folder: &Path) -> Result<()> {
     note("files");
     let (file, back) = (folder.join("file"), folder.join("back"));
-    fs::write(&file, Dice::new(7).bytes(64 << 20))?;
+    fs::write(&file, Rng::new(7).bytes(64 << 20))?;
     let (file, back) = (file.display().to_string(), back.display().to_string());
     catstore(master, &["put-file", "film", &file])?;
     for _ in 0..4 {

@@ -2,7 +2,7 @@
 //! are those of the tests' harness, which panics where one does not start or stop.
 
 use super::Result;
-use super::common::{Guarded, Home, Node, free_port, until};
+use super::common::{ChildGuard, Node, TestEnv, free_port, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::net::TcpStream;
@@ -14,14 +14,14 @@ pub struct Cluster {
     // Dropped in this order: the processes first, then their folders.
     pub worker: Node,
     pub master: Node,
-    home: Home,
+    home: TestEnv,
     folder: PathBuf,
 }
 
 impl Cluster {
     pub fn start(folder: &Path) -> Cluster {
-        let home = Home::new();
-        let master = home.launch("master", free_port(), &[]).data(&folder.join("master")).serve();
+        let home = TestEnv::new();
+        let master = home.node_spec("master", free_port(), &[]).data(&folder.join("master")).spawn();
         let worker = start_worker(&home, &master, &folder.join("worker"), &[]);
         Cluster { worker, master, home, folder: folder.to_owned() }
     }
@@ -46,15 +46,15 @@ impl Cluster {
     }
 }
 
-fn start_worker(home: &Home, master: &Node, folder: &Path, words: &[&str]) -> Node {
+fn start_worker(home: &TestEnv, master: &Node, folder: &Path, words: &[&str]) -> Node {
     let port = master.port.to_string();
-    home.launch("worker", free_port(), &[&["--master", &port], words].concat()).data(folder).serve()
+    home.node_spec("worker", free_port(), &[&["--master", &port], words].concat()).data(folder).spawn()
 }
 
 /// Starts a worker on a new folder; the time from its start to its first answer.
 pub fn first_start(folder: &Path) -> Duration {
-    let home = Home::new();
-    let master = home.launch("master", free_port(), &[]).data(&folder.join("master")).serve();
+    let home = TestEnv::new();
+    let master = home.node_spec("master", free_port(), &[]).data(&folder.join("master")).spawn();
     let started = Instant::now();
     let worker = start_worker(&home, &master, &folder.join("worker"), &[]);
     assert_eq!(worker.value("absent"), None);
@@ -63,7 +63,7 @@ pub fn first_start(folder: &Path) -> Duration {
 
 /// A server that is not ours.
 pub struct Peer {
-    child: Guarded,
+    child: ChildGuard,
     pub port: u16,
 }
 
@@ -78,8 +78,8 @@ impl Peer {
             .stderr(log()?)
             .spawn()
             .map_err(|error| format!("{program} cannot be run ({error}); type: scripts/setup bench"))?;
-        let peer = Peer { child: Guarded(child), port };
-        until("the server listens", || TcpStream::connect(peer.address()).ok());
+        let peer = Peer { child: ChildGuard(child), port };
+        wait_until("the server listens", || TcpStream::connect(peer.address()).ok());
         Ok(peer)
     }
 

@@ -1,7 +1,7 @@
 //! Keys and values of the benchmark, how they get into the store, and one answer of it.
 
 use super::CONNECTIONS;
-use super::common::{Dice, Node, Session};
+use super::common::{Node, Rng, Session};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ impl Data {
     /// Puts all of it, in batches over 50 connections. The values are not text, and do not compress.
     pub fn load(&self, node: &Node) {
         let next = AtomicUsize::new(0);
-        let value = json!({ "base64": BASE64.encode(Dice::new(7).bytes(self.size)) });
+        let value = json!({ "base64": BASE64.encode(Rng::new(7).bytes(self.size)) });
         let most = (BATCH_BYTES / self.size.max(1)).clamp(1, BATCH);
         let work = || {
             let mut session = Session::new(node.port);
@@ -41,7 +41,7 @@ impl Data {
                 }
                 let put = |number: usize| json!({"op": "put", "key": self.key(number), "value": value});
                 let ops: Vec<_> = (first..self.keys.min(first + BATCH)).map(put).collect();
-                ops.chunks(most).for_each(|some| drop(session.batch(some).must_be(200)));
+                ops.chunks(most).for_each(|some| drop(session.batch(some).assert_status(200)));
             }
         };
         std::thread::scope(|scope| (0..CONNECTIONS).for_each(|_| drop(scope.spawn(work))));
@@ -57,7 +57,7 @@ pub struct Answer {
 
 /// What the server on `port` answers to a GET of `key`.
 pub fn get(port: u16, key: &str) -> Answer {
-    let reply = Session::new(port).ask("GET", &format!("/kv/{key}"), &[], None).must_be(200);
+    let reply = Session::new(port).request("GET", &format!("/kv/{key}"), &[], None).assert_status(200);
     let mut headers = reply.headers;
     headers.retain(|(name, _)| {
         !["content-length", "date", "connection"].contains(&name.to_lowercase().as_str())

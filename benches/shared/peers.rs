@@ -3,7 +3,7 @@
 
 use super::Result;
 use super::cluster::Peer;
-use super::common::{free_port, until};
+use super::common::{free_port, wait_until};
 use super::load::Data;
 use super::wrk::{Script, Seen};
 use base64::Engine as _;
@@ -170,7 +170,7 @@ fn start_etcd(folder: &Path, port: u16, peer: u16) -> Result<Peer> {
     ];
     let server = Peer::start("etcd", port, &arguments, folder)?;
     let url = format!("http://{}/health", server.address());
-    until("etcd serves", || ureq::get(&url).call().ok());
+    wait_until("etcd serves", || ureq::get(&url).call().ok());
     Ok(server)
 }
 

@@ -1,7 +1,7 @@
 //! Addresses as people type them: `3000`, `host:3000`, `http://host:3000`, `[::1]:3000`. Inside, and in documents,
 //! an address is always `host:port`. No I/O here.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use std::net::Ipv6Addr;
 
 /// Brings an address into the form `host:port`.
@@ -15,7 +15,7 @@ pub fn parse_address(text: &str) -> Result<String> {
     let is_host = is_name || ipv6.is_some_and(|ipv6| ipv6.parse::<Ipv6Addr>().is_ok());
     match digits.parse::<u16>() {
         Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
-        _ => Err(Error::new(Kind::Usage, format!("{text:?} is not an address"))
+        _ => Err(Error::new(ErrorCode::Usage, format!("{text:?} is not an address"))
             .hint("write 3000, host:3000, [::1]:3000 or http://host:3000; for TLS add --ca FILE")),
     }
 }
@@ -63,7 +63,7 @@ mod tests {
             "user@box:1",
             "é:1",
         ] {
-            assert_eq!(parse_address(text).map_err(|error| error.kind()), Err(Kind::Usage), "{text}");
+            assert_eq!(parse_address(text).map_err(|error| error.code()), Err(ErrorCode::Usage), "{text}");
         }
     }
 }

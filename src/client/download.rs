@@ -3,9 +3,9 @@
 
 use super::Client;
 use super::http::NodeRequest;
-use super::routes::Recipient;
-use super::values::{checked, found, key_path};
-use crate::error::{Error, Kind, Result};
+use super::kv::{key_path, not_found_as_none, validate_key};
+use super::routes::Target;
+use crate::error::{Error, ErrorCode, Result};
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{channel, sync_channel};
 use std::thread;
@@ -20,37 +20,37 @@ const BREAKS: u64 = 5;
 
 /// What is known of a value before its first byte.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Info {
+pub struct ValueMetadata {
     /// Its version.
     pub version: u64,
     /// Its content type; empty if the node named none.
     pub content_type: String,
     /// How many bytes it has.
-    pub length: u64,
+    pub size: u64,
     /// For a stale read, how far behind the replica may be, as the node says it.
-    pub lag: Option<String>,
+    pub replica_lag: Option<String>,
     checksum: Option<u32>,
 }
 
 /// The beginning of a value.
 #[derive(Debug, Clone, Default)]
-pub struct Part {
+pub struct ResumePoint {
     /// The version that it is of, if that is known.
     version: Option<u64>,
     length: u64,
     checksum: crc32fast::Hasher,
 }
 
-impl Part {
+impl ResumePoint {
     /// The next `length` bytes of `reader` are the beginning of a value; of which version, only the checksum will tell.
-    pub fn read(reader: &mut dyn Read, length: u64) -> io::Result<Part> {
-        let mut part = Part::default();
+    pub fn from_reader(reader: &mut dyn Read, length: u64) -> io::Result<ResumePoint> {
+        let mut part = ResumePoint::default();
         io::copy(&mut reader.take(length), &mut part)?;
         Ok(part)
     }
 }
 
-impl Write for Part {
+impl Write for ResumePoint {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.checksum.update(bytes);
         self.length += bytes.len() as u64;
@@ -67,8 +67,8 @@ pub struct Download<'a> {
     client: &'a Client,
     key: Vec<u8>,
     is_stale: bool,
-    info: Info,
-    part: Part,
+    info: ValueMetadata,
+    part: ResumePoint,
     body: Box<dyn Read + Send>,
     breaks: u64,
 }
@@ -83,20 +83,17 @@ impl Client {
         &self,
         key: impl AsRef<[u8]>,
         is_stale: bool,
-        part: Part,
+        part: ResumePoint,
     ) -> Result<Option<Download<'_>>> {
-        let key = checked(key.as_ref())?;
-        let (target, query) = if is_stale {
-            (Recipient::Replica(key), "?consistency=stale")
-        } else {
-            (Recipient::Key(key), "")
-        };
-        let mut request = NodeRequest::ask(Method::GET, key_path(key) + query);
+        let key = validate_key(key.as_ref())?;
+        let (target, query) =
+            if is_stale { (Target::Replica(key), "?consistency=stale") } else { (Target::Key(key), "") };
+        let mut request = NodeRequest::idempotent(Method::GET, key_path(key) + query);
         if part.length > 0 {
             request.headers.push(("Range", format!("bytes={}-", part.length)));
             request.headers.extend(part.version.map(|version| ("If-Range", format!("\"{version}\""))));
         }
-        let Some(answer) = found(self.run(target, &request, Ok))? else { return Ok(None) };
+        let Some(answer) = not_found_as_none(self.execute(target, &request, Ok))? else { return Ok(None) };
         // `bytes 5-9/10`: from where, and how many there are in all.
         let range = |text: &str| {
             let mut numbers =
@@ -105,23 +102,23 @@ impl Client {
         };
         let place = match answer.header("Content-Range").filter(|_| answer.status() == 206) {
             Some(text) => range(text),
-            None => answer.number("Content-Length").map(|length| (0, length)),
+            None => answer.parse_header("Content-Length").map(|length| (0, length)),
         };
-        let (Some(version), Some((first, length))) = (answer.number("ETag"), place) else {
-            return Err(answer.stranger("the value has no version or no length"));
+        let (Some(version), Some((first, length))) = (answer.parse_header("ETag"), place) else {
+            return Err(answer.protocol_error("the value has no version or no length"));
         };
         let part = match first {
-            0 => Part::default(),
+            0 => ResumePoint::default(),
             _ if first == part.length && part.version.is_none_or(|known| known == version) => part,
-            _ => return Err(answer.stranger("it sent another part of the value")),
+            _ => return Err(answer.protocol_error("it sent another part of the value")),
         };
-        let part = Part { version: Some(version), ..part };
+        let part = ResumePoint { version: Some(version), ..part };
         let checksum = answer.header("Catstore-Checksum").and_then(|text| text.strip_prefix("crc32="));
-        let info = Info {
+        let info = ValueMetadata {
             version,
-            length,
+            size: length,
             content_type: answer.header("Content-Type").unwrap_or_default().to_owned(),
-            lag: answer.header("Catstore-Applied-Lag").map(str::to_owned),
+            replica_lag: answer.header("Catstore-Applied-Lag").map(str::to_owned),
             checksum: checksum.and_then(|digits| u32::from_str_radix(digits, 16).ok()),
         };
         let (key, body) = (key.to_owned(), Box::new(answer.into_reader()));
@@ -131,7 +128,7 @@ impl Client {
 
 impl Download<'_> {
     /// What is known of the value.
-    pub fn info(&self) -> &Info {
+    pub fn info(&self) -> &ValueMetadata {
         &self.info
     }
 
@@ -143,10 +140,10 @@ impl Download<'_> {
     /// The next bytes; 0 at the end.
     ///
     /// Errors: `Damaged` if all of the value does not match its checksum; `Conflict` if it broke off, and was changed meanwhile.
-    pub fn next(&mut self, buffer: &mut [u8]) -> Result<usize> {
+    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         loop {
             let broke = match self.body.read(buffer) {
-                Ok(0) if self.part.length == self.info.length => return self.check().map(|()| 0),
+                Ok(0) if self.part.length == self.info.size => return self.check().map(|()| 0),
                 Ok(0) => None,
                 Ok(count) => {
                     self.part.checksum.update(&buffer[..count]);
@@ -164,7 +161,7 @@ impl Download<'_> {
     /// Errors: as [`Download::next`]; `System` if `writer` fails.
     pub fn copy_to(&mut self, writer: &mut (dyn Write + Send)) -> Result<()> {
         let unwritable =
-            |error| Error::new(Kind::System, "the value cannot be written to its destination").cause(error);
+            |error| Error::new(ErrorCode::Io, "the value cannot be written to its destination").cause(error);
         let ((filled, to_write), (written, to_fill)) = (sync_channel::<Vec<u8>>(PIECES), channel());
         thread::scope(|scope| {
             let write = move || -> io::Result<()> {
@@ -181,7 +178,7 @@ impl Download<'_> {
                 piece.resize(PIECE, 0);
                 let (mut length, mut read) = (0, Ok(PIECE));
                 while length < PIECE && matches!(read, Ok(1..)) {
-                    read = self.next(&mut piece[length..]).inspect(|count| length += count);
+                    read = self.read(&mut piece[length..]).inspect(|count| length += count);
                 }
                 piece.truncate(length);
                 // A writer that has failed takes no more, and says why.
@@ -202,7 +199,7 @@ impl Download<'_> {
         if self.breaks > BREAKS + (length >> 20) {
             let detail = format!("the value broke off after {length} bytes, again and again");
             let cause = broke.unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
-            return Err(Error::new(Kind::Unreachable, detail).cause(cause).hint("get it again"));
+            return Err(Error::new(ErrorCode::Unreachable, detail).cause(cause).hint("get it again"));
         }
         match self.client.download(&self.key, self.is_stale, self.part.clone())? {
             Some(rest) if rest.info.version == self.info.version && rest.part.length == length => {
@@ -211,7 +208,7 @@ impl Download<'_> {
             }
             _ => {
                 let detail = format!("the value was changed or removed when {length} bytes of it had come");
-                Err(Error::new(Kind::Conflict, detail).hint("get it again, from its beginning"))
+                Err(Error::new(ErrorCode::Conflict, detail).hint("get it again, from its beginning"))
             }
         }
     }
@@ -221,7 +218,7 @@ impl Download<'_> {
         if self.info.checksum.is_none_or(|expected| expected == checksum) {
             return Ok(());
         }
-        Err(Error::new(Kind::Damaged, "the value that came does not match its checksum")
+        Err(Error::new(ErrorCode::Corrupt, "the value that came does not match its checksum")
             .hint("get it again; if it persists, `catstore verify` finds the disk that is damaged"))
     }
 }

@@ -1,9 +1,9 @@
 //! One attempt: a request to one node over HTTP, and what came of it. Only this file knows `ureq`, which repeats nothing by itself.
 
-use super::{Client, MAX_HELD};
+use super::{Client, MAX_BUFFERED_BYTES};
 use crate::cluster::view::Problem;
-use crate::error::{Error, Kind, Result};
-use crate::tls::{Authorities, connector};
+use crate::error::{Error, ErrorCode, Result};
+use crate::tls::{CaBundle, connector};
 use std::io::{self, Read};
 use std::net::ToSocketAddrs;
 use std::str::FromStr;
@@ -33,15 +33,15 @@ pub(super) struct NodeRequest<'a> {
     /// It matters whether it was done.
     pub is_write: bool,
     /// It may be sent again when nobody knows whether it was done.
-    pub is_repeatable: bool,
+    pub is_idempotent: bool,
     /// Refusals that come from the state machine alone. It remembers ids: if an earlier attempt had been done, this one would have got
     /// its reply.
-    pub settled_by: &'static [Kind],
+    pub definitive_errors: &'static [ErrorCode],
 }
 
 impl<'a> NodeRequest<'a> {
     /// A request that changes nothing, or the same however often it is sent.
-    pub fn ask(method: Method, path: impl Into<String>) -> NodeRequest<'a> {
+    pub fn idempotent(method: Method, path: impl Into<String>) -> NodeRequest<'a> {
         let (headers, path) = (Vec::new(), path.into());
         NodeRequest {
             method,
@@ -49,14 +49,23 @@ impl<'a> NodeRequest<'a> {
             headers,
             body: None,
             is_write: false,
-            is_repeatable: true,
-            settled_by: &[],
+            is_idempotent: true,
+            definitive_errors: &[],
         }
     }
 
     /// A request that changes something.
-    pub fn write(method: Method, path: impl Into<String>, settled_by: &'static [Kind]) -> NodeRequest<'a> {
-        NodeRequest { is_write: true, is_repeatable: false, settled_by, ..NodeRequest::ask(method, path) }
+    pub fn write(
+        method: Method,
+        path: impl Into<String>,
+        settled_by: &'static [ErrorCode],
+    ) -> NodeRequest<'a> {
+        NodeRequest {
+            is_write: true,
+            is_idempotent: false,
+            definitive_errors: settled_by,
+            ..NodeRequest::idempotent(method, path)
+        }
     }
 
     /// The same with a body.
@@ -74,19 +83,19 @@ pub(super) struct AttemptError {
     /// What the node says of when to ask again.
     pub retry_after: Duration,
     /// The node gave no answer.
-    pub is_silent: bool,
+    pub no_response: bool,
     /// Nothing is to be tried again, whatever the kind of the error.
     pub is_final: bool,
 }
 
 impl From<Error> for AttemptError {
     fn from(error: Error) -> AttemptError {
-        AttemptError { error, retry_after: Duration::ZERO, is_silent: false, is_final: false }
+        AttemptError { error, retry_after: Duration::ZERO, no_response: false, is_final: false }
     }
 }
 
 /// The connections of a client.
-pub(super) fn agent(authorities: Option<&Arc<Authorities>>) -> Agent {
+pub(super) fn build_agent(authorities: Option<&Arc<CaBundle>>) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -109,7 +118,7 @@ impl Client {
         address: &str,
         request: &NodeRequest<'_>,
         wait: Duration,
-    ) -> Result<NodeAnswer, AttemptError> {
+    ) -> Result<NodeResponse, AttemptError> {
         // A name that leads nowhere is told from a connection that breaks.
         address.to_socket_addrs().map_err(|error| unreachable(address, error))?;
         let uri = format!("http://{address}{}", request.path);
@@ -117,7 +126,7 @@ impl Client {
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
-        let view = self.view();
+        let view = self.cached_view();
         if !view.cluster.is_empty() {
             builder = builder.header(CLUSTER, &view.cluster);
         }
@@ -131,7 +140,8 @@ impl Client {
             None => self.exchange(builder.body(()), wait),
         };
         let response = sent.map_err(|error| unanswered(address, request.is_write, error, wait))?;
-        NodeAnswer { address: address.to_owned(), is_write: request.is_write, response }.check(&view.cluster)
+        NodeResponse { address: address.to_owned(), is_write: request.is_write, response }
+            .check(&view.cluster)
     }
 
     fn exchange(
@@ -151,15 +161,17 @@ impl Client {
         address: &str,
         request: &NodeRequest<'_>,
         wait: Duration,
-    ) -> Result<NodeAnswer, AttemptError> {
-        let contact = self.contact();
+    ) -> Result<NodeResponse, AttemptError> {
+        let contact = self.contact_address();
         match self.send(address, request, wait) {
             // Nobody was there, or somebody else: nothing was done.
-            Err(failure) if failure.error.kind() == Kind::Unreachable && contact != address => {
+            Err(failure) if failure.error.code() == ErrorCode::Unreachable && contact != address => {
                 let mut relayed = request.clone();
                 relayed.headers.push(("Catstore-Node", address.to_owned()));
                 let relayed = self.send(&contact, &relayed, wait);
-                relayed.map_err(|relay| if relay.error.kind() == Kind::Unreachable { failure } else { relay })
+                relayed.map_err(
+                    |relay| if relay.error.code() == ErrorCode::Unreachable { failure } else { relay },
+                )
             }
             sent => sent,
         }
@@ -167,13 +179,13 @@ impl Client {
 }
 
 /// An answer, with its body still to be read.
-pub(super) struct NodeAnswer {
+pub(super) struct NodeResponse {
     address: String,
     is_write: bool,
     response: Response<Body>,
 }
 
-impl NodeAnswer {
+impl NodeResponse {
     pub fn status(&self) -> StatusCode {
         self.response.status()
     }
@@ -184,14 +196,15 @@ impl NodeAnswer {
     }
 
     /// A header that is a number, or one in quotes.
-    pub fn number<T: FromStr>(&self, name: &str) -> Option<T> {
+    pub fn parse_header<T: FromStr>(&self, name: &str) -> Option<T> {
         self.header(name)?.trim_matches('"').parse().ok()
     }
 
     /// The body as a document.
     pub fn json<T: serde::de::DeserializeOwned>(mut self) -> Result<T, AttemptError> {
-        serde_json::from_slice(&self.read()?)
-            .map_err(|error| self.stranger("what it sent is no document of catstore").cause(error).into())
+        serde_json::from_slice(&self.read()?).map_err(|error| {
+            self.protocol_error("what it sent is no document of catstore").cause(error).into()
+        })
     }
 
     /// The whole body.
@@ -200,7 +213,7 @@ impl NodeAnswer {
     }
 
     fn read(&mut self) -> Result<Vec<u8>, AttemptError> {
-        let bytes = self.response.body_mut().with_config().limit(MAX_HELD).read_to_vec();
+        let bytes = self.response.body_mut().with_config().limit(MAX_BUFFERED_BYTES).read_to_vec();
         bytes.map_err(|error| unanswered(&self.address, self.is_write, error, PROGRESS))
     }
 
@@ -210,13 +223,13 @@ impl NodeAnswer {
     }
 
     /// The error for something that does not behave like a node of catstore.
-    pub fn stranger(&self, why: &str) -> Error {
-        Error::new(Kind::Unreachable, format!("{} does not answer like catstore: {why}", self.address))
+    pub fn protocol_error(&self, why: &str) -> Error {
+        Error::new(ErrorCode::Unreachable, format!("{} does not answer like catstore: {why}", self.address))
             .hint("check the address, or start a master with `catstore master 3000`")
     }
 
     /// What is no node of our cluster says nothing about our keys.
-    fn check(self, cluster: &str) -> Result<NodeAnswer, AttemptError> {
+    fn check(self, cluster: &str) -> Result<NodeResponse, AttemptError> {
         let (status, theirs) = (self.status(), self.header(CLUSTER));
         // A node of ours that only begins to start does not know its cluster yet.
         let is_ours = cluster.is_empty() || theirs == Some(cluster) || (theirs.is_none() && status == 503);
@@ -229,7 +242,7 @@ impl NodeAnswer {
                 let error = unknown(format!("{who}; the change may have been made"));
                 Err(AttemptError { is_final: true, ..error.into() })
             }
-            _ => Err(Error::new(Kind::Unreachable, who)
+            _ => Err(Error::new(ErrorCode::Unreachable, who)
                 .hint("`catstore status` says which nodes of this cluster are down")
                 .into()),
         }
@@ -240,10 +253,10 @@ impl NodeAnswer {
         let (status, address) = (self.status(), &self.address);
         let body = self.response.body_mut().with_config().limit(64 << 10).read_to_vec().unwrap_or_default();
         let problem: Option<Problem> = serde_json::from_slice(&body).ok();
-        let error = match problem.and_then(|problem| Some((Kind::from_word(&problem.kind)?, problem))) {
+        let error = match problem.and_then(|problem| Some((ErrorCode::parse(&problem.kind)?, problem))) {
             // A read has no outcome that could be unknown: a node that says so could not reach the owner.
-            Some((Kind::UnknownOutcome, problem)) if !self.is_write => {
-                Error::new(Kind::Unreachable, problem.detail)
+            Some((ErrorCode::UnknownOutcome, problem)) if !self.is_write => {
+                Error::new(ErrorCode::Unreachable, problem.detail)
             }
             Some((kind, Problem { detail, hint: Some(hint), .. })) => Error::new(kind, detail).hint(hint),
             Some((kind, problem)) => Error::new(kind, problem.detail),
@@ -251,10 +264,10 @@ impl NodeAnswer {
             None if self.is_write && status.is_server_error() => {
                 unknown(format!("{address} answered {status}; the change may have been made"))
             }
-            None => self.stranger(&format!("it said {status} and no reason that is known")),
+            None => self.protocol_error(&format!("it said {status} and no reason that is known")),
         };
         // An election takes less than what nodes ask to wait for.
-        let seconds = self.number("Retry-After").filter(|_| error.kind() == Kind::Overloaded);
+        let seconds = self.parse_header("Retry-After").filter(|_| error.code() == ErrorCode::Overloaded);
         AttemptError { retry_after: Duration::from_secs(seconds.unwrap_or_default()), ..error.into() }
     }
 }
@@ -266,7 +279,9 @@ fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duratio
         [AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable];
     let what = match &error {
         ureq::Error::Http(_) => {
-            return Error::new(Kind::BadRequest, "the request cannot be written as HTTP").cause(error).into();
+            return Error::new(ErrorCode::BadRequest, "the request cannot be written as HTTP")
+                .cause(error)
+                .into();
         }
         ureq::Error::ConnectionFailed
         | ureq::Error::HostNotFound
@@ -274,7 +289,9 @@ fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duratio
             return unreachable(address, error);
         }
         // A refused handshake: the node lives, and was sent nothing.
-        ureq::Error::Other(why) => return Error::new(Kind::Unreachable, format!("{address}: {why}")).into(),
+        ureq::Error::Other(why) => {
+            return Error::new(ErrorCode::Unreachable, format!("{address}: {why}")).into();
+        }
         ureq::Error::Io(cause) if CONNECTING.contains(&cause.kind()) => return unreachable(address, error),
         ureq::Error::Timeout(Timeout::RecvResponse | Timeout::PerRead) => {
             format!("{address} did not answer within {} s", waited.as_secs_f64().ceil())
@@ -283,19 +300,19 @@ fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duratio
     };
     let error = match is_write {
         true => unknown(format!("{what}; the change may have been made")),
-        false => Error::new(Kind::Unreachable, what).hint("`catstore status` says which nodes are up"),
+        false => Error::new(ErrorCode::Unreachable, what).hint("`catstore status` says which nodes are up"),
     };
-    AttemptError { is_silent: true, ..error.into() }
+    AttemptError { no_response: true, ..error.into() }
 }
 
 fn unreachable(address: &str, cause: impl std::error::Error + Send + Sync + 'static) -> AttemptError {
-    let error = Error::new(Kind::Unreachable, format!("{address} cannot be reached")).cause(cause);
-    AttemptError { is_silent: true, ..error.into() }
+    let error = Error::new(ErrorCode::Unreachable, format!("{address} cannot be reached")).cause(cause);
+    AttemptError { no_response: true, ..error.into() }
 }
 
 /// The error for a write that may have been done.
 fn unknown(detail: String) -> Error {
-    Error::new(Kind::UnknownOutcome, detail).hint("read it back before you write again")
+    Error::new(ErrorCode::UnknownOutcome, detail).hint("read it back before you write again")
 }
 
 #[cfg(test)]
@@ -306,16 +323,16 @@ mod tests {
     fn only_errors_before_a_connection_count_as_not_sent() {
         let io = |kind: io::ErrorKind| ureq::Error::Io(kind.into());
         for (error, expected) in [
-            (io(io::ErrorKind::ConnectionRefused), Kind::Unreachable),
-            (ureq::Error::Timeout(Timeout::Connect), Kind::Unreachable),
-            (io(io::ErrorKind::ConnectionReset), Kind::UnknownOutcome),
-            (io(io::ErrorKind::BrokenPipe), Kind::UnknownOutcome),
-            (io(io::ErrorKind::UnexpectedEof), Kind::UnknownOutcome),
-            (ureq::Error::Timeout(Timeout::RecvResponse), Kind::UnknownOutcome),
-            (ureq::Error::Timeout(Timeout::SendRequest), Kind::UnknownOutcome),
+            (io(io::ErrorKind::ConnectionRefused), ErrorCode::Unreachable),
+            (ureq::Error::Timeout(Timeout::Connect), ErrorCode::Unreachable),
+            (io(io::ErrorKind::ConnectionReset), ErrorCode::UnknownOutcome),
+            (io(io::ErrorKind::BrokenPipe), ErrorCode::UnknownOutcome),
+            (io(io::ErrorKind::UnexpectedEof), ErrorCode::UnknownOutcome),
+            (ureq::Error::Timeout(Timeout::RecvResponse), ErrorCode::UnknownOutcome),
+            (ureq::Error::Timeout(Timeout::SendRequest), ErrorCode::UnknownOutcome),
         ] {
             let failure = unanswered("a:1", true, error, Duration::from_secs(5));
-            assert_eq!(failure.error.kind(), expected, "{}", failure.error);
+            assert_eq!(failure.error.code(), expected, "{}", failure.error);
         }
     }
 }

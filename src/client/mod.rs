@@ -14,32 +14,32 @@ mod address;
 mod admin;
 mod download;
 mod http;
+mod kv;
 mod retry;
 mod routes;
 mod upload;
-mod values;
 
 #[cfg(test)]
 mod tests;
 
 pub use address::parse_address;
-pub use download::{Download, Info, Part};
+pub use download::{Download, ResumePoint, ValueMetadata};
+pub use kv::{Condition, PutOptions, PutResponse, Scan, Value};
 pub use upload::ReadSeek;
-pub use values::{Condition, PutOptions, Scan, Stored, Value};
 
-use crate::error::{Error, Kind, Result};
-use crate::tls::Authorities;
-use retry::{Notice, SessionPool};
-use routes::Routes;
+use crate::error::{Error, ErrorCode, Result};
+use crate::tls::CaBundle;
+use retry::{RetryCallback, SessionPool};
+use routes::RoutingTable;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use ureq::Agent;
 
 /// The longest key in bytes.
-pub const MAX_KEY: usize = 4096;
+pub const MAX_KEY_LEN: usize = 4096;
 /// The largest value that [`Client::get`] returns, in bytes; [`Client::download`] brings larger ones.
-pub const MAX_HELD: u64 = 64 << 20;
+pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 /// No request goes on for longer than this: its id is forgotten after ten minutes.
 const LONGEST_DEADLINE: Duration = Duration::from_secs(300);
 
@@ -51,42 +51,42 @@ pub struct Client {
     agent: Agent,
     token: Option<String>,
     seeds: Vec<String>,
-    deadline: Duration,
-    notice: Option<Notice>,
-    routes: Mutex<Routes>,
+    timeout: Duration,
+    on_retry: Option<RetryCallback>,
+    routes: Mutex<RoutingTable>,
     sessions: SessionPool,
 }
 
 /// How to make a [`Client`].
-pub struct Builder {
+pub struct ClientBuilder {
     nodes: String,
     ca: Option<PathBuf>,
     client: Client,
 }
 
-impl Builder {
+impl ClientBuilder {
     /// The token that every request carries.
-    pub fn token(mut self, token: Option<String>) -> Builder {
+    pub fn token(mut self, token: Option<String>) -> ClientBuilder {
         self.client.token = token;
         self
     }
 
     /// Speaks TLS, and only to nodes that an authority in this PEM file vouches for. The file may be replaced while the client lives.
-    pub fn ca(mut self, file: Option<PathBuf>) -> Builder {
+    pub fn ca(mut self, file: Option<PathBuf>) -> ClientBuilder {
         self.ca = file;
         self
     }
 
     /// A write ends within this time, a read within a third of it; 30 s by default, 5 minutes at most. Each part of a long
     /// value is a write.
-    pub fn deadline(mut self, deadline: Duration) -> Builder {
-        self.client.deadline = deadline.min(LONGEST_DEADLINE);
+    pub fn timeout(mut self, deadline: Duration) -> ClientBuilder {
+        self.client.timeout = deadline.min(LONGEST_DEADLINE);
         self
     }
 
     /// Called with what a request waits for, if it takes longer than a second, and with `None` once it ends.
-    pub fn notice(mut self, tell: impl Fn(Option<&str>) + Send + Sync + 'static) -> Builder {
-        self.client.notice = Some(Arc::new(tell));
+    pub fn on_retry(mut self, tell: impl Fn(Option<&str>) + Send + Sync + 'static) -> ClientBuilder {
+        self.client.on_retry = Some(Arc::new(tell));
         self
     }
 
@@ -94,20 +94,23 @@ impl Builder {
     ///
     /// Errors: [`Kind::Usage`] for an address, a token or a file of authorities that is none; [`Kind::Unreachable`] if no node answers.
     pub fn connect(self) -> Result<Client> {
-        let Builder { mut nodes, ca, mut client } = self;
+        let ClientBuilder { mut nodes, ca, mut client } = self;
         if let Some(file) = ca {
-            client.agent = http::agent(Some(&Authorities::open(&file)?));
+            client.agent = http::build_agent(Some(&CaBundle::open(&file)?));
             nodes = nodes.replace("https://", "");
         }
         client.seeds = nodes.split(',').map(parse_address).collect::<Result<_>>()?;
         let visible = |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
         if !client.token.as_ref().is_none_or(visible) {
-            return Err(Error::new(Kind::Usage, "the token is empty or not of visible ASCII characters"));
+            return Err(Error::new(
+                ErrorCode::Usage,
+                "the token is empty or not of visible ASCII characters",
+            ));
         }
-        let end = Instant::now() + client.deadline / 3;
+        let end = Instant::now() + client.timeout / 3;
         loop {
-            match client.refresh(end) {
-                Err(error) if error.kind() == Kind::NoMajority && Instant::now() < end => {
+            match client.refresh_routes(end) {
+                Err(error) if error.code() == ErrorCode::NoQuorum && Instant::now() < end => {
                     std::thread::sleep(STARTING);
                 }
                 found => return found.map(|()| client),
@@ -125,16 +128,16 @@ impl Client {
     }
 
     /// The same with options.
-    pub fn builder(nodes: &str) -> Builder {
+    pub fn builder(nodes: &str) -> ClientBuilder {
         let client = Client {
-            agent: http::agent(None),
+            agent: http::build_agent(None),
             token: None,
             seeds: Vec::new(),
-            deadline: Duration::from_secs(30),
-            notice: None,
+            timeout: Duration::from_secs(30),
+            on_retry: None,
             routes: Mutex::default(),
             sessions: SessionPool::default(),
         };
-        Builder { nodes: nodes.to_owned(), ca: None, client }
+        ClientBuilder { nodes: nodes.to_owned(), ca: None, client }
     }
 }

@@ -6,10 +6,10 @@
 //! - From the moment on at which a write may have been done, only an answer of the state machine ends it before its deadline. Whoever
 //!   else refuses says that *this attempt* wrote nothing, and nothing of the earlier one. Without such an answer it ends as unknown.
 
-use super::http::{AttemptError, NodeAnswer, NodeRequest};
-use super::routes::{Nodes, Recipient};
+use super::http::{AttemptError, NodeRequest, NodeResponse};
+use super::routes::{Candidates, Target};
 use super::{Client, Result};
-use crate::error::{Advice, Error, Kind};
+use crate::error::{Error, ErrorCode, RetryAdvice};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use ureq::http::Method;
@@ -21,7 +21,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// An attempt waits so long for its answer at first, and twice as long after each pause.
 const FIRST_WAIT: Duration = Duration::from_secs(3);
 /// A node answers within 10 s of the last byte of the body; some more for the way.
-pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(12);
+pub(super) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a request waits for the first worker of a cluster to appear.
 const FIRST_WORKER: Duration = Duration::from_secs(5);
 /// A request that takes longer than this says what it waits for.
@@ -30,7 +30,7 @@ const QUIET: Duration = Duration::from_secs(1);
 const LEARNING: Duration = Duration::from_millis(500);
 
 /// Told what a request waits for, and `None` once it waits no more.
-pub(super) type Notice = Arc<dyn Fn(Option<&str>) + Send + Sync>;
+pub(super) type RetryCallback = Arc<dyn Fn(Option<&str>) + Send + Sync>;
 
 /// What follows a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,13 +53,15 @@ struct AttemptState {
     any_left: bool,
 }
 
-fn next(kind: Kind, state: AttemptState) -> Next {
-    match (kind, kind.advice()) {
+fn next(kind: ErrorCode, state: AttemptState) -> Next {
+    match (kind, kind.retry_advice()) {
         _ if state.is_unknown && !state.is_repeatable => Next::GiveUp,
         // People and broken disks close a store; waiting opens none. Only a member of the same group can help.
-        (Kind::Closed | Kind::Failed, _) if state.members_left => Next::Elsewhere,
-        (Kind::Closed | Kind::Failed, _) | (_, Advice::Never) if !state.is_unknown => Next::GiveUp,
-        (Kind::Moved, _) | (_, Advice::Retry) => Next::Later,
+        (ErrorCode::Closed | ErrorCode::StorageFailure, _) if state.members_left => Next::Elsewhere,
+        (ErrorCode::Closed | ErrorCode::StorageFailure, _) | (_, RetryAdvice::Never) if !state.is_unknown => {
+            Next::GiveUp
+        }
+        (ErrorCode::Moved, _) | (_, RetryAdvice::Later) => Next::Later,
         _ if state.any_left => Next::Elsewhere,
         _ => Next::Later,
     }
@@ -74,33 +76,33 @@ fn pause(pauses: u32) -> Duration {
 
 impl Client {
     /// Sends a write under an id, the same for each attempt: a group that gets it twice answers as the first time.
-    pub(super) fn write<T>(
+    pub(super) fn execute_write<T>(
         &self,
-        target: Recipient<'_>,
+        target: Target<'_>,
         mut request: NodeRequest<'_>,
-        read: impl FnMut(NodeAnswer) -> Result<T, AttemptError>,
+        read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
-        let session = self.sessions.take()?;
-        request.headers.push(("Catstore-Request-Id", session.id()));
-        request.is_repeatable = true;
-        let done = self.run(target, &request, read);
-        self.sessions.give_back(session);
+        let session = self.sessions.acquire()?;
+        request.headers.push(("Catstore-Request-Id", session.request_id()));
+        request.is_idempotent = true;
+        let done = self.execute(target, &request, read);
+        self.sessions.release(session);
         done
     }
 
     /// Sends a request until it is answered or given up. `read` takes the answer; where it fails, the attempt has failed.
-    pub(super) fn run<T>(
+    pub(super) fn execute<T>(
         &self,
-        target: Recipient<'_>,
+        target: Target<'_>,
         request: &NodeRequest<'_>,
-        read: impl FnMut(NodeAnswer) -> Result<T, AttemptError>,
+        read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
-        let is_short = matches!(request.method, Method::GET | Method::HEAD) || target == Recipient::Masters;
-        let deadline = if is_short { self.deadline / 3 } else { self.deadline };
+        let is_short = matches!(request.method, Method::GET | Method::HEAD) || target == Target::Masters;
+        let deadline = if is_short { self.timeout / 3 } else { self.timeout };
         let start = Instant::now();
         let attempts = Attempts { start, end: start + deadline, tried: Vec::new(), pauses: 0, unknown: None };
         let result = self.attempt(attempts, target, request, read);
-        if let Some(tell) = self.notice.as_ref().filter(|_| start.elapsed() > QUIET) {
+        if let Some(tell) = self.on_retry.as_ref().filter(|_| start.elapsed() > QUIET) {
             tell(None);
         }
         result
@@ -109,40 +111,40 @@ impl Client {
     fn attempt<T>(
         &self,
         mut attempts: Attempts,
-        target: Recipient<'_>,
+        target: Target<'_>,
         request: &NodeRequest<'_>,
-        mut read: impl FnMut(NodeAnswer) -> Result<T, AttemptError>,
+        mut read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
         loop {
-            let nodes = self.nodes(target);
+            let nodes = self.candidates(target);
             let address = attempts.choose(&nodes)?;
             let wait = attempts.wait(request);
             let sent = match target {
-                Recipient::Masters => self.send_to_node(&address, request, wait),
+                Target::Masters => self.send_to_node(&address, request, wait),
                 _ => self.send(&address, request, wait),
             };
-            let epoch = sent.as_ref().ok().and_then(|answer| answer.number("Catstore-Epoch"));
+            let epoch = sent.as_ref().ok().and_then(|answer| answer.parse_header("Catstore-Epoch"));
             let failure = match sent.and_then(&mut read) {
                 Ok(done) => {
-                    self.note(&address, false);
-                    if attempts.tried.len() > 1 || attempts.pauses > 0 || self.is_outdated(epoch) {
-                        let _ = self.refresh(Instant::now() + LEARNING);
+                    self.record_attempt(&address, false);
+                    if attempts.tried.len() > 1 || attempts.pauses > 0 || self.should_refresh_routes(epoch) {
+                        let _ = self.refresh_routes(Instant::now() + LEARNING);
                     }
                     return Ok(done);
                 }
                 Err(failure) => failure,
             };
             log::debug!("{address}: {}", failure.error);
-            self.note(&address, failure.is_silent);
+            self.record_attempt(&address, failure.no_response);
             let waits_for = format!("{}; trying again", failure.error.detail());
             let pause = attempts.fail(request, &nodes, failure)?;
-            if let Some(tell) = self.notice.as_ref().filter(|_| attempts.start.elapsed() + pause > QUIET) {
+            if let Some(tell) = self.on_retry.as_ref().filter(|_| attempts.start.elapsed() + pause > QUIET) {
                 tell(Some(&waits_for));
             }
             if !pause.is_zero() {
                 std::thread::sleep(pause);
                 // The old routes may do.
-                let _ = self.refresh(attempts.end);
+                let _ = self.refresh_routes(attempts.end);
             }
         }
     }
@@ -161,11 +163,11 @@ struct Attempts {
 
 impl Attempts {
     /// The best node that was not asked yet.
-    fn choose(&mut self, nodes: &Nodes) -> Result<String> {
+    fn choose(&mut self, nodes: &Candidates) -> Result<String> {
         let untried = nodes.addresses.iter().find(|address| !self.tried.contains(address));
         let address = untried.or(nodes.addresses.first()).cloned();
         let address = address.ok_or_else(|| {
-            Error::new(Kind::Unreachable, "the address of the node that could do it is not known")
+            Error::new(ErrorCode::Unreachable, "the address of the node that could do it is not known")
         })?;
         self.tried.push(address.clone());
         Ok(address)
@@ -174,23 +176,28 @@ impl Attempts {
     /// How long the next attempt may wait for its answer.
     fn wait(&self, request: &NodeRequest<'_>) -> Duration {
         let longest =
-            if request.is_repeatable { FIRST_WAIT * (1 << self.pauses.min(2)) } else { LONGEST_WAIT };
+            if request.is_idempotent { FIRST_WAIT * (1 << self.pauses.min(2)) } else { MAX_ATTEMPT_TIMEOUT };
         longest.min(self.end.saturating_duration_since(Instant::now())).max(FIRST_PAUSE)
     }
 
     /// The pause before the next attempt; none before another node is asked at once. Errors: that was the last one.
-    fn fail(&mut self, request: &NodeRequest<'_>, nodes: &Nodes, failure: AttemptError) -> Result<Duration> {
-        let kind = failure.error.kind();
-        if request.settled_by.contains(&kind) {
+    fn fail(
+        &mut self,
+        request: &NodeRequest<'_>,
+        nodes: &Candidates,
+        failure: AttemptError,
+    ) -> Result<Duration> {
+        let kind = failure.error.code();
+        if request.definitive_errors.contains(&kind) {
             self.unknown = None;
-        } else if request.is_write && kind == Kind::UnknownOutcome {
+        } else if request.is_write && kind == ErrorCode::UnknownOutcome {
             self.unknown = Some(failure.error.clone());
         }
         let left = |addresses: &[String]| addresses.iter().any(|address| !self.tried.contains(address));
         let state = AttemptState {
-            is_repeatable: request.is_repeatable,
+            is_repeatable: request.is_idempotent,
             is_unknown: self.unknown.is_some(),
-            members_left: left(&nodes.addresses[..nodes.members]),
+            members_left: left(&nodes.addresses[..nodes.member_count]),
             any_left: left(&nodes.addresses),
         };
         let next = if failure.is_final { Next::GiveUp } else { next(kind, state) };
@@ -199,7 +206,8 @@ impl Attempts {
             Next::Elsewhere => Duration::ZERO,
             Next::Later => pause(self.pauses).max(failure.retry_after),
         };
-        let end = if kind == Kind::NoWorker { self.end.min(self.start + FIRST_WORKER) } else { self.end };
+        let end =
+            if kind == ErrorCode::NoWorkers { self.end.min(self.start + FIRST_WORKER) } else { self.end };
         if Instant::now() + pause >= end {
             return Err(self.last_word(failure.error));
         }
@@ -233,7 +241,7 @@ pub(super) struct WriteSession {
 
 impl WriteSession {
     /// The id of its request, as it travels in `Catstore-Request-Id`.
-    pub fn id(&self) -> String {
+    pub fn request_id(&self) -> String {
         format!("{:032x}:{}", self.name, self.number)
     }
 }
@@ -244,19 +252,19 @@ pub(super) struct SessionPool(Mutex<Vec<WriteSession>>);
 
 impl SessionPool {
     /// A session for the next write. Errors: `System` if there are no random numbers.
-    pub fn take(&self) -> Result<WriteSession> {
+    pub fn acquire(&self) -> Result<WriteSession> {
         let idle = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
         if let Some(WriteSession { name, number }) = idle {
             return Ok(WriteSession { name, number: number + 1 });
         }
         let mut name = [0; 16];
         getrandom::fill(&mut name).map_err(|error| {
-            Error::new(Kind::System, format!("the system gives no random bytes: {error}"))
+            Error::new(ErrorCode::Io, format!("the system gives no random bytes: {error}"))
         })?;
         Ok(WriteSession { name: u128::from_be_bytes(name), number: 1 })
     }
 
-    pub fn give_back(&self, session: WriteSession) {
+    pub fn release(&self, session: WriteSession) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(session);
     }
 }
@@ -275,21 +283,21 @@ mod tests {
         let unknown = |state| AttemptState { is_unknown: true, ..state };
         let once = |state| AttemptState { is_repeatable: false, ..state };
         for (name, kind, state, expected) in [
-            ("silence, others left", Kind::Unreachable, OTHERS, Next::Elsewhere),
-            ("silence, nobody left", Kind::Unreachable, LAST, Next::Later),
-            ("unknown, with an id", Kind::UnknownOutcome, unknown(OTHERS), Next::Elsewhere),
-            ("unknown, without one", Kind::UnknownOutcome, unknown(once(OTHERS)), Next::GiveUp),
-            ("not sent, without an id", Kind::Unreachable, once(OTHERS), Next::Elsewhere),
-            ("overloaded", Kind::Overloaded, OTHERS, Next::Later),
-            ("no leader", Kind::NoMajority, MEMBERS, Next::Later),
-            ("moved", Kind::Moved, OTHERS, Next::Later),
-            ("closed, a member left", Kind::Closed, MEMBERS, Next::Elsewhere),
-            ("closed", Kind::Closed, OTHERS, Next::GiveUp),
-            ("disk broken", Kind::Failed, LAST, Next::GiveUp),
-            ("closed after unknown", Kind::Closed, unknown(LAST), Next::Later),
-            ("refused after unknown", Kind::DiskFull, unknown(LAST), Next::Later),
-            ("not found", Kind::NotFound, OTHERS, Next::GiveUp),
-            ("disk full", Kind::DiskFull, OTHERS, Next::GiveUp),
+            ("silence, others left", ErrorCode::Unreachable, OTHERS, Next::Elsewhere),
+            ("silence, nobody left", ErrorCode::Unreachable, LAST, Next::Later),
+            ("unknown, with an id", ErrorCode::UnknownOutcome, unknown(OTHERS), Next::Elsewhere),
+            ("unknown, without one", ErrorCode::UnknownOutcome, unknown(once(OTHERS)), Next::GiveUp),
+            ("not sent, without an id", ErrorCode::Unreachable, once(OTHERS), Next::Elsewhere),
+            ("overloaded", ErrorCode::Overloaded, OTHERS, Next::Later),
+            ("no leader", ErrorCode::NoQuorum, MEMBERS, Next::Later),
+            ("moved", ErrorCode::Moved, OTHERS, Next::Later),
+            ("closed, a member left", ErrorCode::Closed, MEMBERS, Next::Elsewhere),
+            ("closed", ErrorCode::Closed, OTHERS, Next::GiveUp),
+            ("disk broken", ErrorCode::StorageFailure, LAST, Next::GiveUp),
+            ("closed after unknown", ErrorCode::Closed, unknown(LAST), Next::Later),
+            ("refused after unknown", ErrorCode::DiskFull, unknown(LAST), Next::Later),
+            ("not found", ErrorCode::NotFound, OTHERS, Next::GiveUp),
+            ("disk full", ErrorCode::DiskFull, OTHERS, Next::GiveUp),
         ] {
             assert_eq!(next(kind, state), expected, "{name}");
         }
@@ -297,7 +305,7 @@ mod tests {
 
     #[test]
     fn a_write_that_may_have_been_done_is_repeated_with_an_id_and_never_without() {
-        for kind in Kind::ALL {
+        for kind in ErrorCode::ALL {
             for state in [LAST, OTHERS, MEMBERS] {
                 let state = AttemptState { is_unknown: true, ..state };
                 assert_ne!(next(kind, state), Next::GiveUp, "{kind:?}");
@@ -312,7 +320,7 @@ mod tests {
 
     #[test]
     fn what_can_never_succeed_is_never_repeated() {
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.advice() == Advice::Never) {
+        for kind in ErrorCode::ALL.into_iter().filter(|kind| kind.retry_advice() == RetryAdvice::Never) {
             assert_eq!(next(kind, MEMBERS), Next::GiveUp);
         }
     }
@@ -325,11 +333,11 @@ mod tests {
     #[test]
     fn a_session_counts_and_is_used_by_one_write_at_a_time() {
         let sessions = SessionPool::default();
-        let first = sessions.take().unwrap();
-        let (name, other) = (first.name, sessions.take().unwrap());
-        assert!(first.id().ends_with(":1") && first.id().len() == 34 && other.name != name);
-        sessions.give_back(first);
-        let again = sessions.take().unwrap();
+        let first = sessions.acquire().unwrap();
+        let (name, other) = (first.name, sessions.acquire().unwrap());
+        assert!(first.request_id().ends_with(":1") && first.request_id().len() == 34 && other.name != name);
+        sessions.release(first);
+        let again = sessions.acquire().unwrap();
         assert_eq!((again.name, again.number), (name, 2));
     }
 }

@@ -2,19 +2,21 @@
 //! there already changes nothing. So an upload goes on over any failure, and a later one of the same name from where it was. At the end
 //! the store compares the checksum of everything that it has.
 
-use super::http::{AttemptError, NodeAnswer, NodeRequest};
-use super::routes::Recipient;
-use super::values::{PutOptions, Stored, checked, found, key_path, percent_encode, stored};
+use super::http::{AttemptError, NodeRequest, NodeResponse};
+use super::kv::{
+    PutOptions, PutResponse, key_path, not_found_as_none, parse_put_response, percent_encode, validate_key,
+};
+use super::routes::Target;
 use super::{Client, retry::WriteSession};
-use crate::error::{Error, Kind, Result};
-use crate::system::at_once;
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::parallel_map;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::{Condvar, Mutex, PoisonError};
 use ureq::http::Method;
 
 /// Longer values go in parts of so many bytes.
-pub(super) const PART: usize = 1 << 20;
+pub(super) const CHUNK_SIZE: usize = 1 << 20;
 /// So many parts are on their way at once.
 const AT_ONCE: usize = 8;
 /// The store takes a part that comes so many before one that it lacks.
@@ -37,38 +39,46 @@ impl Client {
         key: impl AsRef<[u8]>,
         file: &mut dyn ReadSeek,
         options: PutOptions<'_>,
-    ) -> Result<Stored> {
-        let key = checked(key.as_ref())?;
+    ) -> Result<PutResponse> {
+        let key = validate_key(key.as_ref())?;
         let start = file.stream_position().map_err(unreadable)?;
         let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?.saturating_sub(start);
         file.seek(SeekFrom::Start(start)).map_err(unreadable)?;
-        if length <= PART as u64 {
+        if length <= CHUNK_SIZE as u64 {
             let mut value = vec![0; length as usize];
             file.read_exact(&mut value).map_err(unreadable)?;
             return self.put_with(key, value, options);
         }
-        let name = match &options.upload {
+        let name = match &options.upload_id {
             Some(name) => name.clone(),
-            None => self.sessions.take().map(|session: WriteSession| session.id())?,
+            None => self.sessions.acquire().map(|session: WriteSession| session.request_id())?,
         };
         let path = format!("{}?upload={}", key_path(key), percent_encode(name.as_bytes()));
-        let next_part = |answer: NodeAnswer| answer.json::<u64>();
-        let asked = self.run(Recipient::Key(key), &NodeRequest::ask(Method::GET, &path), next_part);
-        let mut held = found(asked)?.unwrap_or_default();
+        let next_part = |answer: NodeResponse| answer.json::<u64>();
+        let asked = self.execute(Target::Key(key), &NodeRequest::idempotent(Method::GET, &path), next_part);
+        let mut held = not_found_as_none(asked)?.unwrap_or_default();
         loop {
             let sent = self.send_parts(key, &path, PartReader::new(file, length, held), &options).and_then(
                 |checksum| {
                     let path = format!("{path}&size={length}&checksum={checksum:08x}{}", options.ttl('&'));
-                    let settled_by = &[Kind::ConditionFailed, Kind::NotFound, Kind::Conflict];
+                    let settled_by = &[ErrorCode::ConditionFailed, ErrorCode::NotFound, ErrorCode::Conflict];
                     let request = NodeRequest::write(Method::POST, path, settled_by);
-                    self.write(Recipient::Key(key), options.describe(request, &[]), |answer| stored(&answer))
+                    self.execute_write(Target::Key(key), options.apply_to(request, &[]), |answer| {
+                        parse_put_response(&answer)
+                    })
                 },
             );
             match sent {
                 // What was there is of another file, or forgotten.
-                Err(error) if held > 0 && matches!(error.kind(), Kind::Conflict | Kind::NotFound) => {
+                Err(error)
+                    if held > 0 && matches!(error.code(), ErrorCode::Conflict | ErrorCode::NotFound) =>
+                {
                     log::info!("the upload begins anew: {error}");
-                    found(self.run(Recipient::Key(key), &NodeRequest::ask(Method::DELETE, &path), done))?;
+                    not_found_as_none(self.execute(
+                        Target::Key(key),
+                        &NodeRequest::idempotent(Method::DELETE, &path),
+                        done,
+                    ))?;
                     file.seek(SeekFrom::Start(start)).map_err(unreadable)?;
                     held = 0;
                 }
@@ -97,9 +107,9 @@ impl Client {
                     return Ok(());
                 };
                 drop(sending);
-                let request = NodeRequest::ask(Method::PUT, format!("{path}&part={number}"));
+                let request = NodeRequest::idempotent(Method::PUT, format!("{path}&part={number}"));
                 let request = request.body("application/octet-stream", &part);
-                let sent = self.run(Recipient::Key(key), &request, done);
+                let sent = self.execute(Target::Key(key), &request, done);
                 let mut sending = lock();
                 sending.under_way.remove(&number);
                 sending.failed |= sent.is_err();
@@ -111,7 +121,7 @@ impl Client {
                 }
             }
         };
-        at_once(&[(); AT_ONCE], send).into_iter().collect::<Result<()>>()?;
+        parallel_map(&[(); AT_ONCE], send).into_iter().collect::<Result<()>>()?;
         let sent = parts.into_inner().unwrap_or_else(PoisonError::into_inner);
         Ok(sent.checksum.finalize())
     }
@@ -144,9 +154,9 @@ impl<'a> PartReader<'a> {
 
     /// The next part to send, with its number; none behind the last one, or if one could not be sent.
     fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>> {
-        while !self.failed && self.next * (PART as u64) < self.length {
-            let (number, rest) = (self.next, self.length - self.next * PART as u64);
-            let mut part = vec![0; rest.min(PART as u64) as usize];
+        while !self.failed && self.next * (CHUNK_SIZE as u64) < self.length {
+            let (number, rest) = (self.next, self.length - self.next * CHUNK_SIZE as u64);
+            let mut part = vec![0; rest.min(CHUNK_SIZE as u64) as usize];
             self.file.read_exact(&mut part).map_err(unreadable)?;
             self.checksum.update(&part);
             self.next += 1;
@@ -160,11 +170,11 @@ impl<'a> PartReader<'a> {
     }
 }
 
-fn done(_: NodeAnswer) -> Result<(), AttemptError> {
+fn done(_: NodeResponse) -> Result<(), AttemptError> {
     Ok(())
 }
 
 /// The error for what cannot be read before anything is written.
 fn unreadable(cause: io::Error) -> Error {
-    Error::new(Kind::System, "what is to be stored cannot be read; nothing was written").cause(cause)
+    Error::new(ErrorCode::Io, "what is to be stored cannot be read; nothing was written").cause(cause)
 }

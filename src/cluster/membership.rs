@@ -17,13 +17,13 @@ use std::fmt;
 /// What the topology wants of a group. The three sets hold Raft ids. A member of the Raft configuration that is in
 /// none of them is left alone: the leader's view may be older than the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredMembership {
     /// Who should be a member.
     pub members: BTreeSet<u64>,
     /// Who may never be one again.
     pub removed: BTreeSet<u64>,
     /// Members that have been dead for too long to vote.
-    pub unfit: BTreeSet<u64>,
+    pub ineligible: BTreeSet<u64>,
 }
 
 /// The Raft id of a worker or master.
@@ -36,32 +36,36 @@ pub fn index_of(raft_id: u64) -> Option<u32> {
     raft_id.checked_sub(1).and_then(|index| u32::try_from(index).ok())
 }
 
-impl Wanted {
+impl DesiredMembership {
     /// `members` come with true if they are unfit.
-    fn new(members: impl Iterator<Item = (u32, bool)>, removed: impl Iterator<Item = u32>) -> Wanted {
-        let mut wanted = Wanted { removed: removed.map(raft_id).collect(), ..Wanted::default() };
+    fn new(
+        members: impl Iterator<Item = (u32, bool)>,
+        removed: impl Iterator<Item = u32>,
+    ) -> DesiredMembership {
+        let mut wanted =
+            DesiredMembership { removed: removed.map(raft_id).collect(), ..DesiredMembership::default() };
         for (index, is_unfit) in members {
             wanted.members.insert(raft_id(index));
-            wanted.unfit.extend(is_unfit.then(|| raft_id(index)));
+            wanted.ineligible.extend(is_unfit.then(|| raft_id(index)));
         }
         wanted
     }
 }
 
 /// What `view` wants of a group of workers; nothing of a group that it does not know.
-pub fn wanted(view: &ClusterView, group: u32) -> Wanted {
-    let Some(group) = view.group(group) else { return Wanted::default() };
-    let members = group.members.iter().map(|member| (member.index, !member.fit));
-    Wanted::new(members, group.removed.iter().copied())
+pub fn desired_membership(view: &ClusterView, group: u32) -> DesiredMembership {
+    let Some(group) = view.group(group) else { return DesiredMembership::default() };
+    let members = group.members.iter().map(|member| (member.index, !member.vote_eligible));
+    DesiredMembership::new(members, group.removed.iter().copied())
 }
 
 /// What the topology wants of the masters' own group. Before the first master has registered that is master 0.
-pub fn wanted_masters(topology: &Topology) -> Wanted {
+pub fn desired_master_membership(topology: &Topology) -> DesiredMembership {
     let nodes = &topology.master_nodes;
     let first = nodes.is_empty().then_some((0, false));
     let members = topology.master_indices().map(|index| (index, nodes[&index].dead)).chain(first);
-    let removed = nodes.iter().filter(|(_, master)| master.removed.is_some()).map(|(index, _)| *index);
-    Wanted::new(members, removed)
+    let removed = nodes.iter().filter(|(_, master)| master.removal_reason.is_some()).map(|(index, _)| *index);
+    DesiredMembership::new(members, removed)
 }
 
 /// How far a member is, as its leader knows.
@@ -75,13 +79,13 @@ pub struct PeerProgress {
 
 /// The configuration in force on the node that leads, and what it knows of the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Current {
+pub struct CurrentMembership {
     /// The node that leads and asks.
-    pub me: u64,
+    pub leader_id: u64,
     /// The voters; in a joint configuration the incoming ones.
     pub voters: BTreeSet<u64>,
     /// The outgoing voters; not empty in a joint configuration.
-    pub outgoing: BTreeSet<u64>,
+    pub outgoing_voters: BTreeSet<u64>,
     /// The learners.
     pub learners: BTreeSet<u64>,
     /// Outgoing voters that become learners when the joint configuration is left.
@@ -92,13 +96,13 @@ pub struct Current {
 
 /// One step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// A simple change: a new member joins as a learner.
     AddLearner(u64),
     /// A simple change: a learner leaves.
-    Remove(u64),
+    RemoveLearner(u64),
     /// One joint change with explicit leaving.
-    Voters {
+    EnterJoint {
         /// Learners that become voters.
         promote: Vec<u64>,
         /// Voters that become learners.
@@ -109,33 +113,37 @@ pub enum Change {
     /// Leaves the joint configuration.
     LeaveJoint,
     /// Transfers leadership to that voter.
-    HandOver(u64),
+    TransferLeader(u64),
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for MembershipChange {
     /// Names members by their index.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = |ids: &[u64]| super::topology::list(ids.iter().filter_map(|id| index_of(*id)));
+        let names = |ids: &[u64]| super::topology::format_ids(ids.iter().filter_map(|id| index_of(*id)));
         match self {
-            Change::AddLearner(id) => write!(f, "member {} joins as a learner", names(&[*id])),
-            Change::Remove(id) => write!(f, "member {} leaves", names(&[*id])),
-            Change::Voters { promote, demote, remove } => {
+            MembershipChange::AddLearner(id) => write!(f, "member {} joins as a learner", names(&[*id])),
+            MembershipChange::RemoveLearner(id) => write!(f, "member {} leaves", names(&[*id])),
+            MembershipChange::EnterJoint { promote, demote, remove } => {
                 let [promote, demote, remove] = [promote, demote, remove].map(|ids| names(ids));
                 write!(f, "become voters: {promote}; become learners: {demote}; leave: {remove}")
             }
-            Change::LeaveJoint => f.write_str("the joint configuration is left"),
-            Change::HandOver(id) => write!(f, "member {} is to lead", names(&[*id])),
+            MembershipChange::LeaveJoint => f.write_str("the joint configuration is left"),
+            MembershipChange::TransferLeader(id) => write!(f, "member {} is to lead", names(&[*id])),
         }
     }
 }
 
 /// The next step, or none if the group is as it should be or must wait: for a member to answer, to catch up, or for
 /// a majority. `leaving`: this node is about to stop and wants to be neither the leader nor the only voter.
-pub fn next_change(wanted: &Wanted, current: &Current, leaving: bool) -> Option<Change> {
-    let (group, Current { me, voters, .. }) = (Group { wanted, current }, current);
-    let next_leader = group.next_leader().map(Change::HandOver);
+pub fn next_change(
+    wanted: &DesiredMembership,
+    current: &CurrentMembership,
+    leaving: bool,
+) -> Option<MembershipChange> {
+    let (group, CurrentMembership { leader_id: me, voters, .. }) = (Group { wanted, current }, current);
+    let next_leader = group.next_leader().map(MembershipChange::TransferLeader);
     // A joint configuration is left by a leader that votes in what follows.
-    let leave_joint = (!current.outgoing.is_empty()).then_some(Change::LeaveJoint);
+    let leave_joint = (!current.outgoing_voters.is_empty()).then_some(MembershipChange::LeaveJoint);
     if !voters.contains(me) {
         next_leader
     } else if leave_joint.is_some() {
@@ -147,43 +155,47 @@ pub fn next_change(wanted: &Wanted, current: &Current, leaving: bool) -> Option<
     } else {
         // A lone voter makes a learner the voter first.
         let learner = group.candidates().next()?;
-        Some(Change::Voters { promote: vec![learner], demote: vec![*me], remove: Vec::new() })
+        Some(MembershipChange::EnterJoint { promote: vec![learner], demote: vec![*me], remove: Vec::new() })
     }
 }
 
 /// The question and what can be said of single members.
 struct Group<'a> {
-    wanted: &'a Wanted,
-    current: &'a Current,
+    wanted: &'a DesiredMembership,
+    current: &'a CurrentMembership,
 }
 
 impl Group<'_> {
-    fn reconcile(&self) -> Option<Change> {
-        let Current { voters, learners, .. } = self.current;
+    fn reconcile(&self) -> Option<MembershipChange> {
+        let CurrentMembership { voters, learners, .. } = self.current;
         if let Some(learner) = learners.intersection(&self.wanted.removed).next() {
-            return Some(Change::Remove(*learner));
+            return Some(MembershipChange::RemoveLearner(*learner));
         }
         let new = |id: &&u64| !voters.contains(id) && !learners.contains(id) && !self.removed(**id);
         if let Some(member) = self.wanted.members.iter().find(new) {
-            return Some(Change::AddLearner(*member));
+            return Some(MembershipChange::AddLearner(*member));
         }
         let chosen = self.choose()?;
         let (remove, demote) = voters.difference(&chosen).partition(|id| self.removed(**id));
-        Some(Change::Voters { promote: chosen.difference(voters).copied().collect(), demote, remove })
+        Some(MembershipChange::EnterJoint {
+            promote: chosen.difference(voters).copied().collect(),
+            demote,
+            remove,
+        })
     }
 
     /// The next voters, if they are others than now: the largest odd number that keeps the group serving.
     fn choose(&self) -> Option<BTreeSet<u64>> {
-        let Current { voters, learners, .. } = self.current;
+        let CurrentMembership { voters, learners, .. } = self.current;
         let ranking = self.ranking();
-        let most = odd(ranking.len());
+        let most = round_down_to_odd(ranking.len());
         let least = if most >= voters.len() {
             voters.len()
         } else if learners.iter().any(|id| self.may_vote(*id) && !self.ready(*id)) {
             // Fewer voters would keep on fewer disks what is acknowledged until that learner has caught up.
             return None;
         } else {
-            odd(ranking.iter().filter(|id| !self.wanted.unfit.contains(id)).count()).max(1)
+            round_down_to_odd(ranking.iter().filter(|id| !self.wanted.ineligible.contains(id)).count()).max(1)
         };
         let sizes = (least..=most).rev().step_by(2);
         let chosen = sizes
@@ -195,11 +207,11 @@ impl Group<'_> {
     /// Who should vote, best first: voters that are fit, learners that could, unfit voters where nobody takes their place. This node
     /// stays before all.
     fn ranking(&self) -> Vec<u64> {
-        let Current { me, voters, .. } = self.current;
+        let CurrentMembership { leader_id: me, voters, .. } = self.current;
         let voting = voters.iter().copied().filter(|id| !self.removed(*id));
         let mut ranking: Vec<u64> = voting.chain(self.candidates()).collect();
         ranking.sort_by_key(|id| {
-            let place = (self.wanted.unfit.contains(id), !voters.contains(id));
+            let place = (self.wanted.ineligible.contains(id), !voters.contains(id));
             (place, id != me, !self.ready(*id), !self.peer(*id).active, *id)
         });
         ranking
@@ -216,8 +228,9 @@ impl Group<'_> {
 
     /// The voter to lead next: fit before unfit before removed.
     fn next_leader(&self) -> Option<u64> {
-        let others = self.current.voters.iter().filter(|id| **id != self.current.me && self.ready(**id));
-        others.copied().min_by_key(|id| (self.removed(*id), self.wanted.unfit.contains(id), *id))
+        let others =
+            self.current.voters.iter().filter(|id| **id != self.current.leader_id && self.ready(**id));
+        others.copied().min_by_key(|id| (self.removed(*id), self.wanted.ineligible.contains(id), *id))
     }
 
     /// Learners that could vote now.
@@ -227,7 +240,7 @@ impl Group<'_> {
 
     fn peer(&self, id: u64) -> PeerProgress {
         let known = self.current.peers.get(&id).copied().unwrap_or_default();
-        if id == self.current.me { PeerProgress { active: true, caught_up: true } } else { known }
+        if id == self.current.leader_id { PeerProgress { active: true, caught_up: true } } else { known }
     }
 
     fn ready(&self, id: u64) -> bool {
@@ -236,7 +249,7 @@ impl Group<'_> {
     }
 
     fn may_vote(&self, id: u64) -> bool {
-        self.wanted.members.contains(&id) && !self.removed(id) && !self.wanted.unfit.contains(&id)
+        self.wanted.members.contains(&id) && !self.removed(id) && !self.wanted.ineligible.contains(&id)
     }
 
     fn removed(&self, id: u64) -> bool {
@@ -245,7 +258,7 @@ impl Group<'_> {
 }
 
 /// The largest odd number that is not above `number`; 0 for 0.
-pub(super) fn odd(number: usize) -> usize {
+pub(super) fn round_down_to_odd(number: usize) -> usize {
     number.saturating_sub(usize::from(number.is_multiple_of(2)))
 }
 

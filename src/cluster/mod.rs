@@ -10,13 +10,13 @@
 //! worker that is removed never comes back; voters go from one odd number to another.
 //! Left out: how the topology is stored and agreed on (`replica`), and how documents travel (`server`, `client`).
 
-mod facts;
 mod json;
 pub mod membership;
-pub mod migrations;
+mod messages;
+pub mod overview;
 pub mod planning;
+pub mod slot_migration;
 pub mod slots;
-pub mod status;
 pub mod topology;
-pub mod verifying;
+pub mod verification;
 pub mod view;

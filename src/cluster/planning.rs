@@ -9,11 +9,13 @@
 //! Groups carry moves out by themselves; here nothing is waited for, and a master that was away catches up with what
 //! heartbeats say now. [`plan`] says what would move where, for people who ask first.
 
-use super::facts::{leading, newest};
-use super::migrations::{MigrationFacts, MigrationOrder, MigrationStatus, Phase, SlotSet, Span};
+use super::messages::{latest_config_report, reported_leader};
+use super::slot_migration::{
+    MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
+};
 use super::slots::SlotTable;
-use super::topology::{Rebalance, Topology, TopologyCommand};
-use super::view::WorkerFacts;
+use super::topology::{RebalanceOptions, Topology, TopologyCommand};
+use super::view::WorkerReport;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,11 +59,11 @@ pub struct Plan {
     /// The moves that are under way.
     pub running: Vec<MigrationStatus>,
     /// What groups wait for that get fewer slots than others, because they have fewer voters: `group 3 waits for 2 more members`.
-    pub waits: BTreeMap<u32, String>,
+    pub waiting_groups: BTreeMap<u32, String>,
     /// How many slots each group owns in the end.
-    pub shares: BTreeMap<u32, u16>,
+    pub target_slots: BTreeMap<u32, u16>,
     /// Groups that are in the way, because nothing was heard of a leader.
-    pub silent: Vec<u32>,
+    pub leaderless_groups: Vec<u32>,
 }
 
 /// `POST /internal/rebalance`: slots move until every group has its share. The answer is a [`Plan`].
@@ -97,18 +99,18 @@ pub struct DrainReply {
     /// The group.
     pub group: u32,
     /// The workers that leave, ascending.
-    pub leaves: Vec<u32>,
+    pub leaving: Vec<u32>,
     /// True if nothing is left to do.
     pub done: bool,
     /// True if the group keeps its slots, as far as it was not asked just now.
-    pub stays: bool,
+    pub keeps_slots: bool,
     /// What moves where, for a group.
     pub plan: Plan,
 }
 
 /// Where the slots of `table` should be, and what can move now. Greedy: one slot after the other goes from who has most to who has
 /// least. Slots of groups that are no candidates stay.
-pub fn place(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
+pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
     // A member that is down is counted nevertheless, so that an outage moves nothing twice. But who leaves does not wait for it.
     let drains = candidates.iter().any(|one| one.draining);
     let counts =
@@ -141,7 +143,12 @@ pub fn place(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: b
         (*group, text)
     });
     let waits = waits.collect();
-    Plan { migrations: migrations(table, candidates, &shares), waits, shares, ..Plan::default() }
+    Plan {
+        migrations: migrations(table, candidates, &shares),
+        waiting_groups: waits,
+        target_slots: shares,
+        ..Plan::default()
+    }
 }
 
 /// Who gives what to whom: of those that can now, who has most to spare to who lacks most.
@@ -164,56 +171,57 @@ fn migrations(
         }
         (*giver, *taker) = (*giver - count, *taker + count);
         // The last ones: few runs.
-        let owned = table.of(*from);
+        let owned = table.slots_of(*from);
         let last = owned.iter().skip(usize::from(owned.count()) - count as usize);
-        let slots = SlotSet::of(last.map(|slot| Span { first: slot, last: slot }));
-        table.give(&slots, *to);
+        let slots = SlotSet::from_spans(last.map(|slot| SlotSpan { first: slot, last: slot }));
+        table.assign(&slots, *to);
         migrations.push(PlannedMigration { from: *from, to: *to, slots, keys: 0, bytes: 0 });
     }
 }
 
 /// What was heard of a group in its present incarnation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupFacts {
+pub struct GroupReports {
     /// What its leader says of itself, if it is alive.
-    pub leader: Option<WorkerFacts>,
+    pub leader: Option<WorkerReport>,
     /// What the member had said last that knows the newest configuration, also if nobody of the group is alive now.
-    pub newest: Option<WorkerFacts>,
+    pub latest_config: Option<WorkerReport>,
 }
 
 /// What was heard of each group; one of which nothing was heard is missing. `beats` holds the last facts of each worker,
 /// of this run of the master, and true for those that are alive now.
-pub fn hear<'a>(
+pub fn collect_reports<'a>(
     topology: &Topology,
-    beats: impl IntoIterator<Item = (&'a WorkerFacts, bool)>,
-) -> BTreeMap<u32, GroupFacts> {
-    let mut groups: BTreeMap<u32, Vec<(&WorkerFacts, bool)>> = BTreeMap::new();
+    beats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
+) -> BTreeMap<u32, GroupReports> {
+    let mut groups: BTreeMap<u32, Vec<(&WorkerReport, bool)>> = BTreeMap::new();
     for (facts, alive) in beats.into_iter().filter(|(facts, _)| topology.is_member(facts)) {
         groups.entry(facts.group).or_default().push((facts, alive));
     }
-    let facts = |beats: Vec<(&WorkerFacts, bool)>| {
+    let facts = |beats: Vec<(&WorkerReport, bool)>| {
         let live = || beats.iter().filter(|(_, alive)| *alive).map(|(facts, _)| *facts);
-        let leader = leading(live());
+        let leader = reported_leader(live());
         let leader = live().find(|facts| Some(facts.index) == leader && facts.role == "leader");
-        let newest = newest(beats.iter().map(|(facts, _)| *facts));
-        GroupFacts { leader: leader.cloned(), newest: newest.cloned() }
+        let newest = latest_config_report(beats.iter().map(|(facts, _)| *facts));
+        GroupReports { leader: leader.cloned(), latest_config: newest.cloned() }
     };
     groups.into_iter().map(|(group, beats)| (group, facts(beats))).collect()
 }
 
-fn leader(heard: &BTreeMap<u32, GroupFacts>, group: u32) -> Option<&WorkerFacts> {
+fn leader(heard: &BTreeMap<u32, GroupReports>, group: u32) -> Option<&WorkerReport> {
     heard.get(&group)?.leader.as_ref()
 }
 
 /// What the topology is to be told now.
-pub fn commands(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<TopologyCommand> {
+pub fn next_commands(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
     let mut commands: Vec<TopologyCommand> =
-        topology.migrations.values().filter_map(|order| news(order, heard)).collect();
+        topology.migrations.values().filter_map(|order| migration_update(order, heard)).collect();
     let starts = starts(topology, heard);
     // A group without a leader for a moment may have slots to give or to take.
     let mut groups = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
     let is_over = starts.is_empty() && topology.migrations.is_empty();
-    if topology.asked.is_some() && is_over && groups.all(|group| leader(heard, group).is_some()) {
+    if topology.requested_rebalance.is_some() && is_over && groups.all(|group| leader(heard, group).is_some())
+    {
         commands.push(TopologyCommand::Rebalance(None));
     }
     commands.extend(starts);
@@ -222,30 +230,35 @@ pub fn commands(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<T
 }
 
 /// What became of a migration, if the masters do not know it yet. The target's word that it owns the slots is the last one.
-pub(super) fn news(order: &MigrationOrder, heard: &BTreeMap<u32, GroupFacts>) -> Option<TopologyCommand> {
+pub(super) fn migration_update(
+    order: &MigrationTask,
+    heard: &BTreeMap<u32, GroupReports>,
+) -> Option<TopologyCommand> {
     let (id, source) = (order.id, leader(heard, order.from));
-    let received = leader(heard, order.to).is_some_and(|target| target.received == Some(id));
-    let moving = source.and_then(|source| source.moving.as_ref()).filter(|moving| moving.id == id);
+    let received = leader(heard, order.to).is_some_and(|target| target.last_incoming_migration == Some(id));
+    let moving = source.and_then(|source| source.migration.as_ref()).filter(|moving| moving.id == id);
     let withdrawn = match (moving, source) {
-        (Some(MigrationFacts { phase: Phase::Done, withdrawn, .. }), _) => *withdrawn,
+        (Some(MigrationProgress { phase: MigrationPhase::Done, aborted: withdrawn, .. }), _) => *withdrawn,
         // Once the source says nothing of the migration, what it owns says how it ended.
-        (None, Some(source)) if source.migrations_done >= id => order.slots.minus(&source.slots).is_empty(),
+        (None, Some(source)) if source.last_outgoing_migration >= id => {
+            order.slots.difference(&source.slots).is_empty()
+        }
         _ => {
-            let given = moving.is_some_and(|moving| moving.phase == Phase::Release);
+            let given = moving.is_some_and(|moving| moving.phase == MigrationPhase::Cleanup);
             let is_news = (received || given) && !order.switched;
             return is_news.then_some(TopologyCommand::MigrationSwitched { id });
         }
     };
-    Some(TopologyCommand::MigrationDone { id, withdrawn: withdrawn && !received })
+    Some(TopologyCommand::MigrationDone { id, aborted: withdrawn && !received })
 }
 
 /// Moves that begin now, each between two groups that are in none and know their slots.
-fn starts(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<TopologyCommand> {
+fn starts(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
     let mut taken = BTreeSet::new();
     let mut starts = Vec::new();
     for PlannedMigration { from, to, slots, .. } in placement(topology, heard).migrations {
-        let knows = |group| leader(heard, group).is_some_and(|leader| !leader.awaits);
-        let owns = leader(heard, from).is_some_and(|leader| slots.minus(&leader.slots).is_empty());
+        let knows = |group| leader(heard, group).is_some_and(|leader| !leader.awaiting_slots);
+        let owns = leader(heard, from).is_some_and(|leader| slots.difference(&leader.slots).is_empty());
         if owns && knows(from) && knows(to) && !taken.contains(&from) && !taken.contains(&to) {
             taken.extend([from, to]);
             starts.push(TopologyCommand::StartMigration { from, to, slots });
@@ -256,10 +269,10 @@ fn starts(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<Topolog
 
 /// Where the slots should be once the migrations under way are done, and what could begin beside them: nothing, unless
 /// rebalancing is on or was asked for, or a group is draining.
-pub fn placement(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Plan {
-    let accept = topology.asked.is_some_and(|asked| asked.accept_fewer_copies);
-    let mut plan = place(&table(topology), &candidates(topology, heard), accept);
-    let moves_all = topology.settings.rebalance || topology.asked.is_some();
+pub fn placement(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Plan {
+    let accept = topology.requested_rebalance.is_some_and(|asked| asked.accept_fewer_copies);
+    let mut plan = balance_slots(&table(topology), &candidates(topology, heard), accept);
+    let moves_all = topology.settings.rebalance || topology.requested_rebalance.is_some();
     plan.migrations.retain(|planned| moves_all || topology.group(planned.from).draining);
     plan
 }
@@ -268,18 +281,19 @@ pub fn placement(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Plan
 fn table(topology: &Topology) -> SlotTable {
     let mut table = topology.slots.clone();
     for order in topology.migrations.values().filter(|order| !order.cancelled) {
-        table.give(&order.slots, order.to);
+        table.assign(&order.slots, order.to);
     }
     table
 }
 
 /// The groups that are not dissolved.
-fn candidates(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<Candidate> {
+fn candidates(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<Candidate> {
     let ids = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
-    let at_rest = |leader: &WorkerFacts| leader.moving.as_ref().is_none_or(|it| it.phase == Phase::Done);
+    let at_rest =
+        |leader: &WorkerReport| leader.migration.as_ref().is_none_or(|it| it.phase == MigrationPhase::Done);
     let candidate = |group| Candidate {
         group,
-        voters: heard.get(&group).and_then(|facts| Some(facts.newest.as_ref()?.voters.len())),
+        voters: heard.get(&group).and_then(|facts| Some(facts.latest_config.as_ref()?.voters.len())),
         members: topology.members(group).count(),
         ready: leader(heard, group).is_some_and(at_rest),
         busy: topology.migration_of(group).is_some(),
@@ -289,10 +303,10 @@ fn candidates(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<Can
 }
 
 /// The members of groups that are drained: nothing is left to give, and their leader says the same, or all are dead.
-fn leavers(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> impl Iterator<Item = u32> {
+fn leavers(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> impl Iterator<Item = u32> {
     let is_empty = |group: u32| topology.slots.count(group) == 0 && topology.migration_of(group).is_none();
     let agrees = |group: u32| match leader(heard, group) {
-        Some(leader) => leader.slots.is_empty() && leader.holds_copy(),
+        Some(leader) => leader.slots.is_empty() && leader.has_replica(),
         None => topology.members(group).all(|index| topology.workers[&index].dead),
     };
     let drained = move |group: &u32| topology.group(*group).draining && is_empty(*group) && agrees(*group);
@@ -300,31 +314,35 @@ fn leavers(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> impl Itera
 }
 
 /// The moves that are not finished, with what their sources say of them.
-pub fn under_way(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Vec<MigrationStatus> {
-    let status = |order: &MigrationOrder| {
-        let facts = leader(heard, order.from).and_then(|leader| leader.moving.clone());
-        MigrationStatus { order: order.clone(), facts: facts.filter(|facts| facts.id == order.id) }
+pub fn active_migrations(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<MigrationStatus> {
+    let status = |order: &MigrationTask| {
+        let facts = leader(heard, order.from).and_then(|leader| leader.migration.clone());
+        MigrationStatus { task: order.clone(), progress: facts.filter(|facts| facts.id == order.id) }
     };
     topology.migrations.values().map(status).collect()
 }
 
 /// What a rebalance would move where; the topology says which groups drain.
-pub fn plan(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>, rebalance: Option<Rebalance>) -> Plan {
+pub fn plan(
+    topology: &Topology,
+    heard: &BTreeMap<u32, GroupReports>,
+    rebalance: Option<RebalanceOptions>,
+) -> Plan {
     let mut candidates = candidates(topology, heard);
     candidates.iter_mut().for_each(|candidate| candidate.busy = false);
-    let accept = rebalance.or(topology.asked).is_some_and(|asked| asked.accept_fewer_copies);
-    let mut plan = place(&table(topology), &candidates, accept);
+    let accept = rebalance.or(topology.requested_rebalance).is_some_and(|asked| asked.accept_fewer_copies);
+    let mut plan = balance_slots(&table(topology), &candidates, accept);
     plan.migrations.retain(|planned| rebalance.is_some() || topology.group(planned.from).draining);
     for PlannedMigration { from, slots, keys, bytes, .. } in &mut plan.migrations {
-        let facts = heard.get(from).and_then(|facts| facts.leader.as_ref().or(facts.newest.as_ref()));
+        let facts = heard.get(from).and_then(|facts| facts.leader.as_ref().or(facts.latest_config.as_ref()));
         let owned = topology.slots.count(*from).max(slots.count());
         let part = f64::from(slots.count()) / f64::from(owned);
         [*keys, *bytes] =
             facts.map_or([0; 2], |facts| [facts.keys, facts.bytes]).map(|all| (all as f64 * part) as u64);
     }
-    plan.running = under_way(topology, heard);
+    plan.running = active_migrations(topology, heard);
     let groups = candidates.iter().map(|candidate| candidate.group);
-    plan.silent = groups.filter(|group| leader(heard, *group).is_none()).collect();
+    plan.leaderless_groups = groups.filter(|group| leader(heard, *group).is_none()).collect();
     plan
 }
 

@@ -1,18 +1,18 @@
 //! Slots: CRC-16/XMODEM of the key modulo 16384, of the `{tag}` if the key has one. It is the function of the
 //! Redis Cluster specification ("Key distribution model", "Hash tags"), so that its clients can route here.
 
-use super::migrations::{SlotSet, Span};
+use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
 
 /// The number of slots of a cluster.
-pub const SLOTS: u16 = 16384;
+pub const SLOT_COUNT: u16 = 16384;
 
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 /// The slot of `key`, in `0..SLOTS`.
 pub fn slot(key: &[u8]) -> u16 {
-    CRC.checksum(tag(key)) % SLOTS
+    CRC.checksum(tag(key)) % SLOT_COUNT
 }
 
 /// The bytes that decide the slot: what stands between the first `{` and the first `}` after it, if that is not
@@ -49,15 +49,15 @@ pub struct SlotTable {
 
 impl SlotTable {
     /// A table in which `group` owns every slot.
-    pub fn whole(group: u32) -> SlotTable {
-        SlotTable { ranges: vec![SlotRange { first: 0, last: SLOTS - 1, group }] }
+    pub fn with_single_owner(group: u32) -> SlotTable {
+        SlotTable { ranges: vec![SlotRange { first: 0, last: SLOT_COUNT - 1, group }] }
     }
 
     /// A table of these ranges. Errors say which of them overlap or are out of range.
     pub fn from_ranges(mut ranges: Vec<SlotRange>) -> Result<SlotTable, String> {
         ranges.sort_by_key(|range| range.first);
         let table = SlotTable { ranges };
-        table.check().map(|()| table)
+        table.validate().map(|()| table)
     }
 
     /// The owner of `slot`.
@@ -67,28 +67,28 @@ impl SlotTable {
     }
 
     /// The slots that `group` owns.
-    pub fn of(&self, group: u32) -> SlotSet {
+    pub fn slots_of(&self, group: u32) -> SlotSet {
         let own = self.ranges.iter().filter(|range| range.group == group);
-        SlotSet::of(own.map(|range| Span { first: range.first, last: range.last }))
+        SlotSet::from_spans(own.map(|range| SlotSpan { first: range.first, last: range.last }))
     }
 
     /// The slots that have an owner.
-    pub fn owned(&self) -> SlotSet {
-        SlotSet::of(self.ranges.iter().map(|range| Span { first: range.first, last: range.last }))
+    pub fn assigned_slots(&self) -> SlotSet {
+        SlotSet::from_spans(self.ranges.iter().map(|range| SlotSpan { first: range.first, last: range.last }))
     }
 
     /// Gives `slots` to `group`, whoever owned them, and nobody else anything.
-    pub fn give(&mut self, slots: &SlotSet, group: u32) {
+    pub fn assign(&mut self, slots: &SlotSet, group: u32) {
         self.change(slots, Some(group));
     }
 
     /// Leaves `slots` without an owner.
-    pub fn take(&mut self, slots: &SlotSet) {
+    pub fn unassign(&mut self, slots: &SlotSet) {
         self.change(slots, None);
     }
 
     fn change(&mut self, slots: &SlotSet, owner: Option<u32>) {
-        let mut owners = vec![None; usize::from(SLOTS)];
+        let mut owners = vec![None; usize::from(SLOT_COUNT)];
         let before = self.ranges.iter().map(|range| (range.first, range.last, Some(range.group)));
         for (first, last, owner) in
             before.chain(slots.spans().iter().map(|span| (span.first, span.last, owner)))
@@ -111,12 +111,12 @@ impl SlotTable {
 
     /// How many slots `group` owns.
     pub fn count(&self, group: u32) -> u16 {
-        self.of(group).count()
+        self.slots_of(group).count()
     }
 
     /// Proves that no slot has two owners and that the ranges are well formed; says what is wrong otherwise.
-    pub fn check(&self) -> Result<(), String> {
-        let is_range = |range: &SlotRange| range.first <= range.last && range.last < SLOTS;
+    pub fn validate(&self) -> Result<(), String> {
+        let is_range = |range: &SlotRange| range.first <= range.last && range.last < SLOT_COUNT;
         let is_apart = |pair: &[SlotRange]| pair[0].last < pair[1].first;
         match self.ranges.iter().all(is_range) && self.ranges.windows(2).all(is_apart) {
             true => Ok(()),
@@ -154,38 +154,38 @@ mod tests {
     proptest! {
         #[test]
         fn slots_change_hands_and_nothing_else_does(
-            gifts in prop::collection::vec((prop::collection::vec((0..SLOTS, 0..3000u16), 1..4), 0..5u32), 1..8),
+            gifts in prop::collection::vec((prop::collection::vec((0..SLOT_COUNT, 0..3000u16), 1..4), 0..5u32), 1..8),
         ) {
-            let mut table = SlotTable::whole(0);
-            let mut owners = vec![Some(0u32); usize::from(SLOTS)];
+            let mut table = SlotTable::with_single_owner(0);
+            let mut owners = vec![Some(0u32); usize::from(SLOT_COUNT)];
             for (spans, group) in gifts {
-                let set = SlotSet::of(spans.iter().map(|(first, more)| {
-                    Span { first: *first, last: (first + more).min(SLOTS - 1) }
+                let set = SlotSet::from_spans(spans.iter().map(|(first, more)| {
+                    SlotSpan { first: *first, last: (first + more).min(SLOT_COUNT - 1) }
                 }));
                 let takes = group == 4;
-                if takes { table.take(&set) } else { table.give(&set, group) }
+                if takes { table.unassign(&set) } else { table.assign(&set, group) }
                 set.iter().for_each(|slot| owners[usize::from(slot)] = (!takes).then_some(group));
-                prop_assert_eq!(table.check(), Ok(()));
+                prop_assert_eq!(table.validate(), Ok(()));
             }
-            for slot in 0..SLOTS {
+            for slot in 0..SLOT_COUNT {
                 prop_assert_eq!(table.owner(slot), owners[usize::from(slot)]);
             }
             prop_assert!(table.ranges().windows(2).all(|pair| {
                 pair[0].group != pair[1].group || pair[0].last + 1 != pair[1].first
             }), "neighbours are joined");
             for group in 0..4 {
-                prop_assert_eq!(table.of(group).count(), table.count(group));
+                prop_assert_eq!(table.slots_of(group).count(), table.count(group));
             }
         }
     }
 
     #[test]
     fn a_table_knows_owners_and_checks_itself() {
-        let table = SlotTable::whole(3);
+        let table = SlotTable::with_single_owner(3);
         assert_eq!(table.owner(0), Some(3));
         assert_eq!(table.owner(16383), Some(3));
-        assert_eq!(table.count(3), SLOTS);
-        assert_eq!(table.check(), Ok(()));
+        assert_eq!(table.count(3), SLOT_COUNT);
+        assert_eq!(table.validate(), Ok(()));
         assert_eq!(SlotTable::default().owner(5), None);
         let overlapping = SlotTable {
             ranges: vec![
@@ -193,7 +193,7 @@ mod tests {
                 SlotRange { first: 9, last: 12, group: 1 },
             ],
         };
-        assert!(overlapping.check().is_err());
+        assert!(overlapping.validate().is_err());
         let gap = SlotTable {
             ranges: vec![
                 SlotRange { first: 0, last: 3, group: 0 },
@@ -202,6 +202,6 @@ mod tests {
         };
         assert_eq!(gap.owner(4), None);
         assert_eq!(gap.owner(9), Some(1));
-        assert_eq!(gap.check(), Ok(()));
+        assert_eq!(gap.validate(), Ok(()));
     }
 }

@@ -1,12 +1,12 @@
 //! Documents that nodes and clients exchange as JSON: what the cluster looks like, and the others of this room under
 //! one name. Unknown fields are ignored, so that a newer node can add some.
 
-pub use super::facts::*;
 pub use super::json::*;
-use super::migrations::{MigrationOrder, SlotSet};
+pub use super::messages::*;
+pub use super::overview::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerStatus};
 pub use super::planning::{DrainReply, DrainRequest, Plan, PlannedMigration, RebalanceRequest};
+use super::slot_migration::{MigrationTask, SlotSet};
 use super::slots::{SlotTable, slot};
-pub use super::status::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -40,9 +40,9 @@ pub struct ClusterView {
     /// Slot ranges and the group that owns them.
     pub slots: SlotTable,
     /// Moves under way, by ascending id.
-    pub migrations: Vec<MigrationOrder>,
+    pub migrations: Vec<MigrationTask>,
     /// The id that the next migration gets.
-    pub next_migration: u64,
+    pub next_migration_id: u64,
     /// Bytes a second that the copy of a migration may take; none: half of the time that it could.
     pub move_rate: Option<u64>,
 }
@@ -63,7 +63,7 @@ pub struct GroupView {
     /// Former members, by ascending index: they never come back.
     pub removed: Vec<u32>,
     /// Where those of them are who were drained: until the group has let go of one, others ask it for what they lack.
-    pub former: Vec<MemberView>,
+    pub drained: Vec<MemberView>,
     /// True if its slots are to go to other groups, and then its members.
     pub draining: bool,
 }
@@ -78,7 +78,7 @@ pub struct MemberView {
     /// True for a voter, false for a learner or a member of which this is not known.
     pub voter: bool,
     /// False for a member that has been dead for too long to vote.
-    pub fit: bool,
+    pub vote_eligible: bool,
     /// Its data folder on its own machine.
     pub data: String,
 }
@@ -100,7 +100,7 @@ pub struct BackupView {
 
 impl ClusterView {
     /// What makes one view newer than another: the masters' incarnation, then the epoch.
-    pub fn rank(&self) -> (u64, u64) {
+    pub fn version(&self) -> (u64, u64) {
         (self.incarnation.max(1), self.epoch)
     }
 
@@ -121,7 +121,7 @@ impl ClusterView {
 
     /// True if `group` went on without its member `index`, whose folder is of `incarnation`: what that one holds and
     /// acknowledges counts no more.
-    pub fn left_behind(&self, group: u32, index: u32, incarnation: u64) -> bool {
+    pub fn is_fenced(&self, group: u32, index: u32, incarnation: u64) -> bool {
         let goes_on = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
         self.group(group).is_some_and(goes_on)
     }
@@ -135,17 +135,17 @@ impl ClusterView {
 
     /// Fills in what only heartbeats tell: who leads each group and who votes. `facts` are those of workers that are
     /// alive. What they do not tell stays as it is.
-    pub fn overlay(&mut self, facts: &[&WorkerFacts]) {
+    pub fn apply_reports(&mut self, facts: &[&WorkerReport]) {
         for group in &mut self.groups {
             let (id, incarnation) = (group.group, group.incarnation);
             let members: Vec<u32> = group.members.iter().map(|member| member.index).collect();
             let member =
-                |facts: &WorkerFacts| facts.belongs(id, incarnation) && members.contains(&facts.index);
+                |facts: &WorkerReport| facts.belongs_to(id, incarnation) && members.contains(&facts.index);
             let own = || facts.iter().copied().filter(|facts| member(facts));
-            if let Some(leader) = leading(own()) {
+            if let Some(leader) = reported_leader(own()) {
                 group.set_leader(leader);
             }
-            if let Some(newest) = newest(own()) {
+            if let Some(newest) = latest_config_report(own()) {
                 for member in &mut group.members {
                     member.voter = newest.voters.contains(&member.index);
                 }
@@ -191,10 +191,10 @@ impl GroupView {
     }
 
     /// The member to send requests to: the leader, else the first voter, else the first that is fit, or any.
-    pub fn target(&self) -> Option<&MemberView> {
+    pub fn preferred_member(&self) -> Option<&MemberView> {
         let leader = self.leader.and_then(|index| self.member(index));
         let voter = || self.members.iter().find(|member| member.voter);
-        let fit = || self.members.iter().find(|member| member.fit);
+        let fit = || self.members.iter().find(|member| member.vote_eligible);
         leader.or_else(voter).or_else(fit).or_else(|| self.members.first())
     }
 }
@@ -208,7 +208,7 @@ mod tests {
             index: *index,
             address: format!("w{index}:1"),
             voter: false,
-            fit: true,
+            vote_eligible: true,
             data: String::new(),
         };
         GroupView::new(group, None, members.iter().map(member).collect())
@@ -219,7 +219,7 @@ mod tests {
         let mut view =
             ClusterView { groups: vec![group(0, &[0, 1, 2]), group(3, &[3, 4])], ..ClusterView::default() };
         view.groups[1].incarnation = 2;
-        let facts = |index: u32, group: u32, role: &str, term| WorkerFacts {
+        let facts = |index: u32, group: u32, role: &str, term| WorkerReport {
             index,
             group,
             role: role.into(),
@@ -227,20 +227,20 @@ mod tests {
             applied: term,
             leader: Some(1),
             voters: vec![0, 1],
-            ..WorkerFacts::default()
+            ..WorkerReport::default()
         };
         let before = view.clone();
         // Of group 3 only a former incarnation is heard of, and of group 0 a worker that is no member leads.
-        view.overlay(&[&facts(3, 3, "leader", 9), &facts(9, 0, "leader", 9)]);
+        view.apply_reports(&[&facts(3, 3, "leader", 9), &facts(9, 0, "leader", 9)]);
         assert!(view.groups[0].members.iter().all(|member| !member.voter));
         assert_eq!(view.leaders(), BTreeMap::new());
         assert_eq!(view.groups[1], before.groups[1]);
-        view.overlay(&[&facts(0, 0, "leader", 4), &facts(2, 0, "follower", 5)]);
+        view.apply_reports(&[&facts(0, 0, "leader", 4), &facts(2, 0, "follower", 5)]);
         assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "the newer term counts");
         let voters: Vec<bool> = view.groups[0].members.iter().map(|member| member.voter).collect();
         assert_eq!(voters, [true, true, false]);
-        assert_eq!(view.groups[0].target().unwrap().index, 1);
-        view.overlay(&[]);
+        assert_eq!(view.groups[0].preferred_member().unwrap().index, 1);
+        view.apply_reports(&[]);
         assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "silence changes nothing");
         assert!(!view.set_leaders(&BTreeMap::from([(0, 1), (3, 9), (7, 7)])));
         assert!(view.set_leaders(&BTreeMap::from([(0, 2), (3, 4)])));
@@ -250,9 +250,9 @@ mod tests {
     #[test]
     fn there_is_always_a_member_to_ask() {
         let mut group = group(0, &[0, 1, 2]);
-        let target = |group: &GroupView| group.target().map(|member| member.index);
+        let target = |group: &GroupView| group.preferred_member().map(|member| member.index);
         assert_eq!(target(&group), Some(0));
-        group.members[0].fit = false;
+        group.members[0].vote_eligible = false;
         assert_eq!(target(&group), Some(1));
         group.members[2].voter = true;
         assert_eq!(target(&group), Some(2));

@@ -3,7 +3,7 @@
 //! last member is [`INDEX`]: an archive without it is not whole.
 
 use super::text;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::server::MOST_BYTES;
 use crate::server::params::{UNKNOWN, decode};
 use serde::Serialize;
@@ -29,15 +29,15 @@ const ENCODING: &str = "SCHILY.xattr.user.encoding";
 
 /// What an archive says of a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ArchiveMember {
+pub struct ArchiveEntry {
     /// The key.
     pub key: Vec<u8>,
     /// The content type, and in a second line the content encoding; empty if there is none.
     pub content_type: String,
     /// When it was written, in seconds since 1970.
-    pub modified: u64,
+    pub modified_secs: u64,
     /// When it expires, in milliseconds since 1970.
-    pub expires: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     /// Bytes of the value.
     pub size: u64,
 }
@@ -53,11 +53,11 @@ pub struct ArchiveIndex {
     pub crc32: u32,
 }
 
-impl ArchiveMember {
+impl ArchiveEntry {
     /// A checksum of all that matters; `value` is the CRC-32 of the value.
     fn check(&self, value: u32) -> String {
         let mut sum = crc32fast::Hasher::new();
-        let expires = self.expires.unwrap_or_default().to_le_bytes();
+        let expires = self.expires_at_ms.unwrap_or_default().to_le_bytes();
         [&self.key, self.content_type.as_bytes(), &expires, &value.to_le_bytes()]
             .iter()
             .for_each(|part| sum.update(part));
@@ -122,11 +122,11 @@ impl<W: Write> ArchiveWriter<W> {
 
     /// Begins a member, whose value has the CRC-32 `checksum`. All its bytes are written, then comes
     /// [`ArchiveWriter::end`].
-    pub fn begin(&mut self, member: &ArchiveMember, checksum: u32) -> io::Result<()> {
+    pub fn begin_entry(&mut self, member: &ArchiveEntry, checksum: u32) -> io::Result<()> {
         let name = file_name(&member.key);
         let (content_type, encoding) =
             member.content_type.split_once('\n').unwrap_or((&member.content_type, ""));
-        let expires = member.expires.map(|at| at.to_string()).unwrap_or_default();
+        let expires = member.expires_at_ms.map(|at| at.to_string()).unwrap_or_default();
         let key = if name.contains("%~") { encode(&member.key) } else { String::new() };
         let path = if name.len() > SHORT { &name } else { "" };
         let check = member.check(checksum);
@@ -142,7 +142,7 @@ impl<W: Write> ArchiveWriter<W> {
         let mut pax = Builder::new(Vec::new());
         pax.append_pax_extensions(said.map(|(name, text)| (*name, text.as_bytes())))?;
         self.write_all(pax.get_ref())?;
-        self.head(&name, member.size, member.modified)
+        self.head(&name, member.size, member.modified_secs)
     }
 
     fn head(&mut self, name: &str, size: u64, modified: u64) -> io::Result<()> {
@@ -159,7 +159,7 @@ impl<W: Write> ArchiveWriter<W> {
     }
 
     /// Ends a member of `size` bytes.
-    pub fn end(&mut self, size: u64) -> io::Result<()> {
+    pub fn end_entry(&mut self, size: u64) -> io::Result<()> {
         self.index.keys += 1;
         self.index.bytes += size;
         // Members are as long as whole blocks.
@@ -177,10 +177,10 @@ impl<W: Write> ArchiveWriter<W> {
 /// what it read, and answers whether that is right by [`MemberReader`]. `length` is the size of the archive, if it is known.
 ///
 /// Errors: `Damaged` if the archive is cut, changed, or none of ours; those of `take`.
-pub fn read(
+pub fn read_entries(
     reader: impl Read,
     length: Option<u64>,
-    mut take: impl FnMut(&ArchiveMember, &mut MemberReader<'_>) -> Result<()>,
+    mut take: impl FnMut(&ArchiveEntry, &mut EntryReader<'_>) -> Result<()>,
 ) -> Result<ArchiveIndex> {
     let broken = |error: io::Error| damaged(&format!("it breaks off, or is no tar: {error}"));
     let (sum, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
@@ -205,7 +205,7 @@ pub fn read(
         }
         // This value, and the headers of the next member.
         allowance.set(size + MAX_HEADER_BYTES);
-        let (mut member, mut check) = (ArchiveMember { size, ..ArchiveMember::default() }, String::new());
+        let (mut member, mut check) = (ArchiveEntry { size, ..ArchiveEntry::default() }, String::new());
         let wrong = || damaged(&format!("what it says of {name} is not readable"));
         let (mut key, mut encoding) = (String::from_utf8_lossy(&path).into_owned(), String::new());
         for record in entry.pax_extensions().map_err(broken)?.into_iter().flatten() {
@@ -217,7 +217,7 @@ pub fn read(
                 name if name == TYPE.as_bytes() => member.content_type = text,
                 name if name == ENCODING.as_bytes() => encoding = format!("\n{text}"),
                 name if name == EXPIRES.as_bytes() => {
-                    member.expires = Some(text.parse().map_err(|_| wrong())?)
+                    member.expires_at_ms = Some(text.parse().map_err(|_| wrong())?)
                 }
                 _ => {}
             }
@@ -227,7 +227,8 @@ pub fn read(
         }
         member.key = decode(key.as_bytes()).map_err(|_| wrong())?;
         member.content_type += &encoding;
-        let mut value = MemberReader { reader: &mut entry, sum: crc32fast::Hasher::new(), check, name, size };
+        let mut value =
+            EntryReader { reader: &mut entry, sum: crc32fast::Hasher::new(), verify: check, name, size };
         take(&member, &mut value)?;
         found = ArchiveIndex { keys: found.keys + 1, bytes: found.bytes + size, ..found };
     }
@@ -238,29 +239,29 @@ pub fn read(
 }
 
 /// The value of a member.
-pub struct MemberReader<'a> {
+pub struct EntryReader<'a> {
     reader: &'a mut dyn Read,
     sum: crc32fast::Hasher,
-    check: String,
+    verify: String,
     name: String,
     /// How many bytes are left.
     size: u64,
 }
 
-impl MemberReader<'_> {
+impl EntryReader<'_> {
     /// Errors: `Damaged` unless all was read, and is what was written with `member`.
-    pub fn check(&self, member: &ArchiveMember) -> Result<()> {
+    pub fn verify(&self, member: &ArchiveEntry) -> Result<()> {
         if self.size > 0 {
             return Err(damaged(&format!("it breaks off within {}", self.name)));
         }
-        match member.check(self.sum.clone().finalize()) == self.check {
+        match member.check(self.sum.clone().finalize()) == self.verify {
             true => Ok(()),
             false => Err(damaged(&format!("{} does not match its checksum", self.name))),
         }
     }
 }
 
-impl Read for MemberReader<'_> {
+impl Read for EntryReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.reader.read(buffer)?;
         self.sum.update(&buffer[..count]);
@@ -270,11 +271,11 @@ impl Read for MemberReader<'_> {
 }
 
 fn damaged(why: &str) -> Error {
-    Error::new(Kind::Damaged, format!("the archive is not whole: {why}"))
+    Error::new(ErrorCode::Corrupt, format!("the archive is not whole: {why}"))
 }
 
 /// The content type of a member, as a put takes it.
-pub fn content_type(member: &ArchiveMember) -> String {
+pub fn content_type(member: &ArchiveEntry) -> String {
     match member.content_type.strip_prefix('\n') {
         None if !member.content_type.is_empty() => member.content_type.clone(),
         encoding => format!("{UNKNOWN}{}", encoding.map(|it| format!("\n{it}")).unwrap_or_default()),
@@ -321,29 +322,29 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn archive(members: &[(ArchiveMember, Vec<u8>)]) -> Vec<u8> {
+    fn archive(members: &[(ArchiveEntry, Vec<u8>)]) -> Vec<u8> {
         let mut archive = ArchiveWriter::new(Vec::new());
         for (member, value) in members {
-            archive.begin(member, crc32fast::hash(value)).unwrap();
+            archive.begin_entry(member, crc32fast::hash(value)).unwrap();
             archive.write_all(value).unwrap();
-            archive.end(member.size).unwrap();
+            archive.end_entry(member.size).unwrap();
         }
         archive.finish(0).unwrap()
     }
 
-    fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveMember, Vec<u8>)>> {
+    fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveEntry, Vec<u8>)>> {
         let mut members = Vec::new();
-        read(archive, None, |member, value| {
+        read_entries(archive, None, |member, value| {
             let mut bytes = Vec::new();
             value.read_to_end(&mut bytes).map_err(|error| damaged(&error.to_string()))?;
-            value.check(member)?;
+            value.verify(member)?;
             members.push((member.clone(), bytes));
             Ok(())
         })?;
         Ok(members)
     }
 
-    fn some() -> Vec<(ArchiveMember, Vec<u8>)> {
+    fn some() -> Vec<(ArchiveEntry, Vec<u8>)> {
         let long = [b"long/".repeat(700), vec![0xff]].concat();
         [&b"A"[..], b"user/1 %", b"..", b"\xff\xdb\x01\n", &long, "é".repeat(90).as_bytes()]
             .iter()
@@ -353,7 +354,16 @@ mod tests {
                 let content_type = ["", "a/b", "a/b\ngzip", "\ngzip"][number % 4].to_owned();
                 let expires = (number % 2 == 0).then_some(1 << 40);
                 let size = value.len() as u64;
-                (ArchiveMember { key: key.to_vec(), content_type, expires, size, modified: 0 }, value)
+                (
+                    ArchiveEntry {
+                        key: key.to_vec(),
+                        content_type,
+                        expires_at_ms: expires,
+                        size,
+                        modified_secs: 0,
+                    },
+                    value,
+                )
             })
             .collect()
     }
@@ -384,7 +394,7 @@ mod tests {
         let whole = archive(&some());
 
         for length in (0..whole.len()).step_by(97) {
-            assert_eq!(read_all(&whole[..length]).unwrap_err().kind(), Kind::Damaged, "{length}");
+            assert_eq!(read_all(&whole[..length]).unwrap_err().code(), ErrorCode::Corrupt, "{length}");
         }
     }
 
@@ -394,7 +404,7 @@ mod tests {
         for bit in (0..8 * whole.len()).step_by(13) {
             let mut rotten = whole.clone();
             rotten[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(read_all(&rotten).unwrap_err().kind(), Kind::Damaged, "bit {bit}");
+            assert_eq!(read_all(&rotten).unwrap_err().code(), ErrorCode::Corrupt, "bit {bit}");
         }
     }
 

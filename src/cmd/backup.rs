@@ -1,18 +1,18 @@
 //! `catstore backup FILE`: all keys as an archive, while everybody reads and writes; each group as of one moment. `catstore restore FILE`
 //! puts them into any cluster.
 
-use super::archive::{self, ArchiveIndex, ArchiveMember, ArchiveWriter, MemberReader};
-use super::options::{ClientArgs, bytes};
+use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader};
+use super::options::{ClientArgs, arg_bytes};
 use super::{get, output, progress, signals, text};
-use crate::client::{Client, MAX_KEY, PutOptions};
-use crate::cluster::migrations::SlotSet;
+use crate::client::{Client, MAX_KEY_LEN, PutOptions};
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::slot;
 use crate::cluster::view::BackupView;
-use crate::error::{Advice, Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::server::backup::{BackupRow, before_keys, before_parts, read_chunk};
 use crate::server::database_prefix;
 use crate::server::params::LONGEST_TTL;
-use crate::system::{at_once_while, yield_to_others};
+use crate::system::{lower_thread_priority, parallel_map_while};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
@@ -95,7 +95,7 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let Some(path) = self.file.as_deref().filter(|path| *path != "-") else {
             if output::is_terminal() {
-                return Err(Error::new(Kind::Usage, "an archive is nothing for a terminal")
+                return Err(Error::new(ErrorCode::Usage, "an archive is nothing for a terminal")
                     .hint("name a file, or pipe it on"));
             }
             let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(unwritable("standard output"))?;
@@ -107,8 +107,8 @@ impl Args {
             _ => Ok(target),
         });
         let target = target.map_err(unwritable(&name))?;
-        let (file, beside) = get::beside(&target, 0o600).map_err(unwritable(&name))?;
-        signals::remove_when_ended(&beside)?;
+        let (file, beside) = get::create_sibling_temp_file(&target, 0o600).map_err(unwritable(&name))?;
+        signals::remove_on_signal(&beside)?;
         let file = self.write(file, true, &name)?;
         file.sync_all().map_err(unwritable(&name))?;
         beside.persist(&target).map_err(|error| unwritable(&name)(error.error))?;
@@ -118,8 +118,8 @@ impl Args {
 
     /// Writes all groups to `file`. What came of one whose leader went away is taken back, if the file `is_ours`.
     fn write(&self, file: File, is_ours: bool, name: &str) -> Result<File> {
-        let client = self.client.client()?;
-        yield_to_others();
+        let client = self.client.connect()?;
+        lower_thread_priority();
         let file = PacedFile { file, since: Instant::now() };
         let (mut archive, mut breaks) = (ArchiveWriter::new(BufWriter::with_capacity(1 << 20, file)), 0);
         let mut missing = SlotSet::all();
@@ -133,10 +133,11 @@ impl Args {
                 0
             };
             match self.write_group(&client, &mut archive, &missing, name) {
-                Ok(slots) => missing = missing.minus(&slots),
+                Ok(slots) => missing = missing.difference(&slots),
                 Err(error) => {
                     let is_undone = archive.index == before || is_ours;
-                    let may_pass = error.kind().advice() != Advice::Never || error.kind() == Kind::NotFound;
+                    let may_pass = error.code().retry_advice() != RetryAdvice::Never
+                        || error.code() == ErrorCode::NotFound;
                     breaks += 1;
                     if !is_undone || !may_pass || breaks > BREAKS {
                         return Err(error);
@@ -157,7 +158,11 @@ impl Args {
         let ArchiveIndex { keys, bytes, .. } = archive.index;
         let file = archive.finish(now_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.file));
         let file = file.map_err(unwritable(name))?;
-        output::remark(format!("{name}: {}, {}", text::plural(keys, "key"), text::bytes(bytes)));
+        output::eprint_if_terminal(format!(
+            "{name}: {}, {}",
+            text::pluralize(keys, "key"),
+            text::format_bytes(bytes)
+        ));
         Ok(file)
     }
 
@@ -169,17 +174,17 @@ impl Args {
         missing: &SlotSet,
         name: &str,
     ) -> Result<SlotSet> {
-        let (prefix, view) = (bytes(&self.prefix), client.view());
+        let (prefix, view) = (arg_bytes(&self.prefix), client.cached_view());
         let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
-        let group = owner.ok_or_else(|| Error::new(Kind::NoWorker, "no worker stores keys yet"))?;
+        let group = owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "no worker stores keys yet"))?;
         let (backup, now) = (client.begin_backup(group)?, now_ms());
 
         let mut rows = BackupRows { client, backup: &backup, rows: VecDeque::new(), next: None };
-        let slots = missing.minus(&missing.minus(&backup.slots));
+        let slots = missing.difference(&missing.difference(&backup.slots));
         if slots.is_empty() {
-            return Err(Error::new(Kind::Moved, "slots changed hands").hint("try again in a moment"));
+            return Err(Error::new(ErrorCode::Moved, "slots changed hands").hint("try again in a moment"));
         }
-        let bar = progress::bar(&format!("group {group}"), backup.bytes);
+        let bar = progress::bytes_bar(&format!("group {group}"), backup.bytes);
 
         let mut long = BTreeMap::new();
         // A prefix holds in each database of the Redis protocol; without one a single pass finds all keys.
@@ -198,27 +203,27 @@ impl Args {
                     continue;
                 }
                 let (size, modified) = (meta.size, meta.modified / 1000);
-                let member = ArchiveMember {
+                let member = ArchiveEntry {
                     key,
                     content_type: meta.content_type.clone(),
-                    modified,
+                    modified_secs: modified,
                     // The group's clock need not be the time of day.
-                    expires: meta.expires.map(|at| now + (at - backup.clock)),
+                    expires_at_ms: meta.expires.map(|at| now + (at - backup.clock)),
                     size,
                 };
-                if let Some(parts) = meta.parts {
+                if let Some(parts) = meta.chunks {
                     long.insert((slot, parts.upload), (member, meta.checksum));
                     continue;
                 }
-                let written = archive.begin(&member, meta.checksum);
+                let written = archive.begin_entry(&member, meta.checksum);
                 let written = written.and_then(|()| archive.write_all(record.value()));
-                written.and_then(|()| archive.end(size)).map_err(unwritable(name))?;
+                written.and_then(|()| archive.end_entry(size)).map_err(unwritable(name))?;
                 bar.inc(size);
             }
         }
         for (id, (member, checksum)) in long {
             rows.seek(id);
-            archive.begin(&member, checksum).map_err(unwritable(name))?;
+            archive.begin_entry(&member, checksum).map_err(unwritable(name))?;
             let (mut sum, mut size) = (crc32fast::Hasher::new(), 0);
             let is_next = |row: &BackupRow| matches!(row, BackupRow::Part(other, _) if *other == id);
             while let Some(BackupRow::Part(_, part)) = rows.next_if(is_next)? {
@@ -229,9 +234,11 @@ impl Args {
             }
             if (size, sum.finalize()) != (member.size, checksum) {
                 let detail = format!("the value of {} did not come whole", text::escape(&member.key));
-                return Err(Error::new(Kind::Damaged, detail).hint("`catstore verify` finds what is damaged"));
+                return Err(
+                    Error::new(ErrorCode::Corrupt, detail).hint("`catstore verify` finds what is damaged")
+                );
             }
-            archive.end(size).map_err(unwritable(name))?;
+            archive.end_entry(size).map_err(unwritable(name))?;
         }
         Ok(slots)
     }
@@ -291,26 +298,30 @@ impl RestoreArgs {
         let opened =
             path.map_or_else(|| io::stdin().as_fd().try_clone_to_owned().map(File::from), File::open);
         let opened = opened.and_then(|file| file.metadata().map(|metadata| (file, metadata)));
-        let (file, metadata) =
-            opened.map_err(|error| Error::new(Kind::Usage, format!("{name} cannot be read")).cause(error))?;
-        let bar = progress::bar(&name, metadata.len());
+        let (file, metadata) = opened
+            .map_err(|error| Error::new(ErrorCode::Usage, format!("{name} cannot be read")).cause(error))?;
+        let bar = progress::bytes_bar(&name, metadata.len());
         let length = metadata.is_file().then_some(metadata.len());
         let reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
         let (index, expired) = match self.dry_run {
-            true => (archive::read(reader, length, check)?, 0),
+            true => (archive::read_entries(reader, length, check)?, 0),
             false => self.restore(reader, length)?,
         };
         bar.finish_and_clear();
         let ArchiveIndex { keys, bytes, .. } = index;
         let done = if self.dry_run { "is whole:" } else { "restored" };
         let gone = if expired > 0 { format!("; {expired} have expired since") } else { String::new() };
-        output::remark(format!("{name}: {done} {}, {}{gone}", text::plural(keys, "key"), text::bytes(bytes)));
+        output::eprint_if_terminal(format!(
+            "{name}: {done} {}, {}{gone}",
+            text::pluralize(keys, "key"),
+            text::format_bytes(bytes)
+        ));
         Ok(())
     }
 
     /// Puts what `reader` has while it is read. How much there was, and how many keys of it have expired.
     fn restore(&self, reader: impl Read, length: Option<u64>) -> Result<(ArchiveIndex, u64)> {
-        let client = self.client.client()?;
+        let client = self.client.connect()?;
         let (puts, taken) = sync_channel::<PendingPut>(AT_ONCE);
         let (taken, failed, done) = (Mutex::new(taken), OnceLock::new(), AtomicU64::new(0));
         let put = |_: &()| {
@@ -323,18 +334,18 @@ impl RestoreArgs {
                 let options = PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
                 match client.put_with(&key, value, options) {
                     Ok(_) => _ = done.fetch_add(1, Relaxed),
-                    Err(error) => _ = failed.set(error.within(&text::escape(&key))),
+                    Err(error) => _ = failed.set(error.context(&text::escape(&key))),
                 }
             }
         };
         let (mut read, mut sent, mut last, mut expired) = (Ok(ArchiveIndex::default()), 0, Vec::new(), 0);
-        at_once_while(&[(); AT_ONCE], put, || {
-            read = archive::read(reader, length, |member, value| {
+        parallel_map_while(&[(); AT_ONCE], put, || {
+            read = archive::read_entries(reader, length, |member, value| {
                 if let Some(error) = failed.get().cloned() {
                     return Err(error);
                 }
                 let ttl = member
-                    .expires
+                    .expires_at_ms
                     .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(LONGEST_TTL)));
                 let key = self.target(&member.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
@@ -345,7 +356,7 @@ impl RestoreArgs {
                 if member.size > SHORT {
                     let mut file = tempfile::tempfile().map_err(unreadable)?;
                     io::copy(value, &mut file).and_then(|_| file.rewind()).map_err(unreadable)?;
-                    value.check(member)?;
+                    value.verify(member)?;
                     let options =
                         PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
                     client.put_file(&key, &mut file, options)?;
@@ -353,7 +364,7 @@ impl RestoreArgs {
                 } else {
                     let mut bytes = Vec::with_capacity(member.size as usize);
                     value.read_to_end(&mut bytes).map_err(unreadable)?;
-                    value.check(member)?;
+                    value.verify(member)?;
                     // They are taken until this end is dropped.
                     let _ = puts.send(PendingPut { key, value: bytes, content_type, ttl });
                 }
@@ -381,18 +392,18 @@ impl RestoreArgs {
     fn target(&self, key: &[u8]) -> Result<Vec<u8>> {
         let database =
             (1..16).map(database_prefix).find(|prefix| key.starts_with(prefix)).unwrap_or_default();
-        let key = [&database, bytes(&self.into), &key[database.len()..]].concat();
-        match key.len() <= MAX_KEY {
+        let key = [&database, arg_bytes(&self.into), &key[database.len()..]].concat();
+        match key.len() <= MAX_KEY_LEN {
             true => Ok(key),
-            false => Err(Error::new(Kind::KeyTooLong, format!("{} is too long", text::escape(&key)))),
+            false => Err(Error::new(ErrorCode::KeyTooLong, format!("{} is too long", text::escape(&key)))),
         }
     }
 }
 
 /// Reads a value to its end and looks whether it is whole.
-fn check(member: &ArchiveMember, value: &mut MemberReader<'_>) -> Result<()> {
+fn check(member: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<()> {
     io::copy(value, &mut io::sink()).map_err(unreadable)?;
-    value.check(member)
+    value.verify(member)
 }
 
 fn now_ms() -> u64 {
@@ -400,10 +411,10 @@ fn now_ms() -> u64 {
 }
 
 fn unreadable(error: io::Error) -> Error {
-    Error::new(Kind::System, "the archive cannot be read, or a long value kept in a temporary file")
+    Error::new(ErrorCode::Io, "the archive cannot be read, or a long value kept in a temporary file")
         .cause(error)
 }
 
 fn unwritable(name: &str) -> impl Fn(io::Error) -> Error {
-    get::unwritable(Path::new(name))
+    get::write_error(Path::new(name))
 }

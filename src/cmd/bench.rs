@@ -3,9 +3,9 @@
 
 use super::options::{self, ClientArgs};
 use super::{output, signals, text};
-use crate::client::MAX_HELD;
-use crate::error::{Error, Kind, Result};
-use crate::system::at_once;
+use crate::client::MAX_BUFFERED_BYTES;
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::parallel_map;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -45,8 +45,8 @@ pub struct Args {
 }
 
 fn size(text: &str) -> Result<usize, String> {
-    match options::size(text)? {
-        size if size as u64 > MAX_HELD => Err("values have at most 64MiB here".to_owned()),
+    match options::parse_size(text)? {
+        size if size as u64 > MAX_BUFFERED_BYTES => Err("values have at most 64MiB here".to_owned()),
         size => Ok(size),
     }
 }
@@ -58,31 +58,31 @@ const LATENCIES: [(&str, f64); 5] =
 impl Args {
     /// Measures, and prints what was seen.
     pub fn run(self) -> Result<()> {
-        let client = self.client.client()?;
-        let stop = signals::watch()?;
+        let client = self.client.connect()?;
+        let stop = signals::shutdown_flag()?;
         let prefix = format!("bench-{:016x}/", getrandom::u64().unwrap_or_default());
-        output::waiting(Some(&format!("filling {prefix}")));
+        output::set_status_line(Some(&format!("filling {prefix}")));
         let key = |number: u64| format!("{prefix}{number}");
         // Whoever reads a key knows whether its value is right.
         let value = |number: u64| key(number).bytes().cycle().take(self.size).collect::<Vec<u8>>();
         let put = |number| client.put(key(number), value(number)).map(drop);
         let get = |number| match client.get(key(number))? {
             Some(found) if found.bytes == value(number) => Ok(()),
-            _ => Err(Error::new(Kind::Damaged, format!("{} is not what was put", key(number)))),
+            _ => Err(Error::new(ErrorCode::Corrupt, format!("{} is not what was put", key(number)))),
         };
         let start = self.each_key(&stop, put).map(|()| Instant::now());
-        output::waiting(Some(&format!("measuring for {} s", self.seconds)));
+        output::set_status_line(Some(&format!("measuring for {} s", self.seconds)));
         let seen = start.and_then(|start| {
             let seen = self.measure(&stop, start, [&get, &put])?;
             Ok((seen, start.elapsed().as_secs_f64()))
         });
-        output::waiting(Some(&format!("removing {prefix}; Ctrl-C leaves it")));
+        output::set_status_line(Some(&format!("removing {prefix}; Ctrl-C leaves it")));
         let removed = self.each_key(&AtomicBool::new(false), |number| client.delete(key(number)).map(drop));
-        output::waiting(None);
+        output::set_status_line(None);
         let ([reads, writes], seconds) = seen?;
-        removed.map_err(|error| error.within(&format!("{prefix} is left")))?;
+        removed.map_err(|error| error.context(&format!("{prefix} is left")))?;
         if self.json {
-            return output::json(&json!({
+            return output::write_json(&json!({
                 "connections": self.connections,
                 "keys": self.keys,
                 "value_bytes": self.size,
@@ -91,11 +91,11 @@ impl Args {
                 "writes": document(&writes, seconds),
             }));
         }
-        let (keys, size) = (text::plural(self.keys, "key"), text::bytes(self.size as u64));
-        let connections = text::plural(self.connections.into(), "connection");
+        let (keys, size) = (text::pluralize(self.keys, "key"), text::format_bytes(self.size as u64));
+        let connections = text::pluralize(self.connections.into(), "connection");
         let head = "\tREQUESTS\tPER SECOND\tP50\tP90\tP99\tP99.9\tLONGEST";
         let rows = [row("reads", &reads, seconds), row("writes", &writes, seconds)];
-        let table = text::table(head, &[1, 2, 3, 4, 5, 6, 7], rows);
+        let table = text::format_table(head, &[1, 2, 3, 4, 5, 6, 7], rows);
         output::write(format!("{keys} of {size}, {connections}, {seconds:.1} s\n\n{table}").as_bytes())
     }
 
@@ -106,7 +106,7 @@ impl Args {
             let mut own = (*first..self.keys).step_by(connections.len());
             own.try_for_each(|number| if stop.load(Ordering::Relaxed) { Ok(()) } else { act(number) })
         };
-        at_once(&connections, work).into_iter().collect()
+        parallel_map(&connections, work).into_iter().collect()
     }
 
     /// Reads and writes keys by chance on all connections; `acts` are a read and a write. Returns how many microseconds each took.
@@ -118,7 +118,7 @@ impl Args {
     ) -> Result<[Histogram<u64>; 2]> {
         let connections: Vec<u64> = (0..self.connections.into()).collect();
         let end = start + Duration::from_secs(self.seconds);
-        let seen = at_once(&connections, |connection| {
+        let seen = parallel_map(&connections, |connection| {
             let mut times = [histogram(), histogram()];
             let mut dice = SmallRng::seed_from_u64(*connection);
             for turn in 0.. {

@@ -3,7 +3,7 @@
 
 use super::{output, signals, status, text};
 use crate::client::{Client, PutOptions};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::server::quote;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use std::io::{self, BufRead, BufReader};
@@ -34,7 +34,7 @@ pub struct Args {
 }
 
 /// Has this process end as by SIGTERM once the one that started it is gone, if that is a demo.
-pub fn end_with_parent() {
+pub fn exit_with_parent() {
     if std::env::var_os(VARIABLE).is_some()
         && let Err(error) = set_parent_process_death_signal(Some(Signal::TERM))
     {
@@ -45,11 +45,11 @@ pub fn end_with_parent() {
 impl Args {
     /// Runs the demo.
     pub fn run(self) -> Result<()> {
-        let stop = signals::watch()?;
+        let stop = signals::shutdown_flag()?;
         let folder = tempfile::Builder::new()
             .prefix("catstore-demo-")
             .tempdir()
-            .map_err(|error| Error::new(Kind::System, "no temporary folder can be made").cause(error))?;
+            .map_err(|error| Error::new(ErrorCode::Io, "no temporary folder can be made").cause(error))?;
         let mut nodes = Vec::new();
         let result = self.show(folder.path(), &mut nodes);
         while result.is_ok() && !self.exit && !stop.load(Ordering::Relaxed) {
@@ -79,12 +79,12 @@ impl Args {
         put_and_get(&client, "B", PICTURE, "image/jpeg")?;
         // The master hears within a second who votes, and of the keys.
         let (deadline, voters) = (Instant::now() + HEARTBEAT, usize::from((self.workers - 1) / 2 * 2 + 1));
-        let mut status = status::gather(&client)?;
+        let mut status = status::fetch(&client)?;
         while Instant::now() < deadline
             && !status.groups.iter().all(|group| group.voters.len() >= voters && group.keys >= Some(2))
         {
             std::thread::sleep(LOOK);
-            status = status::gather(&client)?;
+            status = status::fetch(&client)?;
         }
         output::write(format!("\n{}", status::render(&status)).as_bytes())?;
         if self.exit {
@@ -113,9 +113,9 @@ fn put_and_get(client: &Client, key: &str, value: &[u8], content_type: &str) -> 
     let options = PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() };
     let stored = client.put_with(key, value, options)?;
     if client.get(key)?.is_none_or(|read| read.bytes != value) {
-        return Err(Error::new(Kind::Damaged, format!("{key} came back different from what was put")));
+        return Err(Error::new(ErrorCode::Corrupt, format!("{key} came back different from what was put")));
     }
-    let (size, version) = (text::bytes(value.len() as u64), stored.version);
+    let (size, version) = (text::format_bytes(value.len() as u64), stored.version);
     output::write(format!("{key}: {size} put as version {version}, read back byte for byte\n").as_bytes())
 }
 
@@ -130,7 +130,7 @@ impl DemoNode {
     /// Starts this same program, with its data in `folder`, and waits until it is ready. What it warns of stands on our standard error.
     fn start(arguments: &[&str], folder: &Path) -> Result<DemoNode> {
         let name = format!("{}-{}", arguments[0], arguments[1]);
-        let wrong = |error| Error::new(Kind::System, format!("{name} cannot be started")).cause(error);
+        let wrong = |error| Error::new(ErrorCode::Io, format!("{name} cannot be started")).cause(error);
         let data = folder.join(&name).display().to_string();
         let arguments = [arguments, &["--data", &data]].concat();
         output::write(format!("$ {} {}\n", program(), arguments.join(" ")).as_bytes())?;
@@ -153,7 +153,7 @@ impl DemoNode {
         while !line.starts_with("ready ") {
             line.clear();
             if node.output.read_line(&mut line).map_err(wrong)? == 0 {
-                return Err(Error::new(Kind::System, format!("{name} has ended by itself")));
+                return Err(Error::new(ErrorCode::Io, format!("{name} has ended by itself")));
             }
         }
         output::write(line.as_bytes())?;
@@ -179,7 +179,7 @@ fn free_ports(count: u16) -> Result<Vec<u16>> {
     let ports = held.collect::<io::Result<Vec<TcpListener>>>().and_then(|held| {
         held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect::<io::Result<_>>()
     });
-    ports.map_err(|error| Error::new(Kind::System, "there is no free port").cause(error))
+    ports.map_err(|error| Error::new(ErrorCode::Io, "there is no free port").cause(error))
 }
 
 #[cfg(test)]

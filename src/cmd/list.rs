@@ -1,6 +1,6 @@
 //! `catstore list [PREFIX]`: lists keys in byte order, page after page.
 
-use super::options::{ClientArgs, bytes};
+use super::options::{ClientArgs, arg_bytes};
 use super::{output, text};
 use crate::client::Scan;
 use crate::cluster::view::ListedKey;
@@ -42,10 +42,10 @@ pub struct Args {
 impl Args {
     /// Lists the keys.
     pub fn run(self) -> Result<()> {
-        let client = self.client.client()?;
-        let mut keys = client.scan(bytes(&self.prefix));
+        let client = self.client.connect()?;
+        let mut keys = client.scan(arg_bytes(&self.prefix));
         if let Some(key) = &self.after {
-            keys = keys.after(bytes(key));
+            keys = keys.after(arg_bytes(key));
         }
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         if self.json {
@@ -72,9 +72,9 @@ fn line(listed: &ListedKey) -> String {
 fn table(keys: &[ListedKey]) -> String {
     let row = |ListedKey { key, size, version, content_type, .. }: &ListedKey| {
         let (key, content_type) = (text::escape(&key.0), text::escape(content_type.as_bytes()));
-        format!("{key}\t{}\t{version}\t{content_type}", text::bytes(*size))
+        format!("{key}\t{}\t{version}\t{content_type}", text::format_bytes(*size))
     };
-    text::table("KEY\tSIZE\tVERSION\tTYPE", &[1, 2], keys.iter().map(row))
+    text::format_table("KEY\tSIZE\tVERSION\tTYPE", &[1, 2], keys.iter().map(row))
 }
 
 /// Writes one document as the keys come in, so that a long list needs no memory. An error in the middle becomes its
@@ -85,13 +85,13 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
         match listed {
             Ok(listed) => {
                 text += if last.is_none() { "\n" } else { ",\n" };
-                text += &text::printable_json(&json!(listed).to_string());
+                text += &text::sanitize_json(&json!(listed).to_string());
                 last = Some(listed.key);
             }
             Err(error) => {
                 // Where nothing is out yet the problem document stands alone, and main writes it.
-                if output::is_written() {
-                    text += &format!("],\"problem\":{}}}\n", json!(output::problem(&error)));
+                if output::has_written() {
+                    text += &format!("],\"problem\":{}}}\n", json!(output::problem_details(&error)));
                     output::write(text.as_bytes())?;
                 }
                 return Err(error);
@@ -103,7 +103,7 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
     }
     text.push(']');
     if let (Some(last), Some(Ok(_))) = (last, keys.next()) {
-        text += &format!(",\"after\":{}", text::printable_json(&json!(last).to_string()));
+        text += &format!(",\"after\":{}", text::sanitize_json(&json!(last).to_string()));
     }
     output::write((text + "}\n").as_bytes())
 }

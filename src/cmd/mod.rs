@@ -16,8 +16,8 @@ pub mod bench;
 pub mod demo;
 pub mod get;
 pub mod list;
+pub mod maintenance;
 pub mod nodes;
-pub mod operate;
 pub mod options;
 pub mod output;
 pub mod progress;
@@ -66,15 +66,15 @@ pub enum CliCommand {
     /// Lists keys in byte order
     List(list::Args),
     /// Removes every key of a group, or of all groups
-    Clear(operate::ClearArgs),
+    Clear(maintenance::ClearArgs),
     /// Closes the store of a worker, or a master; the process stays
-    Close(operate::CloseArgs),
+    Close(maintenance::CloseArgs),
     /// Opens what `close` closed
-    Open(operate::CloseArgs),
+    Open(maintenance::CloseArgs),
     /// Shows nodes, groups, and what each group may lose
     Status(status::Args),
     /// Revives a group whose majority is gone from one member's copy, after saying what may be missing
-    Promote(operate::PromoteArgs),
+    Promote(maintenance::PromoteArgs),
     /// Moves slots until every group has its share
     Rebalance(rebalance::Args),
     /// Takes a worker out of its group, or a group out of the cluster: its slots go to the others first
@@ -131,7 +131,7 @@ impl Cli {
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),
             CliCommand::Manual { folder } => {
-                clap_mangen::generate_to(Cli::command(), &folder).map_err(get::unwritable(&folder))
+                clap_mangen::generate_to(Cli::command(), &folder).map_err(get::write_error(&folder))
             }
             CliCommand::Completions { shell } => {
                 let mut script = Vec::new();

@@ -1,9 +1,9 @@
 //! `catstore master [PORT]` and `catstore worker PORT`: run a node.
 
-use super::options::{NodeArgs, masters, size, time};
+use super::options::{NodeArgs, masters_or_default, parse_duration, parse_size};
 use super::{demo, output};
 use crate::client::parse_address;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::server::{MOST_BYTES, MasterOptions, WorkerOptions, run_master, run_worker, survey};
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ pub struct MasterArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
     /// A node that is dead for so long gives its vote to a live learner; of the whole cluster too [default: 10m]
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     dead_after: Option<Duration>,
     /// All masters' disks are lost: builds a new topology from what the workers know; names some of them, the others
     /// are found. Says what it found and asks first
@@ -43,7 +43,7 @@ pub struct MasterArgs {
     no_rebalance: bool,
     /// How many bytes a second the copy of a migration takes at most, for each group; of the whole cluster too [default: half
     /// of the time that it could]
-    #[arg(long, value_name = "BYTES", value_parser = size)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     move_rate: Option<usize>,
     #[command(flatten)]
     node: NodeArgs,
@@ -74,10 +74,10 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "lease|quorum", default_value = "lease", value_parser = ["lease", "quorum"])]
     reads: String,
     /// The largest value
-    #[arg(long, value_name = "BYTES", default_value = "1TiB", value_parser = size)]
+    #[arg(long, value_name = "BYTES", default_value = "1TiB", value_parser = parse_size)]
     max_value: usize,
     /// Free bytes of the disk below which nothing is stored
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = size)]
+    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = parse_size)]
     reserve: usize,
     #[command(flatten)]
     node: NodeArgs,
@@ -93,7 +93,7 @@ fn index(text: &str) -> Result<Index, ParseIntError> {
 impl MasterArgs {
     /// Runs the master until a signal stops it.
     pub fn run(self) -> Result<()> {
-        let usage = |detail: &str| Err(Error::new(Kind::Usage, detail));
+        let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
         if self.dead_after.is_some_and(|after| after < SHORTEST) {
             return usage(&format!("--dead-after is at least {SHORTEST:?}"));
         }
@@ -101,7 +101,7 @@ impl MasterArgs {
             return usage("--move-rate is at least 1; --no-rebalance keeps slots where they are");
         }
         let mut options = MasterOptions {
-            node: self.node.node("master", self.port)?,
+            node: self.node.node_options("master", self.port)?,
             join: self.join,
             replace: self.replace,
             recover: self.recover,
@@ -111,13 +111,13 @@ impl MasterArgs {
             rebalance: self.no_rebalance.then_some(false),
             move_rate: self.move_rate.map(|rate| rate as u64),
         };
-        demo::end_with_parent();
+        demo::exit_with_parent();
         if !options.recover.is_empty() {
             let recovered = survey(&options)?;
-            recovered.remarks.iter().for_each(output::note);
+            recovered.notes.iter().for_each(output::eprint_line);
             if !self.yes {
                 const QUESTION: &str = "Begin with this topology, and never follow the former masters again?";
-                output::agree("--recover", QUESTION)?;
+                output::confirm("--recover", QUESTION)?;
             }
             options.recovered = Some(recovered);
         }
@@ -129,14 +129,14 @@ impl WorkerArgs {
     /// Runs the worker until a signal stops it.
     pub fn run(self) -> Result<()> {
         let options = self.options(std::env::var("MASTER").ok())?;
-        demo::end_with_parent();
+        demo::exit_with_parent();
         run_worker(options)
     }
 
     fn options(self, older_name: Option<String>) -> Result<WorkerOptions> {
         if self.max_value as u64 > MOST_BYTES {
             let detail = format!("--max-value {} is more than {MOST_BYTES}", self.max_value);
-            return Err(Error::new(Kind::Usage, detail).hint("the largest value has 64TiB"));
+            return Err(Error::new(ErrorCode::Usage, detail).hint("the largest value has 64TiB"));
         }
         let mut named = self.master.clone();
         named.retain(|text| !text.trim().is_empty());
@@ -144,8 +144,11 @@ impl WorkerArgs {
             named.extend(older_name.iter().flat_map(|list| list.split(',')).map(str::to_owned));
         }
         Ok(WorkerOptions {
-            node: self.node.node("worker", self.port)?,
-            masters: masters(&named).iter().map(|text| parse_address(text)).collect::<Result<_>>()?,
+            node: self.node.node_options("worker", self.port)?,
+            masters: masters_or_default(&named)
+                .iter()
+                .map(|text| parse_address(text))
+                .collect::<Result<_>>()?,
             clone: self.clone.flatten(),
             replace: self.replace,
             accept_data_loss: self.accept_data_loss,
@@ -177,12 +180,12 @@ mod tests {
         assert_eq!(masters("3001 --data /x", None), ["127.0.0.1:3000"]);
         assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
         assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
-        assert_eq!(options("3001 --data /x --master x", None).unwrap_err().kind(), Kind::Usage);
+        assert_eq!(options("3001 --data /x --master x", None).unwrap_err().code(), ErrorCode::Usage);
     }
 
     #[test]
     fn limits_and_folders() {
-        assert_eq!(options("3001 --data /x --max-value 65t", None).unwrap_err().kind(), Kind::Usage);
+        assert_eq!(options("3001 --data /x --max-value 65t", None).unwrap_err().code(), ErrorCode::Usage);
         let worker = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
         assert_eq!((worker.max_value, worker.clone, worker.node.cache), (1 << 20, Some(0), 1 << 20));
         assert!(worker.node.data.is_absolute() && !worker.quorum_reads);

@@ -3,10 +3,10 @@
 
 use super::{output, text};
 use crate::client::{Client, parse_address};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::server::{NodeOptions, NodeTls, Tokens, params};
-use crate::system::memory_for_rows;
+use crate::system::default_row_cache_size;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use std::time::Duration;
 /// Where a cluster is looked for if nobody says otherwise.
 pub const DEFAULT_MASTER: &str = "127.0.0.1:3000";
 /// So much of a value is looked at to guess its content type.
-pub const GLANCE: usize = 4096;
+pub const SNIFF_LEN: usize = 4096;
 
 /// The token file and the certificate authority, on every subcommand that talks or listens.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct TokenArgs {
+pub struct AuthArgs {
     /// The file of tokens; the first one of the highest role is sent
     #[arg(long, value_name = "FILE", env = "CATSTORE_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
@@ -36,7 +36,7 @@ pub struct ClientArgs {
     pub master: Vec<String>,
     /// The token.
     #[command(flatten)]
-    pub token: TokenArgs,
+    pub token: AuthArgs,
 }
 
 /// What every node takes.
@@ -57,7 +57,7 @@ pub struct NodeArgs {
     pub allow_host: Vec<String>,
     /// The token.
     #[command(flatten)]
-    pub token: TokenArgs,
+    pub token: AuthArgs,
     /// This node's certificate as PEM: then it speaks nothing but TLS. A new one is taken without a restart
     #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
@@ -71,13 +71,13 @@ pub struct NodeArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
     pub threads: Option<u16>,
     /// Memory for what was read or written lately [default: an eighth of the machine's or control group's, 4 GiB at most]
-    #[arg(long, value_name = "BYTES", value_parser = size)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     pub cache: Option<usize>,
 }
 
-impl TokenArgs {
+impl AuthArgs {
     /// Reads the token, if a file is named.
-    pub fn read(&self) -> Result<Option<String>> {
+    pub fn read_token(&self) -> Result<Option<String>> {
         let read = |path: &Path| {
             Ok(Reloadable::open(vec![path.into()], Tokens::parse_for_client)?.get().to_string())
         };
@@ -92,38 +92,43 @@ impl TokenArgs {
 
 impl ClientArgs {
     /// The client of the cluster that the options name.
-    pub fn client(&self) -> Result<Client> {
-        client(&self.master, &self.token)
+    pub fn connect(&self) -> Result<Client> {
+        connect(&self.master, &self.token)
     }
 }
 
 /// A client of the cluster at `addresses`; empty ones are skipped, and no address means the default one.
-pub fn client(addresses: &[String], token: &TokenArgs) -> Result<Client> {
-    let builder = Client::builder(&masters(addresses).join(","));
-    builder.token(token.read()?).ca(token.ca.clone()).notice(output::waiting).connect()
+pub fn connect(addresses: &[String], token: &AuthArgs) -> Result<Client> {
+    let builder = Client::builder(&masters_or_default(addresses).join(","));
+    builder.token(token.read_token()?).ca(token.ca.clone()).on_retry(output::set_status_line).connect()
 }
 
 /// The addresses that were named, or the default one.
-pub fn masters(addresses: &[String]) -> Vec<String> {
+pub fn masters_or_default(addresses: &[String]) -> Vec<String> {
     let named: Vec<String> = addresses.iter().filter(|text| !text.trim().is_empty()).cloned().collect();
     if named.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { named }
 }
 
 impl NodeArgs {
     /// The options of a node in the role `role` on `port`.
-    pub fn node(&self, role: &str, port: u16) -> Result<NodeOptions> {
+    pub fn node_options(&self, role: &str, port: u16) -> Result<NodeOptions> {
         let named = self.data.clone().filter(|path| !path.as_os_str().is_empty());
         let data = named.or_else(|| default_data(role, port)).ok_or_else(|| {
-            Error::new(Kind::Usage, "the port, or the lack of a home folder, names no data folder")
+            Error::new(ErrorCode::Usage, "the port, or the lack of a home folder, names no data folder")
                 .hint("name one with --data DIR")
         })?;
         let data = std::path::absolute(&data).map_err(|error| {
-            Error::new(Kind::Usage, format!("{} is not a folder", data.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("{} is not a folder", data.display())).cause(error)
         })?;
         let tls = match (&self.tls_cert, &self.tls_key, &self.token.ca) {
             (Some(certificate), Some(key), Some(ca)) => Some(NodeTls::open(certificate, key, ca)?),
             (None, None, None) => None,
-            _ => return Err(Error::new(Kind::Usage, "for TLS a node needs --tls-cert, --tls-key and --ca")),
+            _ => {
+                return Err(Error::new(
+                    ErrorCode::Usage,
+                    "for TLS a node needs --tls-cert, --tls-key and --ca",
+                ));
+            }
         };
         Ok(NodeOptions {
             host: self.host.clone(),
@@ -135,7 +140,7 @@ impl NodeArgs {
             tls,
             insecure: self.insecure,
             threads: self.threads.map(usize::from),
-            cache: self.cache.unwrap_or_else(memory_for_rows),
+            cache: self.cache.unwrap_or_else(default_row_cache_size),
         })
     }
 }
@@ -154,7 +159,7 @@ fn default_data(role: &str, port: u16) -> Option<PathBuf> {
 }
 
 /// A size in bytes: `1000`, `64MiB`, `8m`, `10MB`. One letter, or a letter with `iB`, counts in 1024; with `B` in 1000.
-pub fn size(text: &str) -> Result<usize, String> {
+pub fn parse_size(text: &str) -> Result<usize, String> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let factor: Option<usize> = match unit.trim_start() {
@@ -174,20 +179,20 @@ pub fn size(text: &str) -> Result<usize, String> {
 }
 
 /// A time: `60s`, `500ms`, `5m`, `2h`, `1d`, or plain seconds.
-pub fn time(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     params::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
 }
 
 /// The bytes of a word: keys and values need not be UTF-8.
-pub fn bytes(word: &OsStr) -> &[u8] {
+pub fn arg_bytes(word: &OsStr) -> &[u8] {
     word.as_bytes()
 }
 
 /// The content type that the name of a file suggests, else its first bytes: text if they can be. [`GLANCE`] bytes may end within a
 /// character.
-pub fn content_type(path: &Path, contents: &[u8]) -> &'static str {
+pub fn guess_content_type(path: &Path, contents: &[u8]) -> &'static str {
     let cut = match std::str::from_utf8(contents) {
-        Err(error) if contents.len() >= GLANCE && error.error_len().is_none() => error.valid_up_to(),
+        Err(error) if contents.len() >= SNIFF_LEN && error.error_len().is_none() => error.valid_up_to(),
         _ => contents.len(),
     };
     match params::content_type_of_path(path) {
@@ -205,16 +210,16 @@ mod tests {
     fn token_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
-        let args = TokenArgs { ca: None, token_file: Some(path.clone()) };
-        assert_eq!(args.read().map_err(|error| error.kind()), Err(Kind::Usage));
+        let args = AuthArgs { ca: None, token_file: Some(path.clone()) };
+        assert_eq!(args.read_token().map_err(|error| error.code()), Err(ErrorCode::Usage));
         std::fs::write(&path, "secret\n").unwrap();
-        assert_eq!(args.read().unwrap(), Some("secret".to_owned()));
+        assert_eq!(args.read_token().unwrap(), Some("secret".to_owned()));
         for wrong in [b" \n".as_slice(), b"a b", "é".as_bytes(), b"\xff"] {
             std::fs::write(&path, wrong).unwrap();
-            assert_eq!(args.read().map_err(|error| error.kind()), Err(Kind::Usage));
+            assert_eq!(args.read_token().map_err(|error| error.code()), Err(ErrorCode::Usage));
         }
-        assert_eq!(TokenArgs { ca: None, token_file: Some(PathBuf::new()) }.read().unwrap(), None);
-        assert_eq!(TokenArgs { ca: None, token_file: None }.read().unwrap(), None);
+        assert_eq!(AuthArgs { ca: None, token_file: Some(PathBuf::new()) }.read_token().unwrap(), None);
+        assert_eq!(AuthArgs { ca: None, token_file: None }.read_token().unwrap(), None);
     }
 
     #[test]
@@ -226,8 +231,8 @@ mod tests {
 
     #[test]
     fn the_default_master_stands_in_for_nothing() {
-        assert_eq!(masters(&[String::new()]), [DEFAULT_MASTER]);
-        assert_eq!(masters(&["3005".to_owned(), String::new()]), ["3005"]);
+        assert_eq!(masters_or_default(&[String::new()]), [DEFAULT_MASTER]);
+        assert_eq!(masters_or_default(&["3005".to_owned(), String::new()]), ["3005"]);
     }
 
     #[test]
@@ -242,10 +247,10 @@ mod tests {
             ("0", 0),
             ("7b", 7),
         ] {
-            assert_eq!(size(text), Ok(expected), "{text}");
+            assert_eq!(parse_size(text), Ok(expected), "{text}");
         }
         for text in ["", "m", "-1", "1.5m", "1x", "99999999999999999999", "99999999999999999g", "1 m m"] {
-            assert!(size(text).is_err(), "{text}");
+            assert!(parse_size(text).is_err(), "{text}");
         }
     }
 
@@ -254,28 +259,34 @@ mod tests {
         for (text, expected) in
             [("60s", 60_000), ("60", 60_000), ("500ms", 500), ("5m", 300_000), ("2h", 7_200_000)]
         {
-            assert_eq!(time(text), Ok(Duration::from_millis(expected)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(expected)), "{text}");
         }
         for text in ["", "s", "-1s", "0", "0ms", "1w", "99999999999999999999s", "999999999999999999d"] {
-            assert!(time(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn content_types() {
-        assert_eq!(content_type(Path::new("Cat.JPG"), b"x"), "image/jpeg");
-        assert_eq!(content_type(Path::new("cat"), b"x"), "text/plain; charset=utf-8");
-        assert_eq!(content_type(Path::new("cat"), b"\xff"), "application/octet-stream");
-        assert_eq!(content_type(Path::new(""), "é".repeat(GLANCE).as_bytes()), "text/plain; charset=utf-8");
-        let cut = format!("x{}", "é".repeat(GLANCE / 2));
-        assert_eq!(content_type(Path::new(""), &cut.as_bytes()[..GLANCE]), "text/plain; charset=utf-8");
-        assert_eq!(content_type(Path::new(""), &cut.as_bytes()[..10]), "application/octet-stream");
+        assert_eq!(guess_content_type(Path::new("Cat.JPG"), b"x"), "image/jpeg");
+        assert_eq!(guess_content_type(Path::new("cat"), b"x"), "text/plain; charset=utf-8");
+        assert_eq!(guess_content_type(Path::new("cat"), b"\xff"), "application/octet-stream");
+        assert_eq!(
+            guess_content_type(Path::new(""), "é".repeat(SNIFF_LEN).as_bytes()),
+            "text/plain; charset=utf-8"
+        );
+        let cut = format!("x{}", "é".repeat(SNIFF_LEN / 2));
+        assert_eq!(
+            guess_content_type(Path::new(""), &cut.as_bytes()[..SNIFF_LEN]),
+            "text/plain; charset=utf-8"
+        );
+        assert_eq!(guess_content_type(Path::new(""), &cut.as_bytes()[..10]), "application/octet-stream");
     }
 
     proptest! {
         #[test]
         fn nothing_panics(text: String) {
-            let _ = (size(&text), time(&text));
+            let _ = (parse_size(&text), parse_duration(&text));
         }
     }
 }

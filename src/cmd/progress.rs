@@ -1,26 +1,26 @@
 //! How far something is: bars, and moves of slots that are waited for.
 
 use super::{output, text};
-use crate::cluster::migrations::{MigrationOrder, MigrationStatus, Phase};
-use crate::error::{Advice, Result};
+use crate::cluster::slot_migration::{MigrationPhase, MigrationStatus, MigrationTask};
+use crate::error::{Result, RetryAdvice};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
 
 /// How often what is waited for is looked at.
-pub const LOOK: Duration = Duration::from_millis(500);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the masters may be silent before the user is told.
 const SILENCE: Duration = Duration::from_secs(30);
 /// A shorter value needs no bar.
 const QUICK: u64 = 8 << 20;
 
 /// A bar for a value of `length` bytes on its way, which goes away again; nothing where standard error is no terminal.
-pub fn bar(name: &str, length: u64) -> ProgressBar {
+pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
     if length < QUICK {
         return ProgressBar::hidden();
     }
     let bar = shown("{prefix}: [{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     bar.set_length(length);
-    bar.with_prefix(output::one_line(name))
+    bar.with_prefix(output::truncate_line(name))
 }
 
 fn shown(template: &str) -> ProgressBar {
@@ -29,30 +29,33 @@ fn shown(template: &str) -> ProgressBar {
 }
 
 /// A migration as a line: where to, how much, how fast, how long yet.
-pub fn migration_line(status: &MigrationStatus) -> String {
-    let MigrationOrder { id, from, to, slots, cancelled, .. } = &status.order;
-    let how_far = match &status.facts {
+pub fn format_migration(status: &MigrationStatus) -> String {
+    let MigrationTask { id, from, to, slots, cancelled, .. } = &status.task;
+    let how_far = match &status.progress {
         None => "ordered".to_owned(),
         Some(facts) => match facts.phase {
-            Phase::Copy => {
-                let [sent, total, rate] = [facts.bytes, facts.total, facts.rate].map(text::bytes);
-                let left = status.seconds_left().map(|left| format!(", {} left", text::seconds(left)));
+            MigrationPhase::Copy => {
+                let [sent, total, rate] =
+                    [facts.bytes, facts.total_bytes, facts.bytes_per_second].map(text::format_bytes);
+                let left = status.eta_seconds().map(|left| format!(", {} left", text::format_seconds(left)));
                 format!("{sent} of {total}, {rate}/s{}", left.unwrap_or_default())
             }
-            Phase::Follow => format!("copied, {} to follow", text::plural(facts.waiting, "change")),
-            Phase::Frozen => "changing hands".to_owned(),
-            Phase::Release => "changed hands; the old copies are removed".to_owned(),
-            Phase::Withdraw => "the slots stay; what was copied is removed".to_owned(),
-            Phase::Done => "done".to_owned(),
+            MigrationPhase::CatchUp => {
+                format!("copied, {} to follow", text::pluralize(facts.pending_changes, "change"))
+            }
+            MigrationPhase::Frozen => "changing hands".to_owned(),
+            MigrationPhase::Cleanup => "changed hands; the old copies are removed".to_owned(),
+            MigrationPhase::Abort => "the slots stay; what was copied is removed".to_owned(),
+            MigrationPhase::Done => "done".to_owned(),
         },
     };
     let (slots, off) = (slots.count(), if *cancelled { ", called off" } else { "" });
-    format!("migration {id}: group {from} to {to}, {}: {how_far}{off}", text::plural(slots.into(), "slot"))
+    format!("migration {id}: group {from} to {to}, {}: {how_far}{off}", text::pluralize(slots.into(), "slot"))
 }
 
 /// Waits until `look` says that it is over, and shows its lines meanwhile; `look` answers them, or none if it is over. Ctrl-C ends the
 /// command and not what it waits for. A master that does not answer for a while is waited for.
-pub fn wait(mut look: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
+pub fn poll_until_done(mut look: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
     let lines = shown("{msg}");
     let mut heard = Instant::now();
     loop {
@@ -62,34 +65,34 @@ pub fn wait(mut look: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()>
                 heard = Instant::now();
                 lines.set_message(now.join("\n"));
             }
-            Err(error) if error.kind().advice() == Advice::Never || heard.elapsed() > SILENCE => {
+            Err(error) if error.code().retry_advice() == RetryAdvice::Never || heard.elapsed() > SILENCE => {
                 return Err(error);
             }
             Err(error) => lines.set_message(error.to_string()),
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::migrations::{MigrationFacts, SlotSet, Span};
-    use crate::error::{Error, Kind};
+    use crate::cluster::slot_migration::{MigrationProgress, SlotSet, SlotSpan};
+    use crate::error::{Error, ErrorCode};
 
-    fn status(phase: Phase) -> MigrationStatus {
-        let slots = SlotSet::of([Span { first: 8192, last: 16383 }]);
+    fn status(phase: MigrationPhase) -> MigrationStatus {
+        let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }]);
         MigrationStatus {
-            order: MigrationOrder { id: 3, slots, from: 0, to: 1, cancelled: false, switched: false },
-            facts: Some(MigrationFacts {
+            task: MigrationTask { id: 3, slots, from: 0, to: 1, cancelled: false, switched: false },
+            progress: Some(MigrationProgress {
                 id: 3,
                 phase,
-                withdrawn: false,
+                aborted: false,
                 keys: 120,
                 bytes: 512,
-                total: 1024,
-                waiting: 1,
-                rate: 256,
+                total_bytes: 1024,
+                pending_changes: 1,
+                bytes_per_second: 256,
             }),
         }
     }
@@ -97,25 +100,25 @@ mod tests {
     #[test]
     fn a_migration_is_one_line() {
         assert_eq!(
-            migration_line(&status(Phase::Copy)),
+            format_migration(&status(MigrationPhase::Copy)),
             "migration 3: group 0 to 1, 8192 slots: 512 bytes of 1.00 KiB, 256 bytes/s, 2 seconds left"
         );
-        assert!(migration_line(&status(Phase::Follow)).ends_with(": copied, 1 change to follow"));
-        let mut called_off = status(Phase::Withdraw);
-        called_off.order.cancelled = true;
-        assert!(migration_line(&called_off).ends_with("is removed, called off"));
-        called_off.facts = None;
-        assert!(migration_line(&called_off).ends_with(": ordered, called off"));
+        assert!(format_migration(&status(MigrationPhase::CatchUp)).ends_with(": copied, 1 change to follow"));
+        let mut called_off = status(MigrationPhase::Abort);
+        called_off.task.cancelled = true;
+        assert!(format_migration(&called_off).ends_with("is removed, called off"));
+        called_off.progress = None;
+        assert!(format_migration(&called_off).ends_with(": ordered, called off"));
     }
 
     #[test]
     fn masters_that_are_away_are_waited_for() {
         let mut looks = vec![
             Ok(None),
-            Err(Error::new(Kind::NoMajority, "no master leads")),
+            Err(Error::new(ErrorCode::NoQuorum, "no master leads")),
             Ok(Some(vec!["half".to_owned()])),
         ];
-        assert!(wait(|| looks.pop().unwrap()).is_ok());
-        assert!(wait(|| Err(Error::new(Kind::Conflict, "no"))).is_err());
+        assert!(poll_until_done(|| looks.pop().unwrap()).is_ok());
+        assert!(poll_until_done(|| Err(Error::new(ErrorCode::Conflict, "no"))).is_err());
     }
 }

@@ -1,10 +1,10 @@
 //! `catstore put KEY VALUE`, `catstore put-file KEY PATH`, and `catstore delete KEY`.
 
-use super::get::absent;
-use super::options::{ClientArgs, GLANCE, bytes, content_type, time};
+use super::get::key_not_found;
+use super::options::{ClientArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration};
 use super::{output, progress, text};
 use crate::client::{Client, Condition, PutOptions, ReadSeek};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Cursor, Read, SeekFrom};
@@ -58,7 +58,7 @@ struct ConditionArgs {
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
     /// The key is gone after this time: 60s, 5m, 2h, 1d
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     ttl: Option<Duration>,
 }
 
@@ -88,10 +88,10 @@ impl DeleteArgs {
     /// Removes the key.
     pub fn run(self) -> Result<()> {
         let condition = self.if_version.map_or(Condition::Any, Condition::Version);
-        if !self.client.client()?.delete_if(bytes(&self.key), condition)? {
-            return Err(absent(bytes(&self.key)));
+        if !self.client.connect()?.delete_if(arg_bytes(&self.key), condition)? {
+            return Err(key_not_found(arg_bytes(&self.key)));
         }
-        output::remark(format!("{}: deleted", text::escape(bytes(&self.key))));
+        output::eprint_if_terminal(format!("{}: deleted", text::escape(arg_bytes(&self.key))));
         Ok(())
     }
 }
@@ -99,9 +99,12 @@ impl DeleteArgs {
 impl Args {
     /// Stores the value.
     pub fn run(self) -> Result<()> {
-        let put =
-            Destination { client: self.client.client()?, key: bytes(&self.key), condition: &self.condition };
-        match bytes(&self.value) {
+        let put = Destination {
+            client: self.client.connect()?,
+            key: arg_bytes(&self.key),
+            condition: &self.condition,
+        };
+        match arg_bytes(&self.value) {
             b"-" => put.stream(&mut io::stdin().lock(), Path::new("")),
             value => put.file(&mut Cursor::new(value), Path::new(""), None),
         }
@@ -111,11 +114,14 @@ impl Args {
 impl FileArgs {
     /// Stores the file.
     pub fn run(self) -> Result<()> {
-        let put =
-            Destination { client: self.client.client()?, key: bytes(&self.key), condition: &self.condition };
+        let put = Destination {
+            client: self.client.connect()?,
+            key: arg_bytes(&self.key),
+            condition: &self.condition,
+        };
         let opened = File::open(&self.path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
         let (mut file, metadata) = opened.map_err(|error| {
-            Error::new(Kind::Usage, format!("{} cannot be read", self.path.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("{} cannot be read", self.path.display())).cause(error)
         })?;
         // Files of the kernel (`/proc`) claim to be empty.
         if !metadata.is_file() || metadata.len() == 0 {
@@ -143,7 +149,7 @@ impl Destination<'_> {
         let mut file = tempfile::spooled_tempfile_in(SHORT, folder);
         io::copy(input, &mut file).map_err(|error| {
             Error::new(
-                Kind::System,
+                ErrorCode::Io,
                 "the input cannot be read, or kept in a temporary file; nothing was written",
             )
             .hint("TMPDIR=DIR names a folder with more room")
@@ -157,33 +163,33 @@ impl Destination<'_> {
         let mut glance = Vec::new();
         let length = file.seek(SeekFrom::End(0)).and_then(|length| {
             file.rewind()?;
-            file.take(GLANCE as u64).read_to_end(&mut glance)?;
+            file.take(SNIFF_LEN as u64).read_to_end(&mut glance)?;
             file.rewind().map(|()| length)
         });
         let length =
-            length.map_err(|error| Error::new(Kind::System, "the file cannot be read").cause(error))?;
-        let bar = progress::bar(&text::escape(self.key), length);
+            length.map_err(|error| Error::new(ErrorCode::Io, "the file cannot be read").cause(error))?;
+        let bar = progress::bytes_bar(&text::escape(self.key), length);
         let progress = |done| bar.set_position(done);
         let may_go_on = upload.is_some();
-        let options = self.condition.options(content_type(path, &glance));
-        let options = PutOptions { progress: Some(&progress), upload, ..options };
+        let options = self.condition.options(guess_content_type(path, &glance));
+        let options = PutOptions { progress: Some(&progress), upload_id: upload, ..options };
         let stored = self.client.put_file(self.key, file, options);
         let has_begun = may_go_on && bar.position() > 0;
         bar.finish_and_clear();
-        let stored = stored.map_err(|error| match error.kind() {
-            Kind::Unreachable | Kind::NoMajority | Kind::Overloaded if has_begun => {
+        let stored = stored.map_err(|error| match error.code() {
+            ErrorCode::Unreachable | ErrorCode::NoQuorum | ErrorCode::Overloaded if has_begun => {
                 error.hint("the same command sends only what is missing")
             }
             _ => error,
         })?;
-        let view = self.client.view();
+        let view = self.client.cached_view();
         let members = view.group_of_key(self.key).map(|group| group.members.as_slice()).unwrap_or_default();
         let safety = match members.iter().filter(|member| member.voter).count() {
             0 => String::new(),
             voters => format!(", synced on {} of {voters}", voters / 2 + 1),
         };
-        let (key, size) = (text::escape(self.key), text::bytes(length));
-        output::remark(format!("{key}: {size}, version {}{safety}", stored.version));
+        let (key, size) = (text::escape(self.key), text::format_bytes(length));
+        output::eprint_if_terminal(format!("{key}: {size}, version {}{safety}", stored.version));
         Ok(())
     }
 }

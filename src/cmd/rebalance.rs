@@ -4,7 +4,7 @@
 use super::options::ClientArgs;
 use super::{output, progress, text};
 use crate::cluster::view::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 
 /// Arguments of `catstore rebalance`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ pub struct DrainArgs {
 impl Args {
     /// Says what moves, and waits for it.
     pub fn run(self) -> Result<()> {
-        let client = self.client.client()?;
+        let client = self.client.connect()?;
         let auto = self.auto.map(|auto| auto == "on");
         let (dry_run, accept_fewer_copies) = (self.dry_run, self.accept_fewer_copies);
         let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
@@ -63,9 +63,9 @@ impl Args {
             return Ok(());
         }
         let look = RebalanceRequest { dry_run: true, auto: None, ..request };
-        progress::wait(|| {
+        progress::poll_until_done(|| {
             let plan = client.rebalance(look)?;
-            let is_over = is_over(&plan) && plan.silent.is_empty();
+            let is_over = is_over(&plan) && plan.leaderless_groups.is_empty();
             Ok((!is_over).then(|| lines(&plan)))
         })?;
         output::write(b"every group has its share\n")
@@ -75,7 +75,7 @@ impl Args {
 impl DrainArgs {
     /// Says what happens, and waits for it.
     pub fn run(self) -> Result<()> {
-        let client = self.client.client()?;
+        let client = self.client.connect()?;
         let DrainArgs { index, group, dry_run, undo, .. } = self;
         let request = DrainRequest { index, group, dry_run, undo };
         let reply = client.drain(request)?;
@@ -97,11 +97,13 @@ impl DrainArgs {
                 return Ok(());
             }
             // To ask again would drain a group again that somebody lets keep its slots.
-            progress::wait(|| {
+            progress::poll_until_done(|| {
                 let now = client.drain(DrainRequest { dry_run: true, ..request })?;
-                if now.stays && !now.done {
+                if now.keeps_slots && !now.done {
                     let detail = format!("group {group} keeps its slots: somebody called its drain off");
-                    return Err(Error::new(Kind::Conflict, detail).hint("the same command drains it again"));
+                    return Err(
+                        Error::new(ErrorCode::Conflict, detail).hint("the same command drains it again")
+                    );
                 }
                 Ok((!now.done).then(|| lines(&now.plan)))
             })?;
@@ -116,13 +118,13 @@ fn is_over(plan: &Plan) -> bool {
 
 /// The moves under way, and how many are to come.
 fn lines(plan: &Plan) -> Vec<String> {
-    let to_come = format!("{} to come", text::plural(plan.migrations.len() as u64, "migration"));
+    let to_come = format!("{} to come", text::pluralize(plan.migrations.len() as u64, "migration"));
     let to_come = Some(to_come).filter(|_| !plan.migrations.is_empty());
     plan.running
         .iter()
-        .map(progress::migration_line)
+        .map(progress::format_migration)
         .chain(to_come)
-        .chain(plan.silent.iter().map(silent))
+        .chain(plan.leaderless_groups.iter().map(silent))
         .collect()
 }
 
@@ -132,16 +134,16 @@ fn silent(group: &u32) -> String {
 
 /// What moves where, who waits, and who is in the way.
 fn describe(plan: &Plan) -> String {
-    let mut lines: Vec<String> = plan.running.iter().map(progress::migration_line).collect();
+    let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
     lines.extend(plan.migrations.iter().map(|PlannedMigration { from, to, slots, keys, bytes }| {
-        let (slots, keys) = (text::plural(slots.count().into(), "slot"), text::plural(*keys, "key"));
-        format!("{slots} from group {from} to {to}: about {keys}, {}", text::bytes(*bytes))
+        let (slots, keys) = (text::pluralize(slots.count().into(), "slot"), text::pluralize(*keys, "key"));
+        format!("{slots} from group {from} to {to}: about {keys}, {}", text::format_bytes(*bytes))
     }));
-    lines.extend(plan.waits.values().cloned());
-    if !plan.waits.is_empty() {
+    lines.extend(plan.waiting_groups.values().cloned());
+    if !plan.waiting_groups.is_empty() {
         lines.push("(slots go where fewer vote only by `catstore rebalance --accept-fewer-copies`)".into());
     }
-    lines.extend(plan.silent.iter().map(silent));
+    lines.extend(plan.leaderless_groups.iter().map(silent));
     if lines.is_empty() {
         lines.push("nothing has to move".to_owned());
     }
@@ -151,16 +153,16 @@ fn describe(plan: &Plan) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::migrations::{SlotSet, Span};
+    use crate::cluster::slot_migration::{SlotSet, SlotSpan};
 
     #[test]
     fn a_plan_says_what_moves_and_who_waits() {
         let mut plan = Plan::default();
         assert_eq!(describe(&plan), "nothing has to move\n");
-        let slots = SlotSet::of([Span { first: 0, last: 8191 }]);
+        let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
         plan.migrations.push(PlannedMigration { from: 0, to: 1, slots, keys: 1000, bytes: 2048 });
-        plan.waits.insert(3, "group 3 waits for 2 more members".into());
-        plan.silent.push(5);
+        plan.waiting_groups.insert(3, "group 3 waits for 2 more members".into());
+        plan.leaderless_groups.push(5);
         let said = describe(&plan);
         assert!(said.starts_with(
             "8192 slots from group 0 to 1: about 1000 keys, 2.00 KiB\ngroup 3 waits for 2 more members\n"

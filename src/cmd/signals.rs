@@ -1,6 +1,6 @@
 //! Signals that end a command: one that goes on until Ctrl-C, and one that leaves something behind.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag::{register, register_conditional_default};
 use signal_hook::iterator::Signals;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// A flag that SIGINT, SIGTERM and SIGHUP raise; a second signal ends the process at once.
-pub fn watch() -> Result<Arc<AtomicBool>> {
+pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
     let raised = Arc::new(AtomicBool::new(false));
     for signal in ending() {
         register_conditional_default(signal, raised.clone()).map_err(unwatched)?;
@@ -21,7 +21,7 @@ pub fn watch() -> Result<Arc<AtomicBool>> {
 }
 
 /// Removes the file at `path` when a signal ends the process. It ends by that signal all the same, so that a shell ends its loop too.
-pub fn remove_when_ended(path: &Path) -> Result<()> {
+pub fn remove_on_signal(path: &Path) -> Result<()> {
     let (path, mut signals) = (path.to_owned(), Signals::new(ending()).map_err(unwatched)?);
     let watcher = move || {
         if let Some(signal) = signals.forever().next() {
@@ -46,7 +46,7 @@ fn ending() -> impl Iterator<Item = i32> {
 }
 
 fn unwatched(error: io::Error) -> Error {
-    Error::new(Kind::System, "signals cannot be watched").cause(error)
+    Error::new(ErrorCode::Io, "signals cannot be watched").cause(error)
 }
 
 /// The signals that a process ignores, by what `/proc/PID/status` says of it: signal N is bit N - 1.

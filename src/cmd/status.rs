@@ -5,8 +5,8 @@ use super::text::or_dash;
 use super::{output, progress, text};
 use crate::client::Client;
 use crate::cluster::topology::NodeEntry;
-use crate::cluster::view::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerFacts, WorkerStatus};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::view::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerReport, WorkerStatus};
+use crate::error::{Error, ErrorCode, Result};
 use serde_json::json;
 use std::time::Duration;
 
@@ -26,21 +26,21 @@ pub struct Args {
 impl Args {
     /// Shows the status.
     pub fn run(self) -> Result<()> {
-        let client = self.client.client()?;
+        let client = self.client.connect()?;
         if self.json {
-            let status = gather(&client)?;
+            let status = fetch(&client)?;
             let mut document = json!(status);
             document["master_voters"] = json!(status.voters);
-            document["master_outgoing"] = json!(status.outgoing);
-            return output::json(&document);
+            document["master_outgoing"] = json!(status.outgoing_voters);
+            return output::write_json(&document);
         }
         if !self.watch {
-            return output::write(render(&gather(&client)?).as_bytes());
+            return output::write(render(&fetch(&client)?).as_bytes());
         }
         loop {
             // A user who watches wants to see it come back.
-            let screen = gather(&client)
-                .map_or_else(|error| output::error_line(&error) + "\n", |status| render(&status));
+            let screen = fetch(&client)
+                .map_or_else(|error| output::format_error(&error) + "\n", |status| render(&status));
             let clear = if output::is_terminal() { "\x1b[H\x1b[2J" } else { "" };
             output::write(format!("{clear}{screen}").as_bytes())?;
             std::thread::sleep(Duration::from_secs(1));
@@ -49,7 +49,7 @@ impl Args {
 }
 
 /// Asks all masters at once, and believes the one that leads, else the one with the highest epoch; what each says of itself is added.
-pub fn gather(client: &Client) -> Result<MasterStatus> {
+pub fn fetch(client: &Client) -> Result<MasterStatus> {
     let addresses = client.cluster()?.masters;
     let answers = client.master_statuses(&addresses);
     // One that is joining knows nothing.
@@ -57,9 +57,9 @@ pub fn gather(client: &Client) -> Result<MasterStatus> {
     let leads = |answer: &MasterStatus| answer.leader.is_some() && answer.leader == answer.index;
     let Some(mut status) = known.max_by_key(|answer| (leads(answer), answer.epoch)).cloned() else {
         let mut errors = answers.into_iter().filter_map(Result::err);
-        return Err(errors.find(|error| error.kind() != Kind::Unreachable).unwrap_or_else(|| {
+        return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).unwrap_or_else(|| {
             let detail = format!("no master answers at {}; reads and writes go on", addresses.join(", "));
-            Error::new(Kind::Unreachable, detail)
+            Error::new(ErrorCode::Unreachable, detail)
                 .hint("start them again, each with the line that it was started with: catstore master PORT")
         }));
     };
@@ -68,19 +68,19 @@ pub fn gather(client: &Client) -> Result<MasterStatus> {
         let state = match answer.map(|(_, answer)| answer) {
             Some(Ok(own)) => {
                 master.role = Some(own.role.clone()).filter(|role| !role.is_empty());
-                master.software = Some(own.software.clone());
+                master.software_version = Some(own.software_version.clone());
                 if own.cluster.is_empty() { "joining" } else { own.state.as_str() }
             }
-            Some(Err(error)) => match error.kind() {
-                Kind::Closed => "closed",
-                Kind::Failed | Kind::Damaged => "failed",
-                Kind::NoMajority => "starting",
+            Some(Err(error)) => match error.code() {
+                ErrorCode::Closed => "closed",
+                ErrorCode::StorageFailure | ErrorCode::Corrupt => "failed",
+                ErrorCode::NoQuorum => "starting",
                 _ => "silent",
             },
             None => "silent",
         };
         master.state = Some(state.to_owned());
-        master.restart.take_if(|_| state != "silent");
+        master.restart_command.take_if(|_| state != "silent");
     }
     Ok(status)
 }
@@ -89,40 +89,44 @@ pub fn gather(client: &Client) -> Result<MasterStatus> {
 pub fn render(status: &MasterStatus) -> String {
     let mut out = format!("cluster {} epoch {}\n\n{}\n", status.cluster, status.epoch, masters(status));
     let (workers, removed): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
-        status.workers.iter().partition(|worker| worker.entry.removed.is_none());
+        status.workers.iter().partition(|worker| worker.entry.removal_reason.is_none());
     if workers.is_empty() {
         return out + "no worker yet: start one with `catstore worker 3001`\n";
     }
     let head = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION";
-    out += &text::table(head, &[0, 1, 5, 6, 7], workers.iter().map(|worker| worker_row(status, worker)));
+    out +=
+        &text::format_table(head, &[0, 1, 5, 6, 7], workers.iter().map(|worker| worker_row(status, worker)));
     out.extend(workers.iter().map(|worker| remarks(worker)));
-    for WorkerStatus { index, entry: NodeEntry { removed, .. }, .. } in removed {
+    for WorkerStatus { index, entry: NodeEntry { removal_reason: removed, .. }, .. } in removed {
         out += &format!("removed for good: worker {index} ({})\n", or_dash(removed.as_ref()));
     }
     out.push('\n');
     let head = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tMAY LOSE";
-    out += &text::table(head, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
-    for GroupStatus { group, draining, waits_for, .. } in &status.groups {
+    out += &text::format_table(head, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
+    for GroupStatus { group, draining, waiting_reason: waits_for, .. } in &status.groups {
         if *draining {
             out += &format!("group {group} is draining: its slots go to other groups\n");
         }
         out.extend(waits_for.iter().map(|waits| format!("{waits}\n")));
     }
-    out.extend(status.migrations.iter().map(|status| progress::migration_line(status) + "\n"));
+    out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
     out
 }
 
 /// The masters, what to do about those that do not serve, and how many may be lost before changes of the topology wait.
 fn masters(status: &MasterStatus) -> String {
     let (masters, voters) = (&status.masters, &status.voters);
-    let row = |MasterStatusEntry { index, address, state, role, software, data, .. }: &MasterStatusEntry| {
+    let row = |MasterStatusEntry {
+                   index, address, state, role, software_version: software, data, ..
+               }: &MasterStatusEntry| {
         let [state, role, software] = [state, role, software].map(|word| or_dash(word.as_ref()));
         format!("{index}\t{address}\t{state}\t{role}\t{software}\t{data}")
     };
-    let mut out = text::table("MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA", &[0], masters.iter().map(row));
+    let mut out =
+        text::format_table("MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA", &[0], masters.iter().map(row));
     let is = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
     for master in masters {
-        let MasterStatusEntry { index, address, restart, .. } = master;
+        let MasterStatusEntry { index, address, restart_command: restart, .. } = master;
         if let Some(restart) = restart {
             out += &format!("master {index} does not answer\n  start it again: {restart}\n");
         }
@@ -148,7 +152,7 @@ fn masters(status: &MasterStatus) -> String {
 
 fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
-    let facts = worker.facts.as_ref();
+    let facts = worker.report.as_ref();
     let live = facts.filter(|_| worker.alive);
     // One that is closed does not count its keys.
     let held = facts.filter(|facts| facts.state == "open");
@@ -160,26 +164,26 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     };
     let (role, lag) = (or_dash(live.map(role)), or_dash(live.and_then(|facts| lag(status, facts))));
     let (keys, size) =
-        (or_dash(held.map(|facts| facts.keys)), or_dash(held.map(|facts| text::bytes(facts.bytes))));
-    let software = or_dash(facts.map(|facts| &facts.software));
+        (or_dash(held.map(|facts| facts.keys)), or_dash(held.map(|facts| text::format_bytes(facts.bytes))));
+    let software = or_dash(facts.map(|facts| &facts.software_version));
     format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software}")
 }
 
 /// `leader`, `follower`, `learner`; `copying 45 %` for a member that does not hold what the others do.
-fn role(facts: &WorkerFacts) -> String {
-    match facts.copy.filter(|copy| !copy.done) {
-        Some(copy) => format!("copying {} %", 100 * copy.bytes / copy.total.max(copy.bytes).max(1)),
+fn role(facts: &WorkerReport) -> String {
+    match facts.snapshot.filter(|copy| !copy.done) {
+        Some(copy) => format!("copying {} %", 100 * copy.bytes / copy.total_bytes.max(copy.bytes).max(1)),
         None if facts.state == "open" && facts.voters.is_empty() => "joining".to_owned(),
         None => facts.role.clone(),
     }
 }
 
 /// How many entries of the leader's log a member has not applied, by the last heartbeats of both; none while it copies.
-fn lag(status: &MasterStatus, facts: &WorkerFacts) -> Option<u64> {
+fn lag(status: &MasterStatus, facts: &WorkerReport) -> Option<u64> {
     let group = status.groups.iter().find(|group| group.group == facts.group)?;
-    let leader = group.leader.filter(|leader| *leader != facts.index && facts.holds_copy())?;
-    let leader = status.workers.iter().find(|worker| worker.index == leader)?.facts.as_ref()?;
-    Some(leader.last.saturating_sub(facts.applied))
+    let leader = group.leader.filter(|leader| *leader != facts.index && facts.has_replica())?;
+    let leader = status.workers.iter().find(|worker| worker.index == leader)?.report.as_ref()?;
+    Some(leader.last_index.saturating_sub(facts.applied))
 }
 
 /// What to know and to do about a worker that is down, or whose values were not as they must be.
@@ -187,16 +191,19 @@ fn remarks(worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { data, .. }, .. } = worker;
     let mut text = String::new();
     if !worker.alive {
-        let seen = worker.seen_ms.map(|ms| format!("was last seen {} ago", text::seconds(ms / 1000)));
+        let seen = worker
+            .heartbeat_age_ms
+            .map(|ms| format!("was last seen {} ago", text::format_seconds(ms / 1000)));
         let seen = seen.unwrap_or_else(|| "does not answer".to_owned());
         text += &format!("worker {index} {seen}; its folder on its machine: {data}\n");
-        text.extend(worker.restart.iter().map(|restart| format!("  start it again: {restart}\n")));
-    } else if let Some(facts) = &worker.facts {
-        let [mended, hurt] = [facts.mended, facts.hurt].map(|count| text::plural(count, "damaged value"));
-        if facts.mended > 0 {
+        text.extend(worker.restart_command.iter().map(|restart| format!("  start it again: {restart}\n")));
+    } else if let Some(facts) = &worker.report {
+        let [mended, hurt] = [facts.repaired_values, facts.unrecoverable_values]
+            .map(|count| text::pluralize(count, "damaged value"));
+        if facts.repaired_values > 0 {
             text += &format!("worker {index} had {mended}, which another member gave\n");
         }
-        if facts.hurt > 0 {
+        if facts.unrecoverable_values > 0 {
             text += &format!("worker {index} has {hurt}, which no member gives: catstore verify {index}\n");
         }
     }
@@ -204,31 +211,31 @@ fn remarks(worker: &WorkerStatus) -> String {
 }
 
 fn group_row(status: &GroupStatus) -> String {
-    let GroupStatus { group, slots, may_lose, .. } = status;
+    let GroupStatus { group, slots, fault_tolerance: may_lose, .. } = status;
     let [voters, learners] = [&status.voters, &status.learners]
         .map(|members| or_dash(Some(members.iter().map(u32::to_string).collect::<Vec<_>>().join(" "))));
     let (leader, keys) = (or_dash(status.leader), or_dash(status.keys));
-    let size = or_dash(status.bytes.map(text::bytes));
+    let size = or_dash(status.bytes.map(text::format_bytes));
     format!("{group}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{may_lose}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::view::CopyProgress;
+    use crate::cluster::view::SnapshotProgress;
 
     fn worker(index: u32, role: &str, alive: bool) -> WorkerStatus {
-        let facts = WorkerFacts {
+        let facts = WorkerReport {
             index,
             state: "open".into(),
             role: role.into(),
             keys: 12,
             bytes: 2048,
-            last: 20,
+            last_index: 20,
             applied: 20 - u64::from(index),
             voters: vec![0, 1],
-            software: "0.1.0".into(),
-            ..WorkerFacts::default()
+            software_version: "0.1.0".into(),
+            ..WorkerReport::default()
         };
         WorkerStatus {
             index,
@@ -238,9 +245,9 @@ mod tests {
                 ..NodeEntry::default()
             },
             alive,
-            seen_ms: Some(5000),
-            facts: Some(facts),
-            restart: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
+            heartbeat_age_ms: Some(5000),
+            report: Some(facts),
+            restart_command: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
         }
     }
 
@@ -267,13 +274,13 @@ mod tests {
             voters: vec![0, 1, 2],
             learners: Vec::new(),
             incarnation: 1,
-            may_lose: "no further loss".into(),
+            fault_tolerance: "no further loss".into(),
             draining: false,
-            waits_for: None,
-            moving: None,
+            waiting_reason: None,
+            migration: None,
         };
         let mut removed = worker(3, "", false);
-        removed.entry.removed = Some("replaced by worker 2".into());
+        removed.entry.removal_reason = Some("replaced by worker 2".into());
         MasterStatus {
             cluster: "c0ffee".into(),
             epoch: 3,
@@ -294,7 +301,7 @@ mod tests {
     fn moves_and_those_who_wait_stand_below_the_groups() {
         let mut status = status();
         status.groups[0].draining = true;
-        status.groups[0].waits_for = Some("group 0 waits for 2 more members".into());
+        status.groups[0].waiting_reason = Some("group 0 waits for 2 more members".into());
         let order =
             r#"{"id":7,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":false,"switched":false}"#;
         status.migrations.push(serde_json::from_str(order).unwrap());
@@ -331,8 +338,8 @@ mod tests {
     fn damaged_values_are_told() {
         let mut worker = worker(1, "follower", true);
         assert_eq!(remarks(&worker), "");
-        let facts = worker.facts.as_mut().unwrap();
-        (facts.mended, facts.hurt) = (1, 2);
+        let facts = worker.report.as_mut().unwrap();
+        (facts.repaired_values, facts.unrecoverable_values) = (1, 2);
         assert_eq!(
             remarks(&worker),
             "worker 1 had 1 damaged value, which another member gave\n\
@@ -347,7 +354,7 @@ mod tests {
         status.voters = vec![0, 1, 2];
         assert!(render(&status).contains("\nany 1 of 3 masters may be lost\n"));
         status.masters[1].state = Some("silent".into());
-        status.masters[1].restart = Some("catstore master 3010".into());
+        status.masters[1].restart_command = Some("catstore master 3010".into());
         let text = render(&status);
         assert!(
             text.contains("master 1 does not answer\n  start it again: catstore master 3010\n"),
@@ -364,10 +371,10 @@ mod tests {
 
     #[test]
     fn a_copy_under_way_shows_how_far_it_is() {
-        let mut facts = worker(1, "learner", true).facts.unwrap();
-        facts.copy = Some(CopyProgress { bytes: 45, total: 100, rows: 1, done: false });
+        let mut facts = worker(1, "learner", true).report.unwrap();
+        facts.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
         assert_eq!(role(&facts), "copying 45 %");
-        facts.copy = None;
+        facts.snapshot = None;
         assert_eq!(role(&facts), "learner");
         facts.voters.clear();
         assert_eq!(role(&facts), "joining");

@@ -28,7 +28,7 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// Escapes the characters of `line` that a terminal would interpret, including line breaks. Unlike [`escape`] it leaves
 /// backslashes alone, so it can be applied to a message whose parts are already escaped.
-pub fn printable(line: &str) -> String {
+pub fn sanitize(line: &str) -> String {
     let mut text = String::with_capacity(line.len());
     for c in line.chars() {
         if c.is_control() || is_invisible(c) {
@@ -41,7 +41,7 @@ pub fn printable(line: &str) -> String {
 }
 
 /// Escapes the characters that JSON allows in strings but a terminal would interpret. The document's value is unchanged.
-pub fn printable_json(json: &str) -> String {
+pub fn sanitize_json(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for c in json.chars() {
         if ('\u{7f}'..='\u{9f}').contains(&c) || is_invisible(c) {
@@ -73,12 +73,12 @@ pub fn is_text(bytes: &[u8]) -> bool {
 }
 
 /// `5 bytes`, `1 byte`, `12.30 MiB`.
-pub fn bytes(count: u64) -> String {
-    if count < 1024 { plural(count, "byte") } else { BinaryBytes(count).to_string() }
+pub fn format_bytes(count: u64) -> String {
+    if count < 1024 { pluralize(count, "byte") } else { BinaryBytes(count).to_string() }
 }
 
 /// `59 seconds`, `3 minutes`.
-pub fn seconds(count: u64) -> String {
+pub fn format_seconds(count: u64) -> String {
     HumanDuration(Duration::from_secs(count)).to_string()
 }
 
@@ -88,12 +88,12 @@ pub fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// `1 key`, `2 keys`.
-pub fn plural(count: u64, word: &str) -> String {
+pub fn pluralize(count: u64, word: &str) -> String {
     if count == 1 { format!("1 {word}") } else { format!("{count} {word}s") }
 }
 
 /// Rows under a head, all with tabs between their cells, in aligned columns; those named in `right` are flush right.
-pub fn table(head: &str, right: &[usize], rows: impl IntoIterator<Item = String>) -> String {
+pub fn format_table(head: &str, right: &[usize], rows: impl IntoIterator<Item = String>) -> String {
     let rows: Vec<String> = std::iter::once(head.to_owned()).chain(rows).collect();
     let rows: Vec<Vec<&str>> = rows.iter().map(|row| row.split('\t').collect()).collect();
     let width =
@@ -126,17 +126,17 @@ mod tests {
 
     #[test]
     fn numbers() {
-        assert_eq!(bytes(0), "0 bytes");
-        assert_eq!(bytes(1), "1 byte");
-        assert_eq!(bytes(1023), "1023 bytes");
-        assert_eq!(bytes(1536), "1.50 KiB");
-        assert_eq!(plural(2, "key"), "2 keys");
+        assert_eq!(format_bytes(0), "0 bytes");
+        assert_eq!(format_bytes(1), "1 byte");
+        assert_eq!(format_bytes(1023), "1023 bytes");
+        assert_eq!(format_bytes(1536), "1.50 KiB");
+        assert_eq!(pluralize(2, "key"), "2 keys");
     }
 
     #[test]
     fn tables_are_aligned() {
         let rows = ["a\t10", "long\t2"].map(str::to_owned);
-        assert_eq!(table("KEY\tSIZE", &[1], rows), "KEY   SIZE\na       10\nlong     2\n");
+        assert_eq!(format_table("KEY\tSIZE", &[1], rows), "KEY   SIZE\na       10\nlong     2\n");
     }
 
     proptest! {

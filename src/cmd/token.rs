@@ -1,8 +1,8 @@
 //! `catstore token`: makes a token file, adds tokens to it, and makes certificates for a cluster of one's own.
 
-use super::options::bytes;
+use super::options::arg_bytes;
 use super::{get, output};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::server::params::encode;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use std::ffi::OsString;
@@ -38,21 +38,23 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let is_admin = self.role.as_deref() == Some("admin");
         if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty() || is_admin) {
-            return Err(Error::new(Kind::Usage, "--for needs a prefix, and the role read or write"));
+            return Err(Error::new(ErrorCode::Usage, "--for needs a prefix, and the role read or write"));
         }
         if !self.file.exists() {
             write(&self.file, &format!("{}\n", new_token()?), SECRET, true)?;
         } else if self.role.is_none() && self.tls.is_empty() {
             let detail = format!("{} is there already", self.file.display());
-            return Err(Error::new(Kind::Conflict, detail).hint("use it, or add a token with --role"));
+            return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
         }
         let Some(role) = &self.role else {
             self.tls.iter().try_for_each(|name| issue(&self.file, name))?;
-            output::remark("give nodes and commands the token file by --token-file or $CATSTORE_TOKEN_FILE:");
+            output::eprint_if_terminal(
+                "give nodes and commands the token file by --token-file or $CATSTORE_TOKEN_FILE:",
+            );
             let path = std::path::absolute(&self.file).unwrap_or(self.file);
             return output::write(format!("{}\n", path.display()).as_bytes());
         };
-        let prefix = self.prefix.map(|prefix| format!(" {}", encode(bytes(&prefix)).replace("%2F", "/")));
+        let prefix = self.prefix.map(|prefix| format!(" {}", encode(arg_bytes(&prefix)).replace("%2F", "/")));
         let line = format!("{role} {}{}\n", new_token()?, prefix.unwrap_or_default());
         write(&self.file, &line, SECRET, true)?;
         output::write(line.as_bytes())
@@ -66,7 +68,8 @@ fn host(name: &str) -> Result<String, &'static str> {
 
 fn new_token() -> Result<String> {
     let mut random = [0; 32];
-    getrandom::fill(&mut random).map_err(|_| Error::new(Kind::System, "the system gives no random bytes"))?;
+    getrandom::fill(&mut random)
+        .map_err(|_| Error::new(ErrorCode::Io, "the system gives no random bytes"))?;
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -74,7 +77,7 @@ fn new_token() -> Result<String> {
 /// made and joins those of its file, so that certificates of both are good while they are exchanged.
 fn issue(file: &Path, name: &str) -> Result<()> {
     let failed =
-        |error| Error::new(Kind::System, "no certificate can be made by catstore-ca.key").cause(error);
+        |error| Error::new(ErrorCode::Io, "no certificate can be made by catstore-ca.key").cause(error);
     let [ca_pem, ca_key, pem, key] =
         ["catstore-ca.pem", "catstore-ca.key", &format!("{name}.pem"), &format!("{name}.key")]
             .map(|name| file.with_file_name(name));
@@ -94,7 +97,9 @@ fn issue(file: &Path, name: &str) -> Result<()> {
     write(&key, &own.serialize_pem(), SECRET, false)?;
     write(&pem, &certificate.pem(), PUBLIC, false)?;
     let [pem, key, ca] = [&pem, &key, &ca_pem].map(|path| path.display());
-    output::remark(format!("on {name}: --advertise {name} --tls-cert {pem} --tls-key {key} --ca {ca}"));
+    output::eprint_if_terminal(format!(
+        "on {name}: --advertise {name} --tls-cert {pem} --tls-key {key} --ca {ca}"
+    ));
     Ok(())
 }
 
@@ -122,5 +127,5 @@ fn write(path: &Path, lines: &str, mode: u32, appends: bool) -> Result<()> {
     let file =
         OpenOptions::new().write(true).create(true).append(appends).truncate(!appends).mode(mode).open(path);
     file.and_then(|mut file| file.write_all(lines.as_bytes()).and(file.sync_all()))
-        .map_err(get::unwritable(path))
+        .map_err(get::write_error(path))
 }

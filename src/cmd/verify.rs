@@ -4,10 +4,10 @@
 use super::options::ClientArgs;
 use super::{output, progress, text};
 use crate::client::Client;
-use crate::cluster::verifying::{Course, Findings, Verification};
-use crate::error::{Advice, Error, Kind, Result};
-use crate::server::inspect::{Inspection, inspect};
-use crate::system::at_once;
+use crate::cluster::verification::{Verification, VerificationState, VerificationStats};
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::server::inspect::{InspectionReport, inspect};
+use crate::system::parallel_map;
 use indicatif::MultiProgress;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -39,10 +39,10 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let (outcome, document, text) = match &self.data {
             Some(data) => verify_folder(data)?,
-            None => verify_workers(&self.client.client()?, self.index)?,
+            None => verify_workers(&self.client.connect()?, self.index)?,
         };
         if self.json {
-            output::json(&document)?
+            output::write_json(&document)?
         } else {
             output::write(text.as_bytes())?
         }
@@ -62,26 +62,27 @@ fn verify_workers(client: &Client, index: Option<u32>) -> Result<Found> {
     let mut workers: Vec<u32> = index.map_or_else(|| all.collect(), |index| vec![index]);
     workers.sort_unstable();
     if workers.is_empty() {
-        return Err(Error::new(Kind::NoWorker, "no worker stores keys yet")
+        return Err(Error::new(ErrorCode::NoWorkers, "no worker stores keys yet")
             .hint("start one: catstore worker 3001 --master 3000"));
     }
     let bars = MultiProgress::new();
     let (mut worst, mut documents, mut text) = (None, Vec::new(), String::new());
-    for (index, verified) in workers.iter().zip(at_once(&workers, |index| follow(client, *index, &bars))) {
+    for (index, verified) in workers.iter().zip(parallel_map(&workers, |index| follow(client, *index, &bars)))
+    {
         let (document, error) = match verified {
             Ok(verification) => {
-                text += &format!("worker {index}: {}\n", describe(&verification.findings));
-                (json!(verification), judge(&verification.findings, HINT).err())
+                text += &format!("worker {index}: {}\n", describe(&verification.stats));
+                (json!(verification), judge(&verification.stats, HINT).err())
             }
             Err(error) => {
-                let mut document = json!(output::problem(&error));
+                let mut document = json!(output::problem_details(&error));
                 document["worker"] = (*index).into();
                 (document, Some(error))
             }
         };
         documents.push(document);
         // Damage is worse than silence.
-        worst = worst.into_iter().chain(error).max_by_key(|error: &Error| error.kind() == Kind::Damaged);
+        worst = worst.into_iter().chain(error).max_by_key(|error: &Error| error.code() == ErrorCode::Corrupt);
     }
     let document = json!({ "whole": worst.is_none(), "workers": documents });
     Ok((worst.map_or(Ok(()), Err), document, text))
@@ -92,44 +93,50 @@ fn follow(client: &Client, index: u32, bars: &MultiProgress) -> Result<Verificat
     let mut heard = Instant::now();
     let mut bar = None;
     loop {
-        match if bar.is_none() { client.verify(index) } else { client.verification(index) } {
-            Ok(now) if now.course == Course::Done => return Ok(now),
-            Ok(now) if now.course == Course::Failed => return Err(failed(&now)),
+        match if bar.is_none() { client.start_verification(index) } else { client.verification_status(index) }
+        {
+            Ok(now) if now.state == VerificationState::Done => return Ok(now),
+            Ok(now) if now.state == VerificationState::Failed => return Err(failed(&now)),
             Ok(now) => {
                 heard = Instant::now();
-                let new = || bars.add(progress::bar(&format!("worker {index}"), now.bytes_about));
-                bar.get_or_insert_with(new).set_position(now.findings.bytes);
+                let new = || bars.add(progress::bytes_bar(&format!("worker {index}"), now.estimated_bytes));
+                bar.get_or_insert_with(new).set_position(now.stats.bytes);
             }
             Err(error) => {
-                let is_final = error.kind().advice() == Advice::Never
-                    || matches!(error.kind(), Kind::Closed | Kind::Failed);
+                let is_final = error.code().retry_advice() == RetryAdvice::Never
+                    || matches!(error.code(), ErrorCode::Closed | ErrorCode::StorageFailure);
                 if is_final || heard.elapsed() > SILENCE {
-                    return Err(error.within(&format!("worker {index} does not verify")));
+                    return Err(error.context(&format!("worker {index} does not verify")));
                 }
             }
         }
-        std::thread::sleep(progress::LOOK);
+        std::thread::sleep(progress::POLL_INTERVAL);
     }
 }
 
 /// The error for a verification that came to nothing.
 fn failed(verification: &Verification) -> Error {
-    let kind = verification.failure.as_deref().and_then(Kind::from_word).unwrap_or(Kind::Failed);
+    let kind =
+        verification.error_code.as_deref().and_then(ErrorCode::parse).unwrap_or(ErrorCode::StorageFailure);
     let why = verification.error.as_deref().unwrap_or("it does not say why");
-    let what =
-        if kind == Kind::Damaged { "has stopped, because its store is damaged" } else { "did not finish" };
+    let what = if kind == ErrorCode::Corrupt {
+        "has stopped, because its store is damaged"
+    } else {
+        "did not finish"
+    };
     Error::new(kind, format!("worker {} {what}: {why}", verification.worker))
 }
 
 /// Reads the folder of a node that does not run.
 fn verify_folder(data: &Path) -> Result<Found> {
-    let bar = progress::bar("verify", u64::MAX);
+    let bar = progress::bytes_bar("verify", u64::MAX);
     let inspection = inspect(data, &mut |done, total| {
         bar.set_length(total);
         bar.set_position(done);
     })?;
     bar.finish_and_clear();
-    let Inspection { role, index, findings, damage, remark, .. } = &inspection;
+    let InspectionReport { role, index, values: findings, corruption: damage, note: remark, .. } =
+        &inspection;
     let index = index.map_or_else(|| "IDX".to_owned(), |index| index.to_string());
     let replace = match *role {
         "worker" => format!("catstore worker PORT --replace {index} puts another worker in its place"),
@@ -139,7 +146,7 @@ fn verify_folder(data: &Path) -> Result<Found> {
         "start worker {index}, then catstore verify {index} mends it from the others; else {replace}"
     );
     let outcome = match (damage, findings) {
-        (Some(damage), _) => Err(Error::new(Kind::Damaged, damage.as_str()).hint(replace)),
+        (Some(damage), _) => Err(Error::new(ErrorCode::Corrupt, damage.as_str()).hint(replace)),
         (None, Some(findings)) => judge(findings, &mend),
         (None, None) => Ok(()),
     };
@@ -151,27 +158,30 @@ fn verify_folder(data: &Path) -> Result<Found> {
 }
 
 /// `12 keys, 2.0 MiB: everything is whole`.
-fn describe(findings: &Findings) -> String {
-    let Findings { keys, bytes, mended, hurt, same_as, .. } = findings;
-    let mended = (*mended > 0).then(|| format!("{} damaged, and mended", text::plural(*mended, "value")));
-    let hurt = (*hurt > 0).then(|| format!("{} hurt", text::plural(*hurt, "key")));
+fn describe(findings: &VerificationStats) -> String {
+    let VerificationStats {
+        keys, bytes, repaired: mended, unrecoverable: hurt, matches_leader: same_as, ..
+    } = findings;
+    let mended = (*mended > 0).then(|| format!("{} damaged, and mended", text::pluralize(*mended, "value")));
+    let hurt = (*hurt > 0).then(|| format!("{} hurt", text::pluralize(*hurt, "key")));
     let trouble: Vec<String> = mended.into_iter().chain(hurt).collect();
     let outcome = if trouble.is_empty() { "everything is whole".to_owned() } else { trouble.join("; ") };
     let same = same_as.map(|leader| format!(", and the same as on worker {leader}")).unwrap_or_default();
-    format!("{}, {}: {outcome}{same}", text::plural(*keys, "key"), text::bytes(*bytes))
+    format!("{}, {}: {outcome}{same}", text::pluralize(*keys, "key"), text::format_bytes(*bytes))
 }
 
 /// The error for keys that are hurt; it names the first of them.
-fn judge(findings: &Findings, hint: &str) -> Result<()> {
-    if findings.is_whole() {
+fn judge(findings: &VerificationStats, hint: &str) -> Result<()> {
+    if findings.is_intact() {
         return Ok(());
     }
-    let named = findings.hurt_keys.iter().take(NAMED).map(|key| text::escape(&key.0));
-    let (keys, named) = (text::plural(findings.hurt, "key"), named.collect::<Vec<_>>().join(", "));
-    let (verb, more) = if findings.hurt == 1 { ("is", "") } else { ("are", " …") };
+    let named = findings.unrecoverable_keys.iter().take(NAMED).map(|key| text::escape(&key.0));
+    let (keys, named) =
+        (text::pluralize(findings.unrecoverable, "key"), named.collect::<Vec<_>>().join(", "));
+    let (verb, more) = if findings.unrecoverable == 1 { ("is", "") } else { ("are", " …") };
     let detail = format!("{keys} {verb} hurt and could not be mended: {named}{more}");
-    let why = findings.reason.as_deref().unwrap_or("no member has all of it");
-    Err(Error::new(Kind::Damaged, detail).hint(format!("{why}; {hint}")))
+    let why = findings.repair_error.as_deref().unwrap_or("no member has all of it");
+    Err(Error::new(ErrorCode::Corrupt, detail).hint(format!("{why}; {hint}")))
 }
 
 #[cfg(test)]
@@ -180,18 +190,18 @@ mod tests {
 
     #[test]
     fn what_is_found_is_said_and_hurt_keys_are_an_error() {
-        let mut findings = Findings::default();
-        findings.note_record(1024);
+        let mut findings = VerificationStats::default();
+        findings.record_checked(1024);
         assert_eq!(describe(&findings), "1 key, 1.00 KiB: everything is whole");
         assert!(judge(&findings, "").is_ok());
-        findings.same_as = Some(2);
+        findings.matches_leader = Some(2);
         assert!(describe(&findings).ends_with("everything is whole, and the same as on worker 2"));
-        findings.note_hurt(b"a\n", "why");
+        findings.record_unrecoverable(b"a\n", "why");
         let error = judge(&findings, "put it again").unwrap_err();
-        assert_eq!(error.kind(), Kind::Damaged);
+        assert_eq!(error.code(), ErrorCode::Corrupt);
         assert_eq!(error.detail(), "1 key is hurt and could not be mended: a\\n");
         let rotten = Verification {
-            failure: Some("damaged".into()),
+            error_code: Some("damaged".into()),
             error: Some("x".into()),
             ..Verification::default()
         };

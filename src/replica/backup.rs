@@ -9,7 +9,7 @@ use super::reader::Reader;
 use super::shared::lock;
 use super::snapshot::{self, Offer, SnapshotName};
 use crate::cluster::view::BackupView;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::record::Record;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ impl Replica<Keyspace> {
         let clock = self.clock()?;
         let mut held = lock(&self.shared.snapshots);
         if held.len() >= MOST {
-            return Err(Error::new(Kind::Overloaded, "too many backups are being made")
+            return Err(Error::new(ErrorCode::Overloaded, "too many backups are being made")
                 .hint("a backup that was broken off is forgotten after a minute"));
         }
         held.insert(id, Offer { name, view, state: reader.state.clone(), bytes: counters.bytes });
@@ -67,7 +67,7 @@ pub fn read_chunk(chunk: &[u8]) -> Result<BackupChunk> {
     for (row, value) in chunk.rows.changes {
         if let Some(value) = value.filter(|_| keys::holds_value(&row)) {
             let record = Record::decode(value)?;
-            rows.push(match (keys::part_of(&row), keys::record_key(&row)) {
+            rows.push(match (keys::decode_chunk(&row), keys::record_key(&row)) {
                 (Some(part), _) => BackupRow::Part(part, record.into_value()),
                 (None, key) => BackupRow::Key(key.unwrap_or_default().to_vec(), record),
             });
@@ -85,7 +85,7 @@ pub fn before_keys(prefix: &[u8]) -> Vec<u8> {
 
 /// Behind this row come the parts of a value.
 pub fn before_parts((slot, upload): (u16, u64)) -> Vec<u8> {
-    let mut first = keys::part(slot, upload, 0);
+    let mut first = keys::chunk(slot, upload, 0);
     first.pop();
     first
 }

@@ -1,27 +1,27 @@
 //! How entries carry changes of membership, and the incarnation that they were proposed in.
 
-use crate::cluster::membership::Change;
-use crate::error::{Error, Kind, Result};
+use crate::cluster::membership::MembershipChange;
+use crate::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry};
 
 /// The change as Raft takes it.
-pub(super) fn conf_change(change: &Change) -> ConfChangeV2 {
+pub(super) fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
     let single = |kind: ConfChangeType| {
         move |id: &u64| ConfChangeSingle { change_type: kind, node_id: *id, ..ConfChangeSingle::default() }
     };
     let mut conf_change = ConfChangeV2::default();
     let changes: Vec<ConfChangeSingle> = match change {
-        Change::AddLearner(id) => vec![single(ConfChangeType::AddLearnerNode)(id)],
-        Change::Remove(id) => vec![single(ConfChangeType::RemoveNode)(id)],
-        Change::Voters { promote, demote, remove } => {
+        MembershipChange::AddLearner(id) => vec![single(ConfChangeType::AddLearnerNode)(id)],
+        MembershipChange::RemoveLearner(id) => vec![single(ConfChangeType::RemoveNode)(id)],
+        MembershipChange::EnterJoint { promote, demote, remove } => {
             conf_change.set_transition(ConfChangeTransition::Explicit);
             let promoted = promote.iter().map(single(ConfChangeType::AddNode));
             let demoted = demote.iter().map(single(ConfChangeType::AddLearnerNode));
             promoted.chain(demoted).chain(remove.iter().map(single(ConfChangeType::RemoveNode))).collect()
         }
         // Without changes it leaves the joint configuration.
-        Change::LeaveJoint | Change::HandOver(_) => Vec::new(),
+        MembershipChange::LeaveJoint | MembershipChange::TransferLeader(_) => Vec::new(),
     };
     conf_change.set_changes(changes.into());
     conf_change
@@ -31,17 +31,17 @@ pub(super) fn conf_change(change: &Change) -> ConfChangeV2 {
 pub fn decode_change(entry: &Entry) -> Result<(ConfChangeV2, u64)> {
     if entry.get_entry_type() != raft::eraftpb::EntryType::EntryConfChangeV2 {
         return Err(Error::new(
-            Kind::Foreign,
+            ErrorCode::IncompatibleDataDir,
             "a membership entry of a kind that is not known to this version",
         ));
     }
     let mut change = ConfChangeV2::default();
     change
         .merge_from_bytes(&entry.data)
-        .map_err(|error| Error::new(Kind::Damaged, "a membership entry does not decode").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "a membership entry does not decode").cause(error))?;
     let incarnation = entry.context[..]
         .try_into()
         .map(u64::from_be_bytes)
-        .map_err(|_| Error::new(Kind::Damaged, "a membership entry names no incarnation"))?;
+        .map_err(|_| Error::new(ErrorCode::Corrupt, "a membership entry names no incarnation"))?;
     Ok((change, incarnation))
 }

@@ -6,7 +6,7 @@ use super::machine::{DigestOrder, Effect, Payload};
 use crate::error::Result;
 use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
-use crate::store::values::Place;
+use crate::store::value_log::ValuePointer;
 use foldhash::HashMap;
 
 /// The rows as the commands of an entry have left them so far.
@@ -61,14 +61,14 @@ impl<'a> Changes<'a> {
 
     /// Writes the row of a value with these facts. A long one that came with the entry stays where the log has it.
     pub fn put_value(&mut self, row: Vec<u8>, meta: &Meta, value: &[u8]) {
-        let values = self.state.values();
-        let stays = meta.parts.is_none() && !meta.placed && values.stands_beside(value.len());
+        let values = self.state.value_log();
+        let stays = meta.chunks.is_none() && !meta.indirect && values.should_separate(value.len());
         let found = self.payload.place.filter(|_| stays).zip(position(&self.payload.bytes, value));
         let encoded = match found {
-            Some((Place { file, offset }, position)) => {
-                values.note_named(file);
-                let place = Place { file, offset: offset + position as u32 };
-                record::placed(&record::encode(meta, &[]), place, value.len())
+            Some((ValuePointer { file, offset }, position)) => {
+                values.mark_referenced(file);
+                let place = ValuePointer { file, offset: offset + position as u32 };
+                record::encode_indirect(&record::encode(meta, &[]), place, value.len())
             }
             None => record::encode(meta, value),
         };
@@ -105,7 +105,7 @@ impl<'a> Changes<'a> {
 
     /// At most `limit` rows from `from` up to `to`, as they were before the entry.
     pub fn first_rows(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
-        self.state.first_rows(from, to, limit)
+        self.state.scan_keys(from, to, limit)
     }
 
     /// The rows that change, as far as the entry has come; none of an entry that replaces every row.
@@ -147,13 +147,13 @@ impl<'a> Changes<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::doubles::Disk;
+    use crate::store::doubles::SimDisk;
     use crate::store::state::Generations as _;
     use raft::eraftpb::ConfState;
 
     #[test]
     fn a_row_that_changes_twice_is_written_once() {
-        let (_, generations) = Disk::new(1, ConfState::default(), &Batch::default()).open();
+        let (_, generations) = SimDisk::new(1, ConfState::default(), &Batch::default()).open();
         let (state, payload) = (generations.live(), Payload::default());
         let mut changes = Changes::new(&*state, &payload);
         changes.put(b"A".to_vec(), b"1".to_vec());

@@ -4,7 +4,7 @@ use super::blob::Blob;
 use super::keyspace::GroupCounts;
 use super::migrations::{MigrationStep, TargetWord};
 use super::operation::{Operations, Outcome};
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 pub use crate::cluster::view::Condition;
 use serde::{Deserialize, Serialize};
 

@@ -14,8 +14,8 @@
 use super::change::conf_change;
 use super::lease::Lease;
 use super::storage::LogStorage;
-use crate::cluster::membership::{Change, Current, PeerProgress};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::log::{LogWrite, RaftLog};
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
 use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
@@ -143,8 +143,9 @@ impl<L: RaftLog> Core<L> {
         let storage = LogStorage::new(log, applied);
         let noted = storage.log.hard_state();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut node = RawNode::new(&config, storage, &logger)
-            .map_err(|error| Error::new(Kind::Failed, format!("Raft does not start: {error}")))?;
+        let mut node = RawNode::new(&config, storage, &logger).map_err(|error| {
+            Error::new(ErrorCode::StorageFailure, format!("Raft does not start: {error}"))
+        })?;
         // Followers learn what is committed with the next entries, or with the next heartbeat: a message of its own for
         // each commit would double all messages.
         node.skip_bcast_commit(true);
@@ -165,7 +166,9 @@ impl<L: RaftLog> Core<L> {
         core.draw_timeout();
         if core.alone() {
             // A lone voter promised nothing to anybody: it need not wait for an election timeout.
-            core.node.campaign().map_err(|error| Error::new(Kind::Failed, format!("election: {error}")))?;
+            core.node
+                .campaign()
+                .map_err(|error| Error::new(ErrorCode::StorageFailure, format!("election: {error}")))?;
         }
         Ok(core)
     }
@@ -219,7 +222,7 @@ impl<L: RaftLog> Core<L> {
     /// Leaders name in heartbeats what this member has acknowledged; raft-rs panics on it.
     fn forgetful(&self, acknowledged: u64) -> Error {
         Error::new(
-            Kind::Damaged,
+            ErrorCode::Corrupt,
             format!(
                 "this member has acknowledged entry {acknowledged} of its group, and its log ends at entry {}: \
                  the folder is an old copy, or its log was cut off",
@@ -238,14 +241,14 @@ impl<L: RaftLog> Core<L> {
     /// hands over or too much waits for a majority: certainly not written.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
         if self.node.raft.state != StateRole::Leader {
-            return Err(Error::new(Kind::Moved, "this member does not lead its group"));
+            return Err(Error::new(ErrorCode::Moved, "this member does not lead its group"));
         }
         if self.node.raft.lead_transferee.is_some() {
-            return Err(Error::new(Kind::Moved, "this member hands over the lead of its group"));
+            return Err(Error::new(ErrorCode::Moved, "this member hands over the lead of its group"));
         }
         let before = self.node.raft.raft_log.last_index();
         self.node.propose(Vec::new(), data).map_err(|error| {
-            Error::new(Kind::NoMajority, format!("the group cannot take more writes now: {error}"))
+            Error::new(ErrorCode::NoQuorum, format!("the group cannot take more writes now: {error}"))
         })?;
         let index = self.node.raft.raft_log.last_index();
         debug_assert_eq!(index, before + 1);
@@ -369,8 +372,8 @@ impl<L: RaftLog> Core<L> {
     }
 
     /// Begins a change of membership. Does nothing if this member does not lead or another change is under way.
-    pub fn change(&mut self, change: &Change) {
-        if let Change::HandOver(to) = change {
+    pub fn change(&mut self, change: &MembershipChange) {
+        if let MembershipChange::TransferLeader(to) = change {
             if self.node.raft.lead_transferee != Some(*to) {
                 self.node.transfer_leader(*to);
             }
@@ -417,7 +420,7 @@ impl<L: RaftLog> Core<L> {
     pub fn cut(&mut self, index: u64) -> Result<()> {
         let index = index.min(self.applied.0);
         if index > self.node.store().log.truncated().0 {
-            self.log_mut().cut(index)?;
+            self.log_mut().compact_to(index)?;
         }
         Ok(())
     }
@@ -513,7 +516,7 @@ impl<L: RaftLog> Core<L> {
     }
 
     /// The configuration and its members as this leader knows them.
-    pub fn current(&self, now: u64) -> Current {
+    pub fn current(&self, now: u64) -> CurrentMembership {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         let peers = raft.prs().iter().map(|(id, progress)| {
@@ -528,10 +531,10 @@ impl<L: RaftLog> Core<L> {
             (*id, PeerProgress { active, caught_up })
         });
         let set = |ids: &[u64]| ids.iter().copied().collect();
-        Current {
-            me: raft.id,
+        CurrentMembership {
+            leader_id: raft.id,
             voters: set(&self.membership.voters),
-            outgoing: set(&self.membership.voters_outgoing),
+            outgoing_voters: set(&self.membership.voters_outgoing),
             learners: set(&self.membership.learners),
             learners_next: set(&self.membership.learners_next),
             peers: peers.collect(),

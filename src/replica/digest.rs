@@ -36,7 +36,7 @@ pub fn take(view: &dyn View, index: u64, stop: &dyn Fn() -> bool) -> Result<Opti
         if keys::is_local(row) {
             return ControlFlow::Continue(());
         }
-        for part in [row, record::lasting(row, value)] {
+        for part in [row, record::digest_bytes(row, value)] {
             gathered.extend_from_slice(&(part.len() as u32).to_be_bytes());
             gathered.extend_from_slice(part);
         }

@@ -17,9 +17,9 @@ use super::shared::{Live, SHIFTING, Shared, as_refusal, lock};
 use super::space::Space;
 use super::transport::{Transport, Wire};
 use crate::cluster::membership::index_of;
-use crate::error::{Error, Kind, Result};
-use crate::store::clock::{now_ms, wall_clock};
-use crate::store::folder::Free;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::clock::{now_ms, wall_clock_ms};
+use crate::store::data_dir::FreeSpace;
 use crate::store::log::RaftLog;
 use crate::store::state::Generations;
 use raft::eraftpb::Message;
@@ -49,13 +49,13 @@ pub struct World {
     /// Who this member is to the others.
     pub own: envelope::Sender,
     /// How much room the disk has; none if it cannot tell.
-    pub free: Box<dyn Fn() -> Option<Free> + Send>,
+    pub free: Box<dyn Fn() -> Option<FreeSpace> + Send>,
     /// Free bytes below which nothing is stored.
     pub reserve: u64,
 }
 
 /// Starts the thread for `member`.
-pub fn start<M, L, G>(member: Member<M, L, G>, world: World) -> Result<Inbox<M, (L, G), G::Building>>
+pub fn start<M, L, G>(member: Member<M, L, G>, world: World) -> Result<Inbox<M, (L, G), G::Builder>>
 where
     M: Machine,
     L: RaftLog + 'static,
@@ -88,7 +88,7 @@ where
     std::thread::Builder::new()
         .name("replica".into())
         .spawn(move || driver.live())
-        .map_err(|error| Error::new(Kind::System, "the replica thread does not start").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Io, "the replica thread does not start").cause(error))?;
     Ok(inbox)
 }
 
@@ -96,8 +96,8 @@ struct Driver<M: Machine, L: RaftLog, G: Generations> {
     member: Member<M, L, G>,
     transport: Transport,
     world: World,
-    inbox: Inbox<M, (L, G), G::Building>,
-    jobs: Receiver<Job<(L, G), G::Building>>,
+    inbox: Inbox<M, (L, G), G::Builder>,
+    jobs: Receiver<Job<(L, G), G::Builder>>,
     queue: VecDeque<(Ticket, M::Command)>,
     callers: HashMap<Ticket, Caller<M>>,
     readers: HashMap<Ticket, oneshot::Sender<Result<()>>>,
@@ -166,7 +166,7 @@ where
             Err(panic) => self.member.core().node.store().error.take().unwrap_or_else(|| {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-                Error::new(Kind::Failed, format!("the replica thread panicked: {text}"))
+                Error::new(ErrorCode::StorageFailure, format!("the replica thread panicked: {text}"))
             }),
         };
         self.inbox.shared.fail(failure.clone());
@@ -251,7 +251,7 @@ where
         takes && waits
     }
 
-    fn take(&mut self, job: Job<(L, G), G::Building>) -> Result<()> {
+    fn take(&mut self, job: Job<(L, G), G::Builder>) -> Result<()> {
         let (member, shared) = (&mut self.member, &self.inbox.shared);
         match job {
             Job::Commands => {}
@@ -302,7 +302,7 @@ where
         self.callers.insert(ticket, Caller { size, reply });
         let refusal = if deadline <= Instant::now() {
             let detail = "the request waited longer than its deadline; nothing was written";
-            Some(Error::new(Kind::NoMajority, detail))
+            Some(Error::new(ErrorCode::NoQuorum, detail))
         } else if self.queue.len() >= INBOX {
             Some(overloaded("writes wait for a majority"))
         } else {
@@ -343,7 +343,7 @@ where
         for (ticket, _) in std::mem::take(&mut self.queue) {
             self.reply(ticket, Err(refusal.clone()));
         }
-        let unknown = Error::new(Kind::UnknownOutcome, format!("{why}: it may have been written"))
+        let unknown = Error::new(ErrorCode::UnknownOutcome, format!("{why}: it may have been written"))
             .hint("read the key to find out");
         // Callers that are gone need no answer.
         for (_, caller) in self.callers.drain() {
@@ -370,7 +370,7 @@ where
     /// One round: a tick that is due, one entry from the queue, and everything that Raft asks for.
     fn step(&mut self) -> Result<()> {
         let now = now_ms();
-        let clock = self.member.clock(now, wall_clock());
+        let clock = self.member.clock(now, wall_clock_ms());
         self.inbox.shared.ahead.store(clock as i64 - now as i64, Ordering::Release);
         if Instant::now() >= self.next_tick {
             self.tick(now, clock)?;
@@ -379,7 +379,7 @@ where
         let refused = if takes { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
         let mut host = DriverHost { shared: &*self.inbox.shared, transport: &mut self.transport };
         let outputs = self.member.run(now, &mut host)?;
-        self.inbox.shared.watchdog.step_completed(self.member.core().log().syncs());
+        self.inbox.shared.watchdog.step_completed(self.member.core().log().sync_count());
         // Before the replies leave: a follower that hears less than what was acknowledged would count as fresh.
         self.transport.set_commit(self.member.core().commit());
         if outputs.commands > 0 {
@@ -424,13 +424,13 @@ where
     }
 
     /// Lets readers see what was applied, before the replies leave.
-    fn publish(&self, outputs: &Outputs<M::Reply, G::Building>) {
+    fn publish(&self, outputs: &Outputs<M::Reply, G::Builder>) {
         let (member, shared) = (&self.member, &*self.inbox.shared);
         let core = member.core();
         {
             let mut numbers = lock(&shared.numbers);
             (numbers.last, numbers.last_term) = (core.last_index(), core.last_term());
-            (numbers.applied, numbers.syncs) = (member.machine().position().index, core.log().syncs());
+            (numbers.applied, numbers.syncs) = (member.machine().position().index, core.log().sync_count());
             numbers.entries += outputs.entries;
             numbers.commands += outputs.commands;
             numbers.snapshots += u64::from(outputs.installed);
@@ -467,7 +467,7 @@ where
     }
 
     /// Hands out what a round brought.
-    fn finish(&mut self, outputs: Outputs<M::Reply, G::Building>) {
+    fn finish(&mut self, outputs: Outputs<M::Reply, G::Builder>) {
         for (ticket, reply) in outputs.replies {
             self.reply(ticket, reply);
         }

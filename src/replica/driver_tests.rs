@@ -7,23 +7,23 @@ use crate::replica::envelope::{Gate, Sender};
 use crate::replica::keyspace::{Keyspace, initial_rows};
 use crate::replica::member::Setup;
 use crate::replica::snapshot::SnapshotName;
-use crate::store::doubles::{Disk, MemoryGenerations};
+use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::log::SegmentLog;
 use crate::store::record::checksum;
 use raft::eraftpb::{ConfState, MessageType};
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 
-type Started = Inbox<Keyspace, (SegmentLog, MemoryGenerations), <MemoryGenerations as Generations>::Building>;
+type Started = Inbox<Keyspace, (SegmentLog, MemoryGenerations), <MemoryGenerations as Generations>::Builder>;
 
 const MIB: u64 = 1 << 20;
 
-fn disk() -> Disk {
+fn disk() -> SimDisk {
     let membership = ConfState { voters: vec![1], ..ConfState::default() };
-    Disk::new(7, membership, &initial_rows(&SlotTable::whole(0)).unwrap())
+    SimDisk::new(7, membership, &initial_rows(&SlotTable::with_single_owner(0)).unwrap())
 }
 
-fn start_on(disk: &Disk, free: Arc<AtomicU64>) -> Started {
+fn start_on(disk: &SimDisk, free: Arc<AtomicU64>) -> Started {
     let (log, generations) = disk.open();
     let member = Member::open(setup(7), log, generations).unwrap();
     let inbox = start(member, world(Arc::new(Nowhere), free)).unwrap();
@@ -41,7 +41,7 @@ fn sender(id: u64) -> Sender {
 
 fn world(wire: Arc<dyn Wire>, free: Arc<AtomicU64>) -> World {
     let own = sender(1);
-    let free = Box::new(move || Some(Free { bytes: free.load(Ordering::Relaxed), files: 1000 }));
+    let free = Box::new(move || Some(FreeSpace { bytes: free.load(Ordering::Relaxed), inodes: 1000 }));
     World { wire, own, free, reserve: 64 << 20 }
 }
 
@@ -54,11 +54,11 @@ struct Nowhere;
 
 impl Wire for Nowhere {
     fn deliver(&self, to: u64, _envelope: &[u8]) -> Result<()> {
-        Err(Error::new(Kind::Unreachable, format!("there is no member {to}")))
+        Err(Error::new(ErrorCode::Unreachable, format!("there is no member {to}")))
     }
 
     fn pull(&self, from: u64, _name: SnapshotName, _after: Option<&[u8]>) -> Result<Vec<u8>> {
-        Err(Error::new(Kind::Unreachable, format!("there is no member {from}")))
+        Err(Error::new(ErrorCode::Unreachable, format!("there is no member {from}")))
     }
 
     fn ask(&self, _to: u64, _envelope: &[u8]) -> Result<Vec<u8>> {
@@ -118,7 +118,7 @@ fn what_is_acknowledged_survives_a_power_loss() {
 }
 
 /// What a lone member answers to `request` five seconds after it was started at the time of day `day`.
-fn answer_at(disk: &Disk, day: u64, request: Request) -> Reply {
+fn answer_at(disk: &SimDisk, day: u64, request: Request) -> Reply {
     let (log, generations) = disk.open();
     let setup = Setup { day, ..setup(8) };
     let mut member: Member<Keyspace, _, _> = Member::open(setup, log, generations).unwrap();
@@ -152,14 +152,14 @@ fn commands_that_wait_together_share_an_entry_and_a_sync() {
     let (log, generations) = disk().open();
     let mut member: Member<Keyspace, _, _> = Member::open(setup(7), log, generations).unwrap();
     member.run(0, &mut Silent).unwrap();
-    let before = member.core().log().syncs();
+    let before = member.core().log().sync_count();
     let mut queue: VecDeque<_> = (0..5000).map(|number| (number + 1, put(&number.to_string()))).collect();
     let mut commands = 0;
     for entries in 1..=2 {
         assert!(member.propose(1, &mut queue).is_empty());
         let outputs = member.run(0, &mut Silent).unwrap();
         commands += outputs.commands;
-        assert_eq!((outputs.entries, member.core().log().syncs() - before), (1, entries));
+        assert_eq!((outputs.entries, member.core().log().sync_count() - before), (1, entries));
         assert_eq!(outputs.replies.len() as u64, outputs.commands);
     }
     assert_eq!((commands, queue.len()), (5000, 0), "4096 commands are one entry");
@@ -171,13 +171,13 @@ fn a_failing_disk_leaves_an_unknown_outcome_and_stops_the_node() {
     let inbox = start_on(&disk, plenty());
     ask(&inbox, put("before")).unwrap();
     disk.fail_at(1);
-    assert_eq!(ask(&inbox, put("during")).unwrap_err().kind(), Kind::UnknownOutcome);
+    assert_eq!(ask(&inbox, put("during")).unwrap_err().code(), ErrorCode::UnknownOutcome);
     let deadline = soon();
     while inbox.shared.failure().is_none() {
         assert!(Instant::now() < deadline, "the failure does not show");
         std::thread::yield_now();
     }
-    assert_eq!(ask(&inbox, put("after")).unwrap_err().kind(), Kind::Failed);
+    assert_eq!(ask(&inbox, put("after")).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(!inbox.shared.may_read());
     assert!(inbox.shared.live.read().unwrap().is_none(), "nothing is read after a failure");
     assert!(inbox.close(Duration::from_secs(20)).unwrap().is_none(), "there is nothing to close");
@@ -189,9 +189,9 @@ fn what_is_published_after_a_failure_is_not_read() {
     ask(&inbox, put("before")).unwrap();
     let shared = &inbox.shared;
     let live = shared.applied_here().unwrap();
-    shared.fail(Error::new(Kind::Damaged, "a row"));
+    shared.fail(Error::new(ErrorCode::Corrupt, "a row"));
     *shared.live.write().unwrap() = Some(live);
-    assert_eq!(shared.applied_here().map(drop).unwrap_err().kind(), Kind::Failed);
+    assert_eq!(shared.applied_here().map(drop).unwrap_err().code(), ErrorCode::StorageFailure);
 }
 
 /// Asks until the thread has looked at the free space again.
@@ -204,7 +204,7 @@ fn ask_until(inbox: &Started, request: &Request, wanted: impl Fn(&Result<Reply>)
 }
 
 fn is_full(reply: &Result<Reply>) -> bool {
-    reply.as_ref().is_err_and(|error| error.kind() == Kind::DiskFull)
+    reply.as_ref().is_err_and(|error| error.code() == ErrorCode::DiskFull)
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_full_disk_refuses_writes_then_deletes_and_serves_again_later() {
 fn an_expired_request_is_not_proposed() {
     let inbox = start_on(&disk(), plenty());
     let late = inbox.send(put("A"), Instant::now()).unwrap().blocking_recv().unwrap();
-    assert_eq!(late.unwrap_err().kind(), Kind::NoMajority);
+    assert_eq!(late.unwrap_err().code(), ErrorCode::NoQuorum);
     assert_eq!(lock(&inbox.shared.numbers).commands, 0);
 }
 
@@ -237,7 +237,7 @@ fn a_close_finishes_what_was_accepted_and_refuses_the_rest() {
     let waiting: Vec<_> =
         (0..500).map(|number| inbox.send(put(&number.to_string()), soon()).unwrap()).collect();
     inbox.shared.closing.store(true, Ordering::Release);
-    assert_eq!(inbox.send(put("late"), soon()).unwrap_err().kind(), Kind::Closed);
+    assert_eq!(inbox.send(put("late"), soon()).unwrap_err().code(), ErrorCode::Closed);
     let (log, _generations) = inbox.close(Duration::from_secs(20)).unwrap().unwrap();
     for receiver in waiting {
         assert!(matches!(receiver.blocking_recv().unwrap(), Ok(Reply::Stored { .. })));
@@ -271,7 +271,7 @@ impl Wire for Endless {
 #[test]
 fn a_copy_leaves_the_last_of_the_disk_to_the_log() {
     let rows = initial_rows(&SlotTable::default()).unwrap();
-    let (log, generations) = Disk::new(7, ConfState::default(), &rows).open();
+    let (log, generations) = SimDisk::new(7, ConfState::default(), &rows).open();
     let member: Member<Keyspace, _, _> = Member::open(setup(7), log, generations).unwrap();
     let (wire, free) = (Arc::new(Endless::default()), plenty());
     let inbox = start(member, world(wire.clone(), free.clone())).unwrap();
@@ -302,7 +302,7 @@ fn what_is_wrong_with_rows_that_were_replaced_stops_nobody() {
     let shared = &inbox.shared;
     let old = shared.applied_here().unwrap().state;
     ask(&inbox, Request { id: None, command: Write::Clear }).unwrap();
-    let damage = Error::new(Kind::Damaged, "a row");
+    let damage = Error::new(ErrorCode::Corrupt, "a row");
     assert!(!shared.suffer(&old, &damage));
     assert!(ask(&inbox, put("after")).is_ok() && shared.failure().is_none());
     assert!(shared.suffer(&shared.applied_here().unwrap().state, &damage));
@@ -343,7 +343,8 @@ impl Wire for Voter {
 #[test]
 fn a_leader_with_a_full_queue_hears_its_other_jobs_and_forgets_who_is_gone() {
     let membership = ConfState { voters: vec![1, 2], ..ConfState::default() };
-    let (log, generations) = Disk::new(7, membership, &initial_rows(&SlotTable::whole(0)).unwrap()).open();
+    let (log, generations) =
+        SimDisk::new(7, membership, &initial_rows(&SlotTable::with_single_owner(0)).unwrap()).open();
     let member: Member<Keyspace, _, _> = Member::open(setup(7), log, generations).unwrap();
     let wire = Arc::new(Voter::default());
     let inbox = start(member, world(wire.clone(), plenty())).unwrap();
@@ -363,7 +364,7 @@ fn a_leader_with_a_full_queue_hears_its_other_jobs_and_forgets_who_is_gone() {
             match inbox.send(put("A"), soon()) {
                 Ok(answer) => waiting.push(answer),
                 Err(error) => {
-                    assert_eq!(error.kind(), Kind::Overloaded);
+                    assert_eq!(error.code(), ErrorCode::Overloaded);
                     wait();
                 }
             }

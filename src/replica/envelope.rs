@@ -4,7 +4,7 @@
 //! Layout: version u8 (4), then as postcard writes them the sender, the Raft id of the receiver, what the sender has committed, and the
 //! messages as protobuf; then the CRC-32 of all before it, big-endian.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn bad(what: &str) -> Error {
-    Error::new(Kind::BadRequest, format!("an envelope {what}"))
+    Error::new(ErrorCode::BadRequest, format!("an envelope {what}"))
 }
 
 /// Who is let in.
@@ -131,7 +131,7 @@ impl Gate {
     /// Refuses strangers with `Conflict`.
     pub fn admit(&self, sender: &Sender, to: u64) -> Result<()> {
         let own = &self.own;
-        let refuse = |why: String| Err(Error::new(Kind::Conflict, why));
+        let refuse = |why: String| Err(Error::new(ErrorCode::Conflict, why));
         let group = |of: &Sender| (of.cluster.clone(), of.group, of.incarnation);
         if group(sender) != group(own) || to != own.id {
             let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn strangers_are_refused() {
         let gate = Gate::new(sender(1));
-        let admit = |sender: Sender| gate.admit(&sender, 1).map_err(|error| error.kind());
+        let admit = |sender: Sender| gate.admit(&sender, 1).map_err(|error| error.code());
         assert_eq!(admit(sender(2)), Ok(()));
         for stranger in [
             Sender { cluster: "c2".into(), ..sender(2) },
@@ -189,10 +189,10 @@ mod tests {
             Sender { starts: 4, ..sender(2) },
             Sender { run: 8, ..sender(2) },
         ] {
-            assert_eq!(admit(stranger.clone()), Err(Kind::Conflict), "{stranger:?}");
+            assert_eq!(admit(stranger.clone()), Err(ErrorCode::Conflict), "{stranger:?}");
         }
         assert_eq!(admit(Sender { starts: 6, run: 8, ..sender(2) }), Ok(()));
-        assert_eq!(admit(sender(2)), Err(Kind::Conflict), "the run before");
+        assert_eq!(admit(sender(2)), Err(ErrorCode::Conflict), "the run before");
         assert!(gate.admit(&sender(2), 3).is_err(), "meant for somebody else");
     }
 
@@ -201,8 +201,8 @@ mod tests {
         let gate = Gate::new(sender(1));
         for message in [message(3, 1), message(2, 3)] {
             assert_eq!(
-                open(&encode(&sender(2), 1, 0, &[message]), &gate).unwrap_err().kind(),
-                Kind::BadRequest
+                open(&encode(&sender(2), 1, 0, &[message]), &gate).unwrap_err().code(),
+                ErrorCode::BadRequest
             );
         }
     }
@@ -211,7 +211,7 @@ mod tests {
     fn an_envelope_comes_back_to_whom_it_is_for() {
         let sealed = question(&sender(2), 1, b"which?");
         assert_eq!(open_question(&sealed, &Gate::new(sender(1))).unwrap(), b"which?");
-        assert_eq!(open_question(&sealed, &Gate::new(sender(3))).unwrap_err().kind(), Kind::Conflict);
+        assert_eq!(open_question(&sealed, &Gate::new(sender(3))).unwrap_err().code(), ErrorCode::Conflict);
     }
 
     proptest! {

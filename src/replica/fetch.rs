@@ -4,9 +4,9 @@
 use super::shared::lock;
 use super::snapshot::{self, Chunk, Fetch, SnapshotName};
 use super::transport::Wire;
-use crate::cluster::view::CopyProgress;
-use crate::error::{Error, Kind, Result};
-use crate::store::state::Building;
+use crate::cluster::view::SnapshotProgress;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::state::GenerationBuilder;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -24,10 +24,10 @@ const AHEAD: usize = 2;
 /// Pulls `fetch` and returns the finished generation. `cancelled` ends it early.
 ///
 /// Errors: `NotFound` if the leader no longer holds the snapshot, `Unreachable`, `Damaged`, and those of the disk.
-pub fn pull<B: Building>(
+pub fn pull<B: GenerationBuilder>(
     fetch: Fetch<B>,
     wire: &dyn Wire,
-    progress: &Mutex<Option<CopyProgress>>,
+    progress: &Mutex<Option<SnapshotProgress>>,
     cancelled: &AtomicBool,
 ) -> Result<B> {
     let Fetch { from, name, mut building } = fetch;
@@ -37,7 +37,7 @@ pub fn pull<B: Building>(
         let stop = || cancelled.load(Ordering::Relaxed) || over.load(Ordering::Relaxed);
         // Without it the leader names a snapshot again a little later.
         Builder::new().spawn_scoped(scope, move || read_chunks(from, name, wire, &sender, &stop)).map_err(
-            |cause| Error::new(Kind::System, "the thread that reads a snapshot does not start").cause(cause),
+            |cause| Error::new(ErrorCode::Io, "the thread that reads a snapshot does not start").cause(cause),
         )?;
         let built = write_chunks(&receiver, &mut building, progress).and_then(|()| building.finish());
         over.store(true, Ordering::Relaxed);
@@ -90,29 +90,31 @@ fn read_chunk(
     while !stop() {
         match wire.pull(from, name, Some(after)).and_then(|chunk| snapshot::decode(&chunk)) {
             Ok(chunk) => return Ok(chunk),
-            Err(error) if error.kind() == Kind::NotFound || began.elapsed() > PATIENCE => return Err(error),
+            Err(error) if error.code() == ErrorCode::NotFound || began.elapsed() > PATIENCE => {
+                return Err(error);
+            }
             Err(error) => log::warn!("a chunk of the snapshot did not arrive, asking again: {error}"),
         }
         sleep(PAUSE);
     }
-    Err(Error::new(Kind::Unreachable, "the disk is full, the node stops, or another snapshot is wanted"))
+    Err(Error::new(ErrorCode::Unreachable, "the disk is full, the node stops, or another snapshot is wanted"))
 }
 
-fn write_chunks<B: Building>(
+fn write_chunks<B: GenerationBuilder>(
     receiver: &Receiver<Result<Chunk>>,
     building: &mut B,
-    progress: &Mutex<Option<CopyProgress>>,
+    progress: &Mutex<Option<SnapshotProgress>>,
 ) -> Result<()> {
-    let mut copied = CopyProgress { bytes: 0, total: 0, rows: 0, done: false };
+    let mut copied = SnapshotProgress { bytes: 0, total_bytes: 0, rows: 0, done: false };
     loop {
         *lock(progress) = Some(copied);
-        let lost = |_| Error::new(Kind::Unreachable, "the snapshot ended early");
+        let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot ended early");
         let chunk = receiver.recv().map_err(lost)??;
         building.write(&chunk.rows)?;
         let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| row.len() + value.as_ref().map_or(0, Vec::len);
         copied.rows += chunk.rows.changes.len() as u64;
         copied.bytes += chunk.rows.changes.iter().map(size).sum::<usize>() as u64;
-        copied.total = chunk.bytes.max(copied.bytes);
+        copied.total_bytes = chunk.bytes.max(copied.bytes);
         if chunk.last {
             *lock(progress) = Some(copied);
             return Ok(());

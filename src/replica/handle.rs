@@ -13,15 +13,15 @@ pub use super::shared::Numbers;
 use super::shared::{Live, Shared, lock};
 use super::topology::TopologyMachine;
 use super::transport::Wire;
-use crate::cluster::membership::{Wanted, index_of, raft_id};
+use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
 use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
-use crate::cluster::view::CopyProgress;
-use crate::error::{Error, Kind, Result};
-use crate::replica::{Folder, Record, Role};
+use crate::cluster::view::SnapshotProgress;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::{DataDir, Record, Role};
 use crate::store::clock::now_ms;
-use crate::store::folder::{Stores, free};
-use crate::store::generation::{LevelBuilding, LevelGenerations};
-use crate::store::identity::random;
+use crate::store::data_dir::{Stores, available_space};
+use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
+use crate::store::identity::random_u64;
 use crate::store::log::SegmentLog;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,7 +59,7 @@ pub enum Lead {
 
 /// A running replica of machine `M` on the stores of a folder.
 pub struct Replica<M: Machine> {
-    pub(super) inbox: Inbox<M, (SegmentLog, LevelGenerations), LevelBuilding>,
+    pub(super) inbox: Inbox<M, (SegmentLog, LevelDbGenerations), LevelDbBuilder>,
     pub(super) shared: Arc<Shared<M>>,
     gate: Gate,
     incarnation: u64,
@@ -68,7 +68,7 @@ pub struct Replica<M: Machine> {
     /// True once the group is known to have adopted its slots.
     adopted: AtomicBool,
     quorum_reads: bool,
-    folder: Mutex<Option<Folder>>,
+    folder: Mutex<Option<DataDir>>,
     path: PathBuf,
 }
 
@@ -82,28 +82,30 @@ pub type TopologyHandle = Handle<TopologyMachine>;
 impl<M: Machine> Replica<M> {
     /// Opens the stores of `folder` (which must have been founded) and starts the replica thread, in the run of the process
     /// with the random number `run`. Returns once the thread runs.
-    pub fn open(mut folder: Folder, options: &Options, run: u64) -> Result<Handle<M>> {
+    pub fn open(mut folder: DataDir, options: &Options, run: u64) -> Result<Handle<M>> {
         let path = folder.path().to_owned();
-        if let Some(incarnation) = folder.identity().promoting {
+        if let Some(incarnation) = folder.identity().pending_promotion {
             let detail =
                 format!("the promotion of {} to incarnation {incarnation} was cut short", path.display());
-            return Err(Error::new(Kind::Failed, detail).hint("start this worker again while a master is up"));
+            return Err(Error::new(ErrorCode::StorageFailure, detail)
+                .hint("start this worker again while a master is up"));
         }
         let Stores { log, state } = folder.open_stores(options.cache)?;
         let own = sender(&folder, run)?;
-        let day = folder.believed_day();
-        let setup = Setup { day, ..Setup::new(own.id, own.incarnation, random()?, now_ms()) };
+        let day = folder.bounded_wall_clock_ms();
+        let setup = Setup { day, ..Setup::new(own.id, own.incarnation, random_u64()?, now_ms()) };
         let member: Member<M, _, _> =
             Member::open(setup, log, state).map_err(|error| in_folder(error, &path))?;
         let (wire, reserve, disk) = (options.wire.clone(), options.reserve, path.clone());
-        let world = World { wire, own: own.clone(), free: Box::new(move || free(&disk).ok()), reserve };
+        let world =
+            World { wire, own: own.clone(), free: Box::new(move || available_space(&disk).ok()), reserve };
         let inbox = driver::start(member, world)?;
         Ok(Arc::new(Replica {
             shared: inbox.shared.clone(),
             inbox,
             incarnation: own.incarnation,
             gate: Gate::new(own),
-            began: folder.identity().adopts.unwrap_or_default(),
+            began: folder.identity().promoted_incarnation.unwrap_or_default(),
             adopted: AtomicBool::default(),
             quorum_reads: options.quorum_reads,
             folder: Mutex::new(Some(folder)),
@@ -127,7 +129,7 @@ impl<M: Machine> Replica<M> {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(Error::new(Kind::NoMajority, "the group has no leader yet")
+                return Err(Error::new(ErrorCode::NoQuorum, "the group has no leader yet")
                     .hint("try again a little later"));
             }
             std::thread::sleep(POLL);
@@ -139,11 +141,13 @@ impl<M: Machine> Replica<M> {
         match tokio::time::timeout_at(deadline.into(), receiver).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(_)) => Err(Error::new(
-                Kind::UnknownOutcome,
+                ErrorCode::UnknownOutcome,
                 "the replica ended before it answered: it may have been written",
             )),
-            Err(_) => Err(Error::new(Kind::UnknownOutcome, "no answer in time: it may have been written")
-                .hint("read the key to find out")),
+            Err(_) => {
+                Err(Error::new(ErrorCode::UnknownOutcome, "no answer in time: it may have been written")
+                    .hint("read the key to find out"))
+            }
         }
     }
 
@@ -184,12 +188,12 @@ impl<M: Machine> Replica<M> {
         self.inbox.post(Job::SnapshotUsed { id, peer });
         let Some(after) = after else { return Ok(Vec::new()) };
         let offer = lock(&self.shared.snapshots).get(&id).cloned();
-        let missing = || Error::new(Kind::NotFound, format!("snapshot {id:016x} is not held here"));
+        let missing = || Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not held here"));
         let offer = offer.ok_or_else(missing)?;
         // A backup is no member, and in no hurry: short chunks hold nobody up.
         let bytes = if peer == 0 { 64 << 10 } else { super::snapshot::CHUNK_BYTES };
         super::snapshot::encode(&offer, after, bytes).inspect_err(|error| {
-            if matches!(error.kind(), Kind::Damaged | Kind::Failed) {
+            if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure) {
                 self.shared.suffer(&offer.state, error);
             }
         })
@@ -202,7 +206,7 @@ impl<M: Machine> Replica<M> {
     }
 
     /// The copy of a snapshot into this member: under way, or the last one.
-    pub fn copying(&self) -> Option<CopyProgress> {
+    pub fn copying(&self) -> Option<SnapshotProgress> {
         *lock(&self.shared.copying)
     }
 
@@ -214,7 +218,7 @@ impl<M: Machine> Replica<M> {
 
     /// How often the folder was opened, this time included; 0 once it is closed.
     pub fn starts(&self) -> u64 {
-        lock(&self.folder).as_ref().map_or(0, |folder| folder.identity().starts)
+        lock(&self.folder).as_ref().map_or(0, |folder| folder.identity().start_count)
     }
 
     /// Why the replica stopped by itself, if it did. `Damaged` asks for exit code 5.
@@ -230,7 +234,7 @@ impl<M: Machine> Replica<M> {
     /// Finishes what was accepted, closes the stores cleanly and gives the folder back. Blocks. Later calls get `Closed`.
     ///
     /// The folder comes back even if the replica had failed.
-    pub fn close(&self) -> Result<Folder> {
+    pub fn close(&self) -> Result<DataDir> {
         self.shared.closing.store(true, Ordering::Release);
         self.shared.withdraw(&super::core::Status::default());
         let folder = lock(&self.folder).take().ok_or_else(|| self.shared.closed_error())?;
@@ -253,12 +257,12 @@ impl<M: Machine> Replica<M> {
 
     /// Counts a start again that is confirmed late: [`Folder::count_again`]. Blocks for a sync.
     pub fn count_again(&self) -> Result<Option<u64>> {
-        lock(&self.folder).as_mut().map_or(Ok(None), Folder::count_again)
+        lock(&self.folder).as_mut().map_or(Ok(None), DataDir::bump_start_count)
     }
 
     /// Notes that a master has confirmed this start: [`Folder::confirm_start`]. Blocks for a sync.
     pub fn confirm_start(&self) -> Result<()> {
-        lock(&self.folder).as_mut().map_or(Ok(()), Folder::confirm_start)
+        lock(&self.folder).as_mut().map_or(Ok(()), DataDir::confirm_start)
     }
 
     /// The numbers that do not depend on the state machine.
@@ -287,9 +291,10 @@ impl<M: Machine> Drop for Replica<M> {
 }
 
 /// Who the member of `folder` is to the others.
-fn sender(folder: &Folder, run: u64) -> Result<Sender> {
+fn sender(folder: &DataDir, run: u64) -> Result<Sender> {
     let identity = folder.identity();
-    let missing = |what: &str| Error::new(Kind::Failed, format!("this folder has no {what} yet"));
+    let missing =
+        |what: &str| Error::new(ErrorCode::StorageFailure, format!("this folder has no {what} yet"));
     let index = identity.index.ok_or_else(|| missing("index"))?;
     let group = match identity.role {
         Role::Master => MASTERS,
@@ -300,17 +305,17 @@ fn sender(folder: &Folder, run: u64) -> Result<Sender> {
         group,
         incarnation: identity.incarnation,
         id: raft_id(index),
-        starts: identity.starts,
+        starts: identity.start_count,
         run,
     })
 }
 
 fn in_folder(error: Error, path: &std::path::Path) -> Error {
-    if error.kind() != Kind::Damaged {
+    if error.code() != ErrorCode::Corrupt {
         return error;
     }
     let hint = error.hint_text().unwrap_or("restore the folder from a copy").to_owned();
-    Error::new(Kind::Damaged, format!("{}: {}", path.display(), error.detail())).hint(hint)
+    Error::new(ErrorCode::Corrupt, format!("{}: {}", path.display(), error.detail())).hint(hint)
 }
 
 impl Replica<Keyspace> {
@@ -319,8 +324,10 @@ impl Replica<Keyspace> {
     pub fn give_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
         self.shared.check_open()?;
         let row = envelope::open_question(envelope, &self.gate)?;
-        let found = self.applied()?.state.value(row)?;
-        found.map(Record::into_row).ok_or_else(|| Error::new(Kind::NotFound, "this member has no such row"))
+        let found = self.applied()?.state.record_at(row)?;
+        found
+            .map(Record::into_row)
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member has no such row"))
     }
 
     /// Hands a command to the replica and waits for its reply.
@@ -378,7 +385,7 @@ impl Replica<Keyspace> {
     pub async fn reader_confirmed(&self, deadline: Instant) -> Result<Reader> {
         let receiver = self.inbox.confirm_read()?;
         let late = |_| {
-            Error::new(Kind::NoMajority, "no majority of the group answered in time")
+            Error::new(ErrorCode::NoQuorum, "no majority of the group answered in time")
                 .hint("try again a little later")
         };
         let right = tokio::time::timeout_at(deadline.into(), receiver).await.map_err(late)?;
@@ -405,7 +412,7 @@ impl Replica<Keyspace> {
     }
 
     /// What the topology wants of this group.
-    pub fn want(&self, wanted: Wanted) {
+    pub fn want(&self, wanted: DesiredMembership) {
         self.inbox.post(Job::Want(wanted));
     }
 
@@ -421,12 +428,12 @@ impl Replica<Keyspace> {
         let Ok(Live { state, published }) = self.applied() else { return numbers };
         let Published { counters, slots, migrations, .. } = &published;
         Numbers {
-            hurt: state.values().lost() as u64,
+            hurt: state.value_log().unrecoverable_count() as u64,
             keys: counters.keys,
             bytes: counters.bytes,
             loose_bytes: counters.loose_bytes,
             version: counters.version,
-            slots: slots.owned(),
+            slots: slots.assigned_slots(),
             migrations_done: migrations.done(),
             awaits: migrations.awaits(self.began),
             received: migrations.received(),

@@ -15,26 +15,26 @@ struct Giver(Mutex<Option<Vec<u8>>>);
 
 impl Wire for Giver {
     fn deliver(&self, _to: u64, _envelope: &[u8]) -> Result<()> {
-        Err(Error::new(Kind::Unreachable, "nobody is there"))
+        Err(Error::new(ErrorCode::Unreachable, "nobody is there"))
     }
 
     fn pull(&self, _from: u64, _name: SnapshotName, _after: Option<&[u8]>) -> Result<Vec<u8>> {
-        Err(Error::new(Kind::Unreachable, "nobody is there"))
+        Err(Error::new(ErrorCode::Unreachable, "nobody is there"))
     }
 
     fn ask(&self, _to: u64, _envelope: &[u8]) -> Result<Vec<u8>> {
-        lock(&self.0).clone().ok_or_else(|| Error::new(Kind::Unreachable, "nobody is there"))
+        lock(&self.0).clone().ok_or_else(|| Error::new(ErrorCode::Unreachable, "nobody is there"))
     }
 }
 
 /// Opens a member whose group has a learner, or nobody else.
 fn open(path: &std::path::Path, wire: Arc<Giver>, learners: Vec<u64>) -> KeyspaceHandle {
     let options = Options { cache: 0, wire, quorum_reads: false, reserve: 0 };
-    let mut folder = Folder::open(path, Role::Worker).unwrap();
+    let mut folder = DataDir::open(path, Role::Worker).unwrap();
     if folder.identity().index.is_none() {
         let (cluster, index, group) = (Some("c".into()), Some(0), Some(0));
-        folder.save(Identity { cluster, index, group, ..folder.identity().clone() }).unwrap();
-        let rows = keyspace::initial_rows(&SlotTable::whole(0)).unwrap();
+        folder.save_identity(Identity { cluster, index, group, ..folder.identity().clone() }).unwrap();
+        let rows = keyspace::initial_rows(&SlotTable::with_single_owner(0)).unwrap();
         let membership = ConfState { voters: vec![1], learners, ..ConfState::default() };
         folder.bootstrap(membership, &rows, options.cache).unwrap();
     }
@@ -48,7 +48,7 @@ fn read(handle: &KeyspaceHandle) -> Result<Vec<u8>> {
     let began = Instant::now();
     loop {
         match handle.reader().unwrap().expect("it leads").get(b"A") {
-            Err(error) if error.kind() == Kind::Frozen => {
+            Err(error) if error.code() == ErrorCode::Migrating => {
                 assert!(began.elapsed() < Duration::from_secs(60), "{error}");
                 std::thread::sleep(POLL);
             }
@@ -86,7 +86,7 @@ async fn a_damaged_value_comes_from_another_member() {
         }
         if learners.is_empty() {
             let error = read(&handle).unwrap_err();
-            assert_eq!(error.kind(), Kind::ValueHurt);
+            assert_eq!(error.code(), ErrorCode::ValueUnrecoverable);
             assert!(error.to_string().contains("/log/"), "it names the file: {error}");
             assert_eq!(handle.numbers().hurt, 1);
             continue;
@@ -94,8 +94,8 @@ async fn a_damaged_value_comes_from_another_member() {
         // What is not the same value is not taken.
         let other = Meta { checksum: checksum(b"another"), ..Meta::default() };
         *lock(&wire.0) = Some(record::encode(&other, b"another"));
-        assert_eq!(read(&handle).unwrap_err().kind(), Kind::ValueHurt);
-        handle.applied().unwrap().state.values().forget_lost();
+        assert_eq!(read(&handle).unwrap_err().code(), ErrorCode::ValueUnrecoverable);
+        handle.applied().unwrap().state.value_log().clear_unrecoverable();
         *lock(&wire.0) = Some(whole);
         assert_eq!(read(&handle).unwrap(), value);
         // It is counted right after it can be read.

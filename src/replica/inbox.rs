@@ -3,11 +3,11 @@
 
 use super::machine::Machine;
 use super::shared::{Shared, lock};
-use crate::cluster::membership::Wanted;
-use crate::error::{Error, Kind, Result};
-use crate::store::reclaim::Relocation;
+use crate::cluster::membership::DesiredMembership;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::gc::Relocation;
 use crate::store::state::State;
-use crate::system::budget;
+use crate::system::scale_to_memory;
 use raft::eraftpb::Message;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -66,7 +66,7 @@ pub(super) enum Job<S, B> {
     Flushed(Weak<dyn State>, Result<u64>),
     /// Values were written anew; the sender is told once rows name them there.
     Relocate(Vec<Relocation>, Sender<()>),
-    Want(Wanted),
+    Want(DesiredMembership),
     /// Hand over what can be; the sender is told when nothing is left to hand over.
     Leave(Sender<()>),
     Close(Sender<S>),
@@ -96,7 +96,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     ) -> Result<oneshot::Receiver<Result<M::Reply>>> {
         self.shared.check_open()?;
         let (size, what) = (M::size(&command) as u64, "writes wait for the disk");
-        reserve(&self.shared.command_bytes, size, budget(COMMAND_BYTES), what)?;
+        reserve(&self.shared.command_bytes, size, scale_to_memory(COMMAND_BYTES), what)?;
         reserve(&self.shared.waiting, 1, INBOX, what).inspect_err(|_| {
             self.shared.command_bytes.fetch_sub(size, Ordering::Relaxed);
         })?;
@@ -128,7 +128,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
         self.shared.check_open()?;
         let bytes = bytes as u64;
         let waiting = &self.shared.message_bytes;
-        reserve(waiting, bytes, budget(MESSAGE_BYTES), "messages of other members wait")?;
+        reserve(waiting, bytes, scale_to_memory(MESSAGE_BYTES), "messages of other members wait")?;
         self.post(Job::Messages { from, commit, messages, bytes });
         Ok(())
     }
@@ -155,7 +155,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
             Ok(given) => Ok(Some(given)),
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => {
-                Err(Error::new(Kind::Failed, "the replica did not stop in time"))
+                Err(Error::new(ErrorCode::StorageFailure, "the replica did not stop in time"))
             }
         }
     }
@@ -173,5 +173,5 @@ fn reserve(waiting: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result
 
 /// Too many `what`.
 pub(super) fn overloaded(what: &str) -> Error {
-    Error::new(Kind::Overloaded, format!("too many {what}")).hint("try again a little later")
+    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("try again a little later")
 }

@@ -31,9 +31,9 @@ use super::migrations::{MigrationStep, Migrations};
 use super::operation::Operation;
 use super::sessions::{LastRequest, compact_reply, expand_reply, fingerprint, session_of};
 use super::tenant::Tenant;
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{SlotTable, slot};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
@@ -54,7 +54,7 @@ const CLOCK_STEP_MS: u64 = 1000;
 /// Sessions that are too old are forgotten about so often while no record expires, in milliseconds.
 const FORGET_STEP_MS: u64 = 60_000;
 /// Stands for the slot where a command has no key.
-const NO_SLOT: u16 = crate::cluster::slots::SLOTS;
+const NO_SLOT: u16 = crate::cluster::slots::SLOT_COUNT;
 
 /// The rows of a new group that owns `slots`.
 pub fn initial_rows(slots: &SlotTable) -> Result<Batch> {
@@ -65,7 +65,8 @@ pub fn initial_rows(slots: &SlotTable) -> Result<Batch> {
 }
 
 fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
-    serde_json::to_vec(slots).map_err(|error| Error::new(Kind::Failed, "slots do not encode").cause(error))
+    serde_json::to_vec(slots)
+        .map_err(|error| Error::new(ErrorCode::StorageFailure, "slots do not encode").cause(error))
 }
 
 /// What readers need of the machine.
@@ -90,7 +91,7 @@ impl Published {
     /// group.
     pub fn serves(&self, slot: u16) -> Result<()> {
         if self.slots.owner(slot).is_none() {
-            return Err(Error::new(Kind::Moved, format!("this group does not own slot {slot}")));
+            return Err(Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}")));
         }
         if self.migrations.freezes(slot) {
             return Err(frozen(slot));
@@ -101,14 +102,14 @@ impl Published {
 
 /// The error of a request for a slot that is on its way to another group.
 pub fn frozen(slot: u16) -> Error {
-    Error::new(Kind::Frozen, format!("slot {slot} is on its way to another group; nothing was done"))
+    Error::new(ErrorCode::Migrating, format!("slot {slot} is on its way to another group; nothing was done"))
         .hint("ask again in a moment")
 }
 
 /// The error of a request to a group that goes on as another incarnation and does not know yet which slots are its own.
 pub fn awaiting() -> Error {
     Error::new(
-        Kind::Frozen,
+        ErrorCode::Migrating,
         "this group was promoted and does not know yet which slots are its own; nothing was done",
     )
     .hint("ask again in a moment; if it lasts, see whether a master runs")
@@ -142,12 +143,13 @@ impl Machine for Keyspace {
     type Published = Published;
 
     fn load(state: &dyn State) -> Result<Keyspace> {
-        let missing = |what: &str| Error::new(Kind::Damaged, format!("the state has no row of {what}"));
+        let missing = |what: &str| Error::new(ErrorCode::Corrupt, format!("the state has no row of {what}"));
         let counters = state.get(&keys::COUNTERS_ROW)?.ok_or_else(|| missing("counters"))?;
         let slots = state.get(&keys::SLOTS_ROW)?.ok_or_else(|| missing("slots"))?;
-        let slots: SlotTable = serde_json::from_slice(&slots)
-            .map_err(|error| Error::new(Kind::Damaged, "the row of slots is not readable").cause(error))?;
-        slots.check().map_err(|why| Error::new(Kind::Damaged, why))?;
+        let slots: SlotTable = serde_json::from_slice(&slots).map_err(|error| {
+            Error::new(ErrorCode::Corrupt, "the row of slots is not readable").cause(error)
+        })?;
+        slots.validate().map_err(|why| Error::new(ErrorCode::Corrupt, why))?;
         // A group that was in no migration has no such row.
         let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
         Ok(Keyspace {
@@ -211,7 +213,7 @@ impl Machine for Keyspace {
     fn encode(clock: u64, requests: &[Request]) -> Result<Vec<u8>> {
         let size = requests.iter().map(|request| Keyspace::size(request) + 64).sum();
         postcard::to_io(requests, begin_payload(PAYLOAD, clock, size))
-            .map_err(|error| Error::new(Kind::Failed, "a command does not encode").cause(error))
+            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error))
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied<Reply>> {
@@ -222,7 +224,7 @@ impl Machine for Keyspace {
             let (clock, commands) = open_payload(&payload.bytes, PAYLOAD)?;
             let begin = payload.bytes.len() - commands.len();
             let requests: Vec<Request> = blob::decode(&payload.bytes, begin).map_err(|error| {
-                Error::new(Kind::Damaged, "an entry's commands do not decode").cause(error)
+                Error::new(ErrorCode::Corrupt, "an entry's commands do not decode").cause(error)
             })?;
             // Where nothing goes by it, it may go back to the right time.
             self.counters.clock = if self.uses_clock() { self.counters.clock.max(clock) } else { clock };
@@ -463,7 +465,7 @@ impl Keyspace {
         self.key_counts = KeyCounts::default();
         (self.counters.loose, self.counters.loose_bytes) = (0, 0);
         let mut rows = Batch::default();
-        for (from, to) in keys::CARRIED_OVER {
+        for (from, to) in keys::KEPT_ON_CLEAR {
             changes.state().scan(from, to, &mut |row, value| {
                 rows.put(row.to_vec(), value.to_vec());
                 ControlFlow::Continue(())
@@ -494,9 +496,9 @@ impl Keyspace {
     /// Stores a value; `like`: what is put is not the value itself but stands for it, as in this record.
     fn store(&mut self, changes: &mut Changes<'_>, put: &Put, old: Option<Meta>, like: Option<&Meta>) -> u64 {
         let size = like.map_or(put.value.len() as u64, |like| like.size);
-        let parts = like.and_then(|like| like.parts);
+        let parts = like.and_then(|like| like.chunks);
         if let Some(old) = old {
-            if old.parts != parts {
+            if old.chunks != parts {
                 self.drop_parts(changes, &put.key, &old);
             }
             self.retire(changes, &put.key, &old);
@@ -517,8 +519,8 @@ impl Keyspace {
             checksum: put.checksum,
             content_type: put.content_type.clone(),
             size,
-            parts,
-            placed: like.is_some_and(|like| like.placed),
+            chunks: parts,
+            indirect: like.is_some_and(|like| like.indirect),
             computed: like.is_some_and(|like| like.computed),
         };
         self.key_counts.add(&put.key, &meta);

@@ -5,9 +5,9 @@ use super::*;
 use crate::replica::command::{FinishUpload, PutPart};
 use crate::replica::machine::Effect;
 use crate::replica::operation::{Action, Expiry, Operations, Outcome, Refusal, Ttl};
-use crate::store::doubles::no_values;
-use crate::store::state::{View, Visit};
-use crate::store::values::Values;
+use crate::store::doubles::empty_value_log;
+use crate::store::state::{View, Visitor};
+use crate::store::value_log::ValueLog;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ impl State for Rows {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.0.lock().unwrap().get(row).cloned())
     }
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let rows: Vec<_> = {
             let rows = self.0.lock().unwrap();
             rows.range(from.to_vec()..to.to_vec()).map(|(row, value)| (row.clone(), value.clone())).collect()
@@ -52,20 +52,20 @@ impl State for Rows {
         None
     }
 
-    fn values(&self) -> &Arc<Values> {
-        no_values()
+    fn value_log(&self) -> &Arc<ValueLog> {
+        empty_value_log()
     }
 }
 
 struct Copy(Rows);
 
 impl View for Copy {
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.0.scan(from, to, visit)
     }
 
-    fn values(&self) -> &Arc<Values> {
-        no_values()
+    fn value_log(&self) -> &Arc<ValueLog> {
+        empty_value_log()
     }
 }
 
@@ -78,7 +78,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Fixture {
         let rows = Rows::default();
-        rows.write(&initial_rows(&SlotTable::whole(0)).unwrap()).unwrap();
+        rows.write(&initial_rows(&SlotTable::with_single_owner(0)).unwrap()).unwrap();
         let machine = Keyspace::load(&rows).unwrap();
         Fixture { rows, machine, clock: 1_000 }
     }
@@ -147,11 +147,12 @@ impl Fixture {
         );
         assert_eq!(kind(4) + kind(5), counters.loose);
         check_tenant_counts(&rows);
-        let parts = rows.iter().filter(|(row, _)| keys::part_of(row).is_some());
+        let parts = rows.iter().filter(|(row, _)| keys::decode_chunk(row).is_some());
         let in_parts: u64 = parts.map(|(_, part)| record::decode_meta(part).unwrap().0.size).sum();
         let of_values = rows.iter().filter(|(row, _)| keys::record_key(row).is_some());
-        let of_values =
-            of_values.map(|(_, row)| record::decode_meta(row).unwrap().0).filter(|meta| meta.parts.is_some());
+        let of_values = of_values
+            .map(|(_, row)| record::decode_meta(row).unwrap().0)
+            .filter(|meta| meta.chunks.is_some());
         assert_eq!(in_parts, counters.loose_bytes + of_values.map(|meta| meta.size).sum::<u64>());
         drop(rows);
         assert_eq!(Keyspace::load(&self.rows).unwrap().counters, *counters);
@@ -165,7 +166,7 @@ pub fn check_tenant_counts(rows: &BTreeMap<Vec<u8>, Vec<u8>>) {
     for (row, value) in rows {
         if let Some(name) = keys::upload_name(row) {
             *expected.entry(keys::upload_count(Tenant::of_upload(name).0)).or_default() += 1;
-        } else if keys::session_of(row).is_some() {
+        } else if keys::decode_session(row).is_some() {
             let tenant = LastRequest::decode(value).unwrap().tenant;
             *expected.entry(keys::session_count(tenant.0)).or_default() += 1;
         }
@@ -240,7 +241,7 @@ fn an_unknown_kind_of_entry_stops_the_node() {
     payload[0] = 77;
     let error =
         fixture.machine.apply(&fixture.rows, Position { index: 1, term: 1 }, &payload.into()).unwrap_err();
-    assert_eq!(error.kind(), Kind::Foreign);
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert_eq!(fixture.machine.position(), Position::default());
 }
 
@@ -365,7 +366,7 @@ fn sweep_until_idle(fixture: &mut Fixture) -> usize {
 
 #[test]
 fn rows_of_frozen_slots_are_kept_and_do_not_starve_other_slots() {
-    use crate::cluster::migrations::Span;
+    use crate::cluster::slot_migration::SlotSpan;
     let mut fixture = Fixture::new();
     // The frozen slot comes first in both the expiry index and the garbage table.
     let (frozen, served) = (slot(b"b"), slot(b"a"));
@@ -384,7 +385,7 @@ fn rows_of_frozen_slots_are_kept_and_do_not_starve_other_slots() {
         }
     }
     fixture.entry(&commands.into_iter().map(|command| Request { id: None, command }).collect::<Vec<_>>());
-    let slots = SlotSet::of([Span { first: frozen, last: frozen }]);
+    let slots = SlotSet::from_spans([SlotSpan { first: frozen, last: frozen }]);
     fixture.one(Command::Migration(MigrationStep::Begin { id: 1, slots, to: 1 }));
     fixture.one(Command::Migration(MigrationStep::Freeze(1)));
     let left = |fixture: &Fixture| [fixture.machine.counters.keys, fixture.machine.counters.loose];
@@ -709,7 +710,7 @@ fn a_watched_key_that_changed_stops_everything() {
 #[test]
 fn a_flush_leaves_the_other_databases() {
     let mut fixture = Fixture::new();
-    let other = [&keys::DATABASES[..], b"\x03k"].concat();
+    let other = [&keys::DATABASE_MARKER[..], b"\x03k"].concat();
     operate(&mut fixture, &[("a", set("1")), ("b", set("2"))]);
     fixture.one(Command::Put(put_with(&other, b"3", Condition::Any, None)));
     let flush = |fixture: &mut Fixture, database| fixture.one(Command::Flush { database: Some(database) });
@@ -764,7 +765,7 @@ fn parts_become_a_value_and_garbage_once_it_is_replaced() {
 
     // A reader keeps its parts.
     let upload =
-        record::decode_meta(&fixture.rows.get(&keys::record(b"film")).unwrap().unwrap()).unwrap().0.parts;
+        record::decode_meta(&fixture.rows.get(&keys::record(b"film")).unwrap().unwrap()).unwrap().0.chunks;
     let reads = fixture.machine.downloads.begin(upload.unwrap().upload);
     let early = sweep_now(&fixture);
     assert!(matches!(fixture.one(put(b"film", b"short")), Reply::Stored { created: false, .. }));

@@ -6,10 +6,10 @@
 //! milliseconds since 1970), and the machine's commands. A byte that a machine does not know stops the node: an
 //! entry is never skipped.
 
-use crate::cluster::membership::Wanted;
-use crate::error::{Error, Kind, Result};
+use crate::cluster::membership::DesiredMembership;
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::{Batch, State};
-use crate::store::values::Place;
+use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
 
 /// Where an entry stands in the log.
@@ -27,7 +27,7 @@ pub struct Payload {
     /// Its bytes.
     pub bytes: Bytes,
     /// Where they are in the log. Rows may name long values there.
-    pub place: Option<Place>,
+    pub place: Option<ValuePointer>,
 }
 
 impl From<Vec<u8>> for Payload {
@@ -119,7 +119,7 @@ pub trait Machine: Send + Sized + 'static {
     fn due(&self, now: u64) -> Option<Self::Command>;
 
     /// What this machine itself says of who should be a member of the group that it runs in; the topology does.
-    fn wanted(&self) -> Option<Wanted> {
+    fn wanted(&self) -> Option<DesiredMembership> {
         None
     }
 
@@ -143,7 +143,8 @@ pub trait Machine: Send + Sized + 'static {
 /// Splits a payload into clock and commands after checking its first byte.
 pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     let unknown = |what: String| {
-        Error::new(Kind::Foreign, what).hint("a newer catstore wrote it: run that version on this folder")
+        Error::new(ErrorCode::IncompatibleDataDir, what)
+            .hint("a newer catstore wrote it: run that version on this folder")
     };
     let (first, rest) = payload.split_first().ok_or_else(|| unknown("an entry without a kind".into()))?;
     if *first != format {
@@ -151,7 +152,7 @@ pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     }
     let (clock, rest) = rest
         .split_first_chunk::<8>()
-        .ok_or_else(|| Error::new(Kind::Damaged, "an entry ends before its clock"))?;
+        .ok_or_else(|| Error::new(ErrorCode::Corrupt, "an entry ends before its clock"))?;
     Ok((u64::from_le_bytes(*clock), rest))
 }
 

@@ -24,10 +24,10 @@ pub use super::outputs::{Flush, Host, Look, NOBODY, Outputs, Setup, Ticket};
 use super::snapshot::{Offers, SnapshotName};
 use super::space::{is_log_in_the_way, log_to_keep};
 use super::waiting_reads::WaitingReads;
-use crate::cluster::membership::{Wanted, next_change};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::membership::{DesiredMembership, next_change};
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::gc::{Relocation, relocation_batch};
 use crate::store::log::RaftLog;
-use crate::store::reclaim::{Relocation, relocated};
 use crate::store::state::{Generations, State};
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -61,14 +61,14 @@ pub struct Member<M: Machine, L: RaftLog, G: Generations> {
     waiting: BTreeMap<(u64, u64), Vec<Ticket>>,
     /// Reads that a round of heartbeats is to confirm.
     pub reads: WaitingReads,
-    wanted: Option<Wanted>,
+    wanted: Option<DesiredMembership>,
     /// Set once this node is about to stop: true if it led when it was told so.
     leaving: Option<bool>,
     offers: Offers,
     last_offer: u64,
-    arriving: Option<Arriving<G::Building>>,
+    arriving: Option<Arriving<G::Builder>>,
     /// What the run under way has brought so far.
-    outputs: Outputs<M::Reply, G::Building>,
+    outputs: Outputs<M::Reply, G::Builder>,
     published: Status,
     fresh: Freshness,
     unflushed: u64,
@@ -163,7 +163,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// What the topology wants of this group.
-    pub fn want(&mut self, wanted: Wanted) {
+    pub fn want(&mut self, wanted: DesiredMembership) {
         self.wanted = Some(wanted);
     }
 
@@ -183,7 +183,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             return !current
                 .peers
                 .iter()
-                .any(|(id, peer)| *id != current.me && peer.active && peer.caught_up);
+                .any(|(id, peer)| *id != current.leader_id && peer.active && peer.caught_up);
         }
         let led = self.leaving == Some(true);
         let settled = leader != 0 && self.waiting.is_empty();
@@ -201,7 +201,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// A fetch came to its end: a finished generation, or none if it failed.
-    pub fn fetched(&mut self, id: u64, built: Option<G::Building>) {
+    pub fn fetched(&mut self, id: u64, built: Option<G::Builder>) {
         // If it failed, the leader names another one when it finds that this one was not taken.
         if let (Some(arriving), Some(built)) =
             (self.arriving.take_if(|arriving| arriving.name.id == id), built)
@@ -212,7 +212,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Does what Raft asks for until it asks for nothing. Errors: the disk's, an entry that cannot be applied, or
     /// `Damaged` if this member has forgotten what it had acknowledged; the member must not be used again.
-    pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Reply, G::Building>> {
+    pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Reply, G::Builder>> {
         if let Some(fault) = self.core.fault() {
             return Err(fault.clone());
         }
@@ -252,8 +252,8 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         // Others may still need what is behind them, and the next leader may have others that do.
         let alone = self.core.is_only_member();
         let log = self.core.log();
-        let is_long =
-            log.bytes() > self.setup.keep_bytes || index.saturating_sub(log.truncated().0) > MOST_ENTRIES;
+        let is_long = log.size_bytes() > self.setup.keep_bytes
+            || index.saturating_sub(log.truncated().0) > MOST_ENTRIES;
         let kept = if alone || is_long {
             index
         } else {
@@ -266,12 +266,12 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// How many bytes the log has. Where it takes the room that commands need, the state is flushed although little was written, so
     /// that the log can be cut. Errors: the disk's; the member must not be used again.
     pub fn look_at_log(&mut self, free: Option<u64>, reserve: u64) -> Result<u64> {
-        let bytes = self.core.log().bytes();
+        let bytes = self.core.log().size_bytes();
         self.setup.keep_bytes = log_to_keep(free, reserve);
         if is_log_in_the_way(free, reserve, bytes) {
             self.unflushed = self.setup.flush_bytes;
         }
-        self.core.log_mut().seal()?;
+        self.core.log_mut().seal_if_idle()?;
         Ok(bytes)
     }
 
@@ -290,7 +290,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Values were written anew: rows that still name the old places name the new ones from here on. Errors: those of the state; the
     /// member must not be used again.
     pub fn relocate(&mut self, relocations: &[Relocation]) -> Result<()> {
-        relocated(&*self.state, relocations)
+        relocation_batch(&*self.state, relocations)
             .and_then(|rows| self.state.write(&rows))
             .map_err(|error| self.cause(error))
     }
@@ -306,7 +306,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// What latched the state, where somebody else met it first.
     fn cause(&self, error: Error) -> Error {
-        self.state.failure().filter(|failure| failure.kind() == Kind::Damaged).unwrap_or(error)
+        self.state.failure().filter(|failure| failure.code() == ErrorCode::Corrupt).unwrap_or(error)
     }
 
     /// True if nobody waits for an entry of this member.
@@ -398,7 +398,10 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         let current = self.core.current(now);
-        let everybody = || Wanted { members: current.peers.keys().copied().collect(), ..Wanted::default() };
+        let everybody = || DesiredMembership {
+            members: current.peers.keys().copied().collect(),
+            ..DesiredMembership::default()
+        };
         let wanted = self.wanted.clone().unwrap_or_else(everybody);
         if let Some(change) = next_change(&wanted, &current, self.leaving.is_some()) {
             log::info!("membership: {change}");
@@ -411,7 +414,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let applied = match entry.get_entry_type() {
             EntryType::EntryNormal => {
                 let payload =
-                    Payload { bytes: entry.data.clone(), place: self.core.log().place(entry.index) };
+                    Payload { bytes: entry.data.clone(), place: self.core.log().data_pointer(entry.index) };
                 self.machine.apply(&*self.state, at, &payload)?
             }
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
@@ -429,7 +432,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         match applied.effect {
             Effect::Write(batch) => {
                 self.churn.record(entry.data.len(), &batch);
-                self.state.apply(batch)?;
+                self.state.write_owned(batch)?;
                 self.core.applied(now, entry.index, entry.term);
             }
             Effect::Replace(rows) => {
@@ -472,8 +475,10 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !self.waiting.keys().any(|(index, term)| lost(*index, *term)) {
             return;
         }
-        let error =
-            Error::new(Kind::Moved, "another leader took over before the group agreed; nothing was written");
+        let error = Error::new(
+            ErrorCode::Moved,
+            "another leader took over before the group agreed; nothing was written",
+        );
         self.waiting.retain(|(index, term), tickets| {
             let stays = !lost(*index, *term);
             if !stays {

@@ -8,10 +8,10 @@ use crate::replica::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS};
 use crate::replica::golden;
 use crate::replica::keyspace::{Keyspace, initial_rows};
 use crate::replica::snapshot::{self, Offer};
-use crate::store::doubles::{Disk, MemoryGenerations};
+use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::log::SegmentLog;
 use crate::store::record::checksum;
-use crate::store::state::Building as _;
+use crate::store::state::GenerationBuilder as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
 use std::collections::{BTreeSet, VecDeque};
@@ -60,12 +60,12 @@ impl Group {
         };
         for id in 1..=size {
             let (membership, slots) = match id {
-                1 => (ConfState { voters: vec![1], ..ConfState::default() }, SlotTable::whole(0)),
+                1 => (ConfState { voters: vec![1], ..ConfState::default() }, SlotTable::with_single_owner(0)),
                 _ => (ConfState::default(), SlotTable::default()),
             };
-            let (log, generations) = Disk::new(id, membership, &initial_rows(&slots).unwrap()).open();
+            let (log, generations) = SimDisk::new(id, membership, &initial_rows(&slots).unwrap()).open();
             let mut member = Member::open(Setup::new(id, 1, id, group.now), log, generations).unwrap();
-            member.want(Wanted { members: (1..=size).collect(), ..Wanted::default() });
+            member.want(DesiredMembership { members: (1..=size).collect(), ..DesiredMembership::default() });
             group.members.insert(id, member);
         }
         group.settle();
@@ -254,7 +254,7 @@ fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
     }
     assert!(group.lease(1) <= cut + LEASE_MS);
     assert!(!group.leads(1), "check-quorum");
-    assert_eq!(group.reads[0].1.as_ref().unwrap_err().kind(), Kind::Moved);
+    assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::Moved);
     assert_eq!(group.reads.len(), 1);
 }
 
@@ -270,7 +270,11 @@ fn a_round_confirms_every_read_that_waits() {
     assert_eq!(tickets, [1, 2, 3]);
     group.members.get_mut(&2).unwrap().reads.add(4);
     group.settle();
-    assert_eq!(group.reads[3].1.as_ref().unwrap_err().kind(), Kind::Moved, "a follower sends readers away");
+    assert_eq!(
+        group.reads[3].1.as_ref().unwrap_err().code(),
+        ErrorCode::Moved,
+        "a follower sends readers away"
+    );
 }
 
 #[test]
@@ -324,7 +328,7 @@ fn entries_that_another_leader_displaced_are_answered_however_far_they_reached()
     // Not even as many entries follow as there were: the new leader's first one tells of all of them.
     group.ticks_until(|group| group.members[&1].uncommitted() == 0);
     for ticket in 10..20 {
-        assert!(matches!(group.answered(ticket), Some(Err(error)) if error.kind() == Kind::Moved));
+        assert!(matches!(group.answered(ticket), Some(Err(error)) if error.code() == ErrorCode::Moved));
     }
 }
 
@@ -338,7 +342,7 @@ fn a_leader_that_was_deposed_refuses_commands_while_its_own_entries_wait() {
     assert_eq!(group.members[&1].uncommitted(), 1, "nobody knows what became of it");
     assert!(group.members[&1].takes_commands(1));
     group.put(1, 11);
-    assert!(matches!(group.answered(11), Some(Err(error)) if error.kind() == Kind::Moved));
+    assert!(matches!(group.answered(11), Some(Err(error)) if error.code() == ErrorCode::Moved));
 }
 
 #[test]
@@ -390,7 +394,7 @@ impl Group {
         self.script = vec![format!("# {what}")];
         happen(self);
         for (ticket, reply) in self.replies.drain(..) {
-            self.script.push(format!("client {ticket} hears {:?}", reply.map_err(|error| error.kind())));
+            self.script.push(format!("client {ticket} hears {:?}", reply.map_err(|error| error.code())));
         }
         for (id, member) in &self.members {
             let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());

@@ -37,9 +37,9 @@
 //! copy stops there, and `/worker` says why. If the slots are frozen already, the target is asked to abort, so that they are served where they are
 //! instead of waiting for ever.
 
-use crate::cluster::migrations::{MigrationOrder, SlotSet};
+use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use crate::cluster::slots::SlotTable;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 
 /// The layout of the row.
@@ -206,7 +206,7 @@ pub struct Adopt {
     /// Who owns which slot.
     pub slots: SlotTable,
     /// The unfinished migration that the group is in.
-    pub order: Option<MigrationOrder>,
+    pub order: Option<MigrationTask>,
 }
 
 /// How a target stands to a migration.
@@ -239,17 +239,21 @@ impl Outgoing {
 impl Migrations {
     /// Layout: one byte, 3, then the fields as postcard writes them.
     pub fn encode(&self) -> Result<Vec<u8>> {
-        postcard::to_extend(self, vec![LAYOUT])
-            .map_err(|error| Error::new(Kind::Failed, "the migrations do not encode").cause(error))
+        postcard::to_extend(self, vec![LAYOUT]).map_err(|error| {
+            Error::new(ErrorCode::StorageFailure, "the migrations do not encode").cause(error)
+        })
     }
 
     /// Errors: `Damaged`; `Foreign` for a layout of another version.
     pub fn decode(row: &[u8]) -> Result<Migrations> {
-        let damaged = || Error::new(Kind::Damaged, "the row of migrations is not readable");
+        let damaged = || Error::new(ErrorCode::Corrupt, "the row of migrations is not readable");
         let (layout, rest) = row.split_first().ok_or_else(damaged)?;
         if *layout != LAYOUT {
-            return Err(Error::new(Kind::Foreign, format!("moves of layout {layout} are not known here"))
-                .hint("another catstore wrote them: run that version on this folder"));
+            return Err(Error::new(
+                ErrorCode::IncompatibleDataDir,
+                format!("moves of layout {layout} are not known here"),
+            )
+            .hint("another catstore wrote them: run that version on this folder"));
         }
         postcard::from_bytes(rest).map_err(|error| damaged().cause(error))
     }
@@ -341,11 +345,11 @@ impl Migrations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::migrations::Span;
+    use crate::cluster::slot_migration::SlotSpan;
     use proptest::prelude::*;
 
     fn migrations() -> Migrations {
-        let slots = SlotSet::of([Span { first: 3, last: 9 }]);
+        let slots = SlotSet::from_spans([SlotSpan { first: 3, last: 9 }]);
         let (phase, at) = (InPhase::Receiving, TransferPosition::Changes(300));
         let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, ahead: -2 };
         let phase = OutPhase::Frozen;
@@ -364,8 +368,8 @@ mod tests {
         let row = migrations().encode().unwrap();
         assert_eq!(row, [3, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0]);
         assert_eq!(Migrations::decode(&row).unwrap(), migrations());
-        assert_eq!(Migrations::decode(&[2]).unwrap_err().kind(), Kind::Foreign);
-        assert_eq!(Migrations::decode(&row[..row.len() - 1]).unwrap_err().kind(), Kind::Damaged);
+        assert_eq!(Migrations::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
+        assert_eq!(Migrations::decode(&row[..row.len() - 1]).unwrap_err().code(), ErrorCode::Corrupt);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::keyspace::TransferChunk;
 use super::migrations::{
     Adopt, Import, MigrationStep, Migrations, OutPhase, Outgoing, TargetWord, TransferPosition,
 };
-use crate::cluster::migrations::{MigrationFacts, MigrationOrder, Phase};
+use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
 use crate::cluster::slots::SlotTable;
 
 /// Chunks have about so many bytes, or one larger row.
@@ -47,9 +47,9 @@ pub struct Sight<'a> {
     /// The group's version counter, as applied.
     pub version: u64,
     /// The unfinished migration in which the masters want this group to give, if they do.
-    pub order: Option<&'a MigrationOrder>,
+    pub order: Option<&'a MigrationTask>,
     /// The unfinished migration in which they want it to take, if they do.
-    pub takes: Option<&'a MigrationOrder>,
+    pub takes: Option<&'a MigrationTask>,
     /// Moves below this number are known to the masters, as orders or as done.
     pub next_migration: u64,
     /// Who owns which slot, if the masters say so of this incarnation of the group, or of a later one.
@@ -178,7 +178,7 @@ impl Migrator {
     }
 
     /// How far the migration is, for others; `total` is about how many bytes there are in all.
-    pub fn facts(&self, migrations: &Migrations, total: u64) -> Option<MigrationFacts> {
+    pub fn facts(&self, migrations: &Migrations, total: u64) -> Option<MigrationProgress> {
         let out = migrations.outgoing.as_ref()?;
         let is_own = out.id == self.id;
         let next = match &self.word {
@@ -186,23 +186,23 @@ impl Migrator {
             _ => None,
         };
         let phase = match out.phase {
-            OutPhase::Following if next.is_some() => Phase::Follow,
-            OutPhase::Following => Phase::Copy,
-            OutPhase::Frozen => Phase::Frozen,
-            _ if !migrations.has_leftovers() => Phase::Done,
-            OutPhase::Given => Phase::Release,
-            OutPhase::Cancelled => Phase::Withdraw,
+            OutPhase::Following if next.is_some() => MigrationPhase::CatchUp,
+            OutPhase::Following => MigrationPhase::Copy,
+            OutPhase::Frozen => MigrationPhase::Frozen,
+            _ if !migrations.has_leftovers() => MigrationPhase::Done,
+            OutPhase::Given => MigrationPhase::Cleanup,
+            OutPhase::Cancelled => MigrationPhase::Abort,
         };
         let (keys, bytes, rate) = if is_own { (self.keys, self.bytes, self.measured.2) } else { (0, 0, 0) };
-        Some(MigrationFacts {
+        Some(MigrationProgress {
             id: out.id,
             phase,
-            withdrawn: out.phase == OutPhase::Cancelled,
+            aborted: out.phase == OutPhase::Cancelled,
             keys,
             bytes,
-            total: total.max(bytes),
-            waiting: migrations.noted.saturating_sub(next.unwrap_or(out.first)),
-            rate,
+            total_bytes: total.max(bytes),
+            pending_changes: migrations.noted.saturating_sub(next.unwrap_or(out.first)),
+            bytes_per_second: rate,
         })
     }
 
@@ -260,7 +260,7 @@ fn abort(out: &Outgoing) -> Act {
 /// A group that goes on as another incarnation takes the masters' word on its slots, once that is as new as what the group knows. Of
 /// a migration by which it takes slots the source may have the only copy: it is to end that first.
 fn adopt(sight: &Sight<'_>) -> Act {
-    let is_decided = |order: &MigrationOrder| {
+    let is_decided = |order: &MigrationTask| {
         matches!(sight.migrations.word(order.id), TargetWord::Owned | TargetWord::Aborted)
     };
     let knows = sight.migrations.latest() < sight.next_migration && sight.takes.is_none_or(is_decided);
@@ -278,7 +278,7 @@ fn adopt(sight: &Sight<'_>) -> Act {
 /// The group gives nothing now.
 fn begin(sight: &Sight<'_>) -> Act {
     let last = sight.migrations.outgoing.as_ref().map_or(0, |out| out.id);
-    if let Some(MigrationOrder { id, slots, to, cancelled, .. }) = sight.order.filter(|order| order.id > last)
+    if let Some(MigrationTask { id, slots, to, cancelled, .. }) = sight.order.filter(|order| order.id > last)
     {
         return Act::Propose(if *cancelled {
             MigrationStep::Cancel(*id)

@@ -10,7 +10,7 @@ fn a_request_that_hung_while_its_slot_moved_is_not_taken_for_new() {
         let keys = (0..).map(|number| format!("key {number}").into_bytes());
         keys.into_iter().find(|key| slots.contains(crate::cluster::slots::slot(key))).unwrap()
     };
-    let stays = SlotSet::of([Span { first: 0, last: 8191 }]);
+    let stays = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
     let delete = |session: u64, number: u64, slots: &SlotSet| {
         let command = Command::Delete { key: key(slots), condition: Condition::Any };
         Request { id: Some(format!("{session:032x}:{number}")), command }

@@ -1,15 +1,15 @@
 //! A source and a target that step each other through the migrator, with answers that are lost at random.
 
 use super::*;
-use crate::cluster::migrations::{SlotSet, Span};
+use crate::cluster::slot_migration::{SlotSet, SlotSpan};
 use crate::replica::command::{Command, Condition, FinishUpload, Put, PutPart, Reply, Request};
 use crate::replica::keyspace::tests::Rows;
 use crate::replica::keyspace::{self, Keyspace, read_chunk};
 use crate::replica::machine::{Applied, Effect, Machine, Position};
 use crate::replica::migrations::Incoming;
-use crate::store::doubles::Random;
+use crate::store::doubles::SeededRng;
 use crate::store::keys;
-use crate::store::record::{self, Parts};
+use crate::store::record::{self, ChunkLayout};
 use crate::store::state::State;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,10 +73,11 @@ impl Group {
     /// A value, wherever it is.
     fn value_of(&self, key: &[u8], row: &[u8]) -> Vec<u8> {
         let (meta, at) = record::decode_meta(row).unwrap();
-        let Some(Parts { upload, length }) = meta.parts else { return row[at..].to_vec() };
+        let Some(ChunkLayout { upload, chunk_size: length }) = meta.chunks else { return row[at..].to_vec() };
         let slot = crate::cluster::slots::slot(key);
-        let part =
-            |number: u64| self.rows.value(&keys::part(slot, upload, number as u32)).unwrap().expect("a part");
+        let part = |number: u64| {
+            self.rows.record_at(&keys::chunk(slot, upload, number as u32)).unwrap().expect("a part")
+        };
         (0..meta.size.div_ceil(length.into())).flat_map(|number| part(number).value().to_vec()).collect()
     }
 
@@ -110,12 +111,12 @@ impl Group {
 }
 
 struct Pair {
-    random: Random,
+    random: SeededRng,
     source: Group,
     target: Group,
     migrator: Migrator,
     now: u64,
-    order: Option<MigrationOrder>,
+    order: Option<MigrationTask>,
     model: BTreeMap<Vec<u8>, Vec<u8>>,
     versions: BTreeMap<Vec<u8>, u64>,
     lossy: bool,
@@ -131,8 +132,8 @@ struct Pair {
 impl Pair {
     fn new(seed: u64) -> Pair {
         Pair {
-            random: Random::new(seed),
-            source: Group::new(&SlotTable::whole(0), 10_000),
+            random: SeededRng::new(seed),
+            source: Group::new(&SlotTable::with_single_owner(0), 10_000),
             target: Group::new(&SlotTable::default(), 5_000),
             migrator: Migrator::default(),
             now: 1,
@@ -149,19 +150,19 @@ impl Pair {
     }
 
     fn lost(&mut self) -> bool {
-        self.lossy && self.random.draw().is_multiple_of(5)
+        self.lossy && self.random.next_u64().is_multiple_of(5)
     }
 
     fn order(&mut self, id: u64, slots: SlotSet) {
         let (from, to) = (0, 1);
-        self.order = Some(MigrationOrder { id, slots, from, to, cancelled: false, switched: false });
+        self.order = Some(MigrationTask { id, slots, from, to, cancelled: false, switched: false });
     }
 
     /// A write of some key, at whoever owns it.
     fn write(&mut self) {
-        let mut key = format!("key{}", self.random.draw() % 60).into_bytes();
-        let mut value = vec![b'v'; (self.random.draw() % 40) as usize];
-        let command = match self.random.draw() % 8 {
+        let mut key = format!("key{}", self.random.next_u64() % 60).into_bytes();
+        let mut value = vec![b'v'; (self.random.next_u64() % 40) as usize];
+        let command = match self.random.next_u64() % 8 {
             0 | 1 => Command::Delete { key: key.clone(), condition: Condition::Any },
             2 if !value.is_empty() => return self.upload(key, value),
             3 if !self.uploads.is_empty() => {
@@ -182,15 +183,15 @@ impl Pair {
                 checksum: record::checksum(&value),
                 value: value.clone().into(),
                 content_type: String::new(),
-                ttl: (self.random.draw().is_multiple_of(3)).then_some(1 << 40),
+                ttl: (self.random.next_u64().is_multiple_of(3)).then_some(1 << 40),
                 condition: Condition::Any,
             }),
         };
         self.count += 1;
-        let id = match self.random.draw() % 3 {
+        let id = match self.random.next_u64() % 3 {
             0 => None,
-            1 => Some(format!("id{}", self.random.draw())),
-            _ => Some(format!("{:032x}:{}", self.random.draw() % 4, self.count)),
+            1 => Some(format!("id{}", self.random.next_u64())),
+            _ => Some(format!("{:032x}:{}", self.random.next_u64() % 4, self.count)),
         };
         let slot = crate::cluster::slots::slot(&key);
         if self.source.published().migrations.awaits(began(self.incarnation)) {
@@ -246,13 +247,13 @@ impl Pair {
 
     /// One act of the migrator.
     fn act(&mut self) {
-        self.now += 1 + self.random.draw() % 10;
+        self.now += 1 + self.random.next_u64() % 10;
         let published = self.source.published();
         let (order, next_migration) = (self.order.clone(), 100);
-        let mut slots = SlotTable::whole(0);
-        slots.give(&self.target.published().slots.owned(), 1);
+        let mut slots = SlotTable::with_single_owner(0);
+        slots.assign(&self.target.published().slots.assigned_slots(), 1);
         if let Some(order) = order.as_ref().filter(|order| !order.switched) {
-            slots.give(&order.slots, order.from);
+            slots.assign(&order.slots, order.from);
         }
         let sight = Sight {
             now: self.now,
@@ -283,7 +284,7 @@ impl Pair {
             }
             Act::Ask(_, step) => step,
             Act::Send(out, at) => {
-                let limit = 1 + (self.random.draw() % 500) as usize;
+                let limit = 1 + (self.random.next_u64() % 500) as usize;
                 let chunk = read_chunk(&self.source.rows, &out, &at, limit);
                 let Some(chunk) = chunk.ok().filter(|_| !self.starves) else {
                     return self.migrator.failed(&sight);
@@ -321,10 +322,10 @@ impl Pair {
             if done(self) {
                 return;
             }
-            if writes && self.random.draw().is_multiple_of(2) {
+            if writes && self.random.next_u64().is_multiple_of(2) {
                 self.write();
             }
-            if self.lossy && self.random.draw().is_multiple_of(40) {
+            if self.lossy && self.random.next_u64().is_multiple_of(40) {
                 // Another one leads.
                 self.migrator = Migrator::default();
             }
@@ -376,7 +377,7 @@ fn began(incarnation: u64) -> u64 {
 }
 
 fn half() -> SlotSet {
-    SlotSet::of([Span { first: 8192, last: 16383 }])
+    SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }])
 }
 
 #[test]
@@ -390,7 +391,7 @@ fn slots_move_while_keys_are_written_whatever_is_lost_or_repeated() {
         pair.check();
         assert_eq!(pair.target.published().slots.count(1), 8192);
         // And the rest.
-        pair.order(2, SlotSet::of([Span { first: 0, last: 8191 }]));
+        pair.order(2, SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]));
         pair.finish();
         pair.check();
         assert_eq!(pair.source.published().counters.keys, 0);
@@ -406,7 +407,7 @@ fn a_migration_can_be_called_off_until_the_target_owns_the_slots() {
         let mut pair = Pair::new(seed);
         (0..100).for_each(|_| pair.write());
         pair.order(1, half());
-        let steps = pair.random.draw() % 60;
+        let steps = pair.random.next_u64() % 60;
         let mut left = steps;
         pair.run(true, |_| {
             left = left.saturating_sub(1);
@@ -515,7 +516,7 @@ fn a_rotten_record_does_not_keep_requests_waiting_for_ever() {
         pair.run(true, |pair| frozen(pair) || over(pair));
         let in_parts = |row: &Vec<u8>| {
             let rows = pair.source.rows.0.lock().unwrap();
-            record::decode_meta(&rows[row]).unwrap().0.parts.is_some()
+            record::decode_meta(&rows[row]).unwrap().0.chunks.is_some()
         };
         let row = pair.on_their_way().pop().filter(|row| frozen(&pair) && !in_parts(row));
         let Some(row) = row else { continue };
@@ -609,7 +610,7 @@ fn golden_migration() {
                 step => format!("{step:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
             };
             let [source, target] = [&pair.source, &pair.target]
-                .map(|it| it.published().serves(0).map_or_else(|error| error.kind().word(), |()| "serves"));
+                .map(|it| it.published().serves(0).map_or_else(|error| error.code().as_str(), |()| "serves"));
             text += &format!("{group}: {step:<38} source {source:<7} target {target}\n");
             pair.write();
         }

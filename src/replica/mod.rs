@@ -122,12 +122,12 @@ pub use bootstrap::{
     recover_master, save_topology,
 };
 
-pub use crate::store::clock::wall_clock;
-pub use crate::store::folder::Folder;
+pub use crate::store::clock::wall_clock_ms;
+pub use crate::store::data_dir::DataDir;
 pub use crate::store::identity::{Identity, Role};
 pub use crate::store::inspect;
 pub use crate::store::keys::{DATABASE_COUNT, database_prefix};
-pub use crate::store::record::{Meta, PART, Parts, Record, checksum};
+pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
 
 /// Compares what a test saw with `tests/golden/NAME.txt`; `GOLDEN=write cargo test --lib golden` writes the files anew.
 #[cfg(test)]

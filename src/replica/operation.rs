@@ -5,7 +5,7 @@
 
 use super::blob::Blob;
 use super::keyspace::PartsPin;
-use crate::store::record::{Meta, Parts, Record, checksum};
+use crate::store::record::{ChunkLayout, Meta, Record, checksum};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -205,7 +205,7 @@ pub struct ChunkedValue {
     /// The slot of its key.
     pub slot: u16,
     /// Identifies the chunks.
-    pub parts: Parts,
+    pub parts: ChunkLayout,
     /// The length of the value in bytes.
     pub size: u64,
     /// Protects the chunks on this replica.
@@ -321,7 +321,7 @@ impl Action {
     /// each chunk takes a read.
     pub fn bytes_returned(&self, meta: &Meta) -> usize {
         const BLOCK: u64 = 4096;
-        let chunks = meta.parts.map_or(0, |parts| meta.size.div_ceil(parts.length.into()));
+        let chunks = meta.chunks.map_or(0, |parts| meta.size.div_ceil(parts.chunk_size.into()));
         match self {
             Action::GetRange(first, last) if chunks == 0 => range(*first, *last, meta.size as usize).len(),
             _ if self.returns_value() => {
@@ -353,7 +353,7 @@ impl Action {
                 let ttl = meta.expires.map(|at| at.saturating_sub(now));
                 Outcome::Stat { version: meta.version, size: meta.size, expires: meta.expires, ttl }
             }
-            _ if meta.parts.is_some() => Outcome::Refused(Refusal::InParts),
+            _ if meta.chunks.is_some() => Outcome::Refused(Refusal::InParts),
             Action::GetRange(first, last) => {
                 Outcome::Value(record.value()[range(*first, *last, record.value().len())].to_vec())
             }

@@ -3,9 +3,9 @@
 use super::core::Status;
 use super::snapshot::{Fetch, Offer};
 use crate::error::Result;
-use crate::store::memtable::{Memtable, Spawn};
+use crate::store::memtable::{Memtable, SpawnFn};
 use crate::store::state::{State, View};
-use crate::system::{budget, spawn};
+use crate::system::{scale_to_memory, spawn};
 use raft::eraftpb::Message;
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub struct Setup {
     /// So many bytes of rows wait in memory for the index.
     pub memtable_bytes: usize,
     /// How the index gets them.
-    pub spawn: Spawn,
+    pub spawn: SpawnFn,
 }
 
 impl Setup {
@@ -51,7 +51,7 @@ impl Setup {
             day: 0,
             flush_bytes: 32 << 20,
             keep_bytes: 512 << 20,
-            memtable_bytes: budget(MEMTABLE),
+            memtable_bytes: scale_to_memory(MEMTABLE),
             spawn: |work| spawn("index", work),
         }
     }

@@ -2,15 +2,15 @@
 //! is ever served by two of them, and in the end each is served by the one that the topology names.
 
 use super::*;
-use crate::cluster::planning::{GroupFacts, commands};
+use crate::cluster::planning::{GroupReports, next_commands};
 use crate::cluster::slots::slot;
 use crate::cluster::topology::{GroupEntry, NodeEntry, Topology, TopologyCommand, TopologyReply};
-use crate::cluster::view::WorkerFacts;
+use crate::cluster::view::WorkerReport;
 
 const GROUPS: u32 = 3;
 
 struct World {
-    random: Random,
+    random: SeededRng,
     groups: Vec<Group>,
     migrators: Vec<Migrator>,
     incarnations: Vec<u64>,
@@ -26,17 +26,17 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let mut slots = SlotTable::whole(0);
-        slots.give(&span(6000, 9999), 1);
-        slots.give(&span(10_000, 16_383), 2);
+        let mut slots = SlotTable::with_single_owner(0);
+        slots.assign(&span(6000, 9999), 1);
+        slots.assign(&span(10_000, 16_383), 2);
         let worker = |index: u32| NodeEntry {
             uuid: format!("u{index}"),
             group: index,
             address: format!("w:{index}"),
             data: "/d".into(),
-            starts: 1,
-            run: 1,
-            removed: None,
+            start_count: 1,
+            run_id: 1,
+            removal_reason: None,
             dead: false,
         };
         let workers = (0..GROUPS).map(|index| (index, worker(index))).collect();
@@ -45,12 +45,12 @@ impl World {
             incarnation: 1,
             slots: slots.clone(),
             workers,
-            next_index: GROUPS,
+            next_worker_index: GROUPS,
             ..Topology::default()
         };
-        let own = |group: u32| table(group, &slots.of(group));
+        let own = |group: u32| table(group, &slots.slots_of(group));
         World {
-            random: Random::new(seed),
+            random: SeededRng::new(seed),
             groups: (0..GROUPS).map(|group| Group::new(&own(group), 1000)).collect(),
             migrators: (0..GROUPS).map(|_| Migrator::default()).collect(),
             incarnations: vec![1; GROUPS as usize],
@@ -64,7 +64,7 @@ impl World {
     }
 
     fn one_in(&mut self, count: u64) -> bool {
-        self.random.draw().is_multiple_of(count)
+        self.random.next_u64().is_multiple_of(count)
     }
 
     fn lost(&mut self) -> bool {
@@ -72,7 +72,7 @@ impl World {
     }
 
     fn any(&mut self) -> usize {
-        (self.random.draw() % u64::from(GROUPS)) as usize
+        (self.random.next_u64() % u64::from(GROUPS)) as usize
     }
 
     fn migrations(&self, group: usize) -> Arc<Migrations> {
@@ -101,15 +101,18 @@ impl World {
             return SlotSet::default();
         }
         let frozen = published.migrations.outgoing.as_ref().filter(|out| out.phase == OutPhase::Frozen);
-        frozen.map_or_else(|| published.slots.owned(), |out| published.slots.owned().minus(&out.slots))
+        frozen.map_or_else(
+            || published.slots.assigned_slots(),
+            |out| published.slots.assigned_slots().difference(&out.slots),
+        )
     }
 
     fn write(&mut self) {
-        let key = format!("key{}", self.random.draw() % 80).into_bytes();
+        let key = format!("key{}", self.random.next_u64() % 80).into_bytes();
         let Some(group) = (0..GROUPS as usize).find(|group| self.served(*group).contains(slot(&key))) else {
             return;
         };
-        let value = self.random.draw().to_le_bytes().to_vec();
+        let value = self.random.next_u64().to_le_bytes().to_vec();
         let command = match self.one_in(5) {
             true => Command::Delete { key, condition: Condition::Any },
             false => Command::Put(Put {
@@ -134,7 +137,7 @@ impl World {
         let published = self.groups[group].published();
         let number = group as u32;
         let knows = view.group(number).incarnation >= self.incarnations[group];
-        self.now += 1 + self.random.draw() % 100;
+        self.now += 1 + self.random.next_u64() % 100;
         let sight = Sight {
             now: self.now,
             group: number,
@@ -144,7 +147,7 @@ impl World {
             version: published.counters.version,
             order: view.migrations.values().find(|order| order.from == number),
             takes: view.migrations.values().find(|order| order.to == number),
-            next_migration: view.next_migration.max(1),
+            next_migration: view.next_migration_id.max(1),
             slots: knows.then_some(&view.slots),
             rate: None,
         };
@@ -186,21 +189,21 @@ impl World {
         let facts = |group: usize| {
             let published = self.groups[group].published();
             let migrations = &published.migrations;
-            let leader = WorkerFacts {
+            let leader = WorkerReport {
                 index: group as u32,
                 group: group as u32,
                 role: "leader".into(),
-                slots: published.slots.owned(),
-                moving: self.migrators[group].facts(migrations, 0),
-                migrations_done: migrations.done(),
-                received: migrations.received(),
-                awaits: self.awaits(group),
-                ..WorkerFacts::default()
+                slots: published.slots.assigned_slots(),
+                migration: self.migrators[group].facts(migrations, 0),
+                last_outgoing_migration: migrations.done(),
+                last_incoming_migration: migrations.received(),
+                awaiting_slots: self.awaits(group),
+                ..WorkerReport::default()
             };
-            (group as u32, GroupFacts { newest: Some(leader.clone()), leader: Some(leader) })
+            (group as u32, GroupReports { latest_config: Some(leader.clone()), leader: Some(leader) })
         };
         let heard = (0..GROUPS as usize).map(facts).collect();
-        for command in commands(&self.topology, &heard) {
+        for command in next_commands(&self.topology, &heard) {
             if matches!(
                 command,
                 TopologyCommand::MigrationDone { .. } | TopologyCommand::MigrationSwitched { .. }
@@ -234,7 +237,7 @@ impl World {
         match &copy {
             Some(rows) => self.groups[group].go_back_to(rows.clone()),
             None => {
-                let slots = table(number, &self.topology.slots.of(number));
+                let slots = table(number, &self.topology.slots.slots_of(number));
                 self.groups[group] = Group::new(&slots, 1000);
             }
         }
@@ -261,15 +264,15 @@ impl World {
             self.hear();
         }
         if self.one_in(20) {
-            let to = (group + 1 + (self.random.draw() % 2) as usize) % GROUPS as usize;
-            let first = (self.random.draw() % 16_384) as u16;
+            let to = (group + 1 + (self.random.next_u64() % 2) as usize) % GROUPS as usize;
+            let first = (self.random.next_u64() % 16_384) as u16;
             let some = span(first, first.saturating_add(5000).min(16_383));
-            let own = self.topology.slots.of(group as u32);
-            let slots = own.minus(&own.minus(&some));
+            let own = self.topology.slots.slots_of(group as u32);
+            let slots = own.difference(&own.difference(&some));
             self.order(group, to, slots);
         }
         if self.one_in(60) {
-            let id = 1 + self.random.draw() % self.topology.next_migration.max(1);
+            let id = 1 + self.random.next_u64() % self.topology.next_migration_id.max(1);
             self.topology.apply(&TopologyCommand::CancelMigration { id });
         }
         if self.one_in(40) {
@@ -283,7 +286,7 @@ impl World {
                 _ if self.one_in(8) => None,
                 // Mostly a late one.
                 _ => {
-                    let back = (self.random.draw() % copies).min(self.random.draw() % copies);
+                    let back = (self.random.next_u64() % copies).min(self.random.next_u64() % copies);
                     Some(self.copies[group][(copies - 1 - back) as usize].clone())
                 }
             };
@@ -334,8 +337,8 @@ impl World {
         for group in 0..GROUPS as usize {
             let published = self.groups[group].published();
             assert_eq!(
-                published.slots.owned(),
-                self.topology.slots.of(group as u32),
+                published.slots.assigned_slots(),
+                self.topology.slots.slots_of(group as u32),
                 "slots of group {group}"
             );
             self.groups[group].check();
@@ -351,12 +354,12 @@ impl World {
 }
 
 fn span(first: u16, last: u16) -> SlotSet {
-    SlotSet::of([Span { first, last }])
+    SlotSet::from_spans([SlotSpan { first, last }])
 }
 
 fn table(group: u32, slots: &SlotSet) -> SlotTable {
     let mut table = SlotTable::default();
-    table.give(slots, group);
+    table.assign(slots, group);
     table
 }
 

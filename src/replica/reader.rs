@@ -10,12 +10,12 @@ pub use transactions::{Progress, ReadBudget};
 use super::command::UploadName;
 use super::keyspace::{GroupCounts, Keyspace, PartsPin, Published, awaiting, expired, next_part};
 use super::shared::Shared;
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::slot;
 use crate::cluster::view::{JsonBytes, ListPage, ListedKey};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
-use crate::store::record::{self, Parts, Record};
+use crate::store::record::{self, ChunkLayout, Record};
 use crate::store::state::{State, View, try_scan};
 use bytes::Bytes;
 use std::ops::{ControlFlow, Range};
@@ -49,28 +49,28 @@ pub struct Reader {
 pub struct ValueParts {
     shared: Arc<Shared<Keyspace>>,
     slot: u16,
-    parts: Parts,
+    parts: ChunkLayout,
     _pin: PartsPin,
 }
 
 impl ValueParts {
     /// Bytes of each part but the last, which may have less.
     pub fn length(&self) -> u32 {
-        self.parts.length
+        self.parts.chunk_size
     }
 
     /// Reads some bytes of a part, all of which is checked, in little memory. Blocks. Errors: as [`ValueParts::read`].
     pub fn read_piece(&self, number: u32, range: Range<usize>) -> Result<Bytes> {
-        let row = keys::part(self.slot, self.parts.upload, number);
+        let row = keys::chunk(self.slot, self.parts.upload, number);
         let state = self.shared.applied_here()?.state;
-        let _pin = state.values().pin();
+        let _pin = state.value_log().pin();
         if let Some(value) = state.get(&row)?
-            && let Ok(Some(piece)) = state.values().piece(&row, &value, &range)
+            && let Ok(Some(piece)) = state.value_log().read_range(&row, &value, &range)
         {
             return Ok(piece.into());
         }
         let part = self.read(number)?;
-        let short = || Error::new(Kind::Damaged, "a part is shorter than its value says");
+        let short = || Error::new(ErrorCode::Corrupt, "a part is shorter than its value says");
         Ok(Bytes::copy_from_slice(part.get(range).ok_or_else(short)?))
     }
 
@@ -79,23 +79,23 @@ impl ValueParts {
     /// Errors: `ValueHurt` if nobody gives it; `Conflict` if it is gone, because the value was replaced where this member does not lead;
     /// `Closed`, `Failed`.
     pub fn read(&self, number: u32) -> Result<Bytes> {
-        let (row, began) = (keys::part(self.slot, self.parts.upload, number), Instant::now());
+        let (row, began) = (keys::chunk(self.slot, self.parts.upload, number), Instant::now());
         loop {
             let state = self.shared.applied_here()?.state;
-            match state.value(&row) {
+            match state.record_at(&row) {
                 Ok(Some(record)) => return Ok(record.into_value()),
                 Ok(None) => {
                     return Err(Error::new(
-                        Kind::Conflict,
+                        ErrorCode::Conflict,
                         "the value was replaced or removed while it was read",
                     ));
                 }
-                Err(error) if error.kind() == Kind::Frozen && began.elapsed() < PATIENCE => {
+                Err(error) if error.code() == ErrorCode::Migrating && began.elapsed() < PATIENCE => {
                     drop(state);
                     std::thread::sleep(PAUSE);
                 }
                 Err(error) => {
-                    if matches!(error.kind(), Kind::Damaged | Kind::Failed) {
+                    if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure) {
                         self.shared.suffer(&state, &error);
                     }
                     return Err(error);
@@ -146,10 +146,10 @@ impl Reader {
     pub fn open(&self, key: &[u8]) -> Result<Option<(Record, Option<ValueParts>)>> {
         loop {
             let Some(record) = self.get(key)? else { return Ok(None) };
-            let Some(parts) = record.meta.parts else { return Ok(Some((record, None))) };
+            let Some(parts) = record.meta.chunks else { return Ok(Some((record, None))) };
             let download = self.published.downloads.begin(parts.upload);
             // It may have been replaced just before.
-            if self.get(key)?.is_some_and(|again| again.meta.parts == Some(parts)) {
+            if self.get(key)?.is_some_and(|again| again.meta.chunks == Some(parts)) {
                 let (shared, slot) = (self.shared.clone(), slot(key));
                 return Ok(Some((record, Some(ValueParts { shared, slot, parts, _pin: download }))));
             }
@@ -174,7 +174,7 @@ impl Reader {
     fn check_unchanged(&self) -> Result<()> {
         match self.shared.shifts.load(Ordering::SeqCst) == self.published.shifts {
             true => Ok(()),
-            false => Err(Error::new(Kind::Frozen, "slots changed hands while this was read")
+            false => Err(Error::new(ErrorCode::Migrating, "slots changed hands while this was read")
                 .hint("ask again in a moment")),
         }
     }
@@ -204,8 +204,11 @@ impl Reader {
     fn check_settled(&self) -> Result<()> {
         self.check_adopted()?;
         if self.published.migrations.freezes_any() {
-            return Err(Error::new(Kind::Frozen, "slots of this group are on their way to another one")
-                .hint("ask again in a moment"));
+            return Err(Error::new(
+                ErrorCode::Migrating,
+                "slots of this group are on their way to another one",
+            )
+            .hint("ask again in a moment"));
         }
         Ok(())
     }
@@ -219,7 +222,7 @@ impl Reader {
 
     /// The slots that the group owns: those that a page covers.
     pub fn slots(&self) -> SlotSet {
-        self.published.slots.owned()
+        self.published.slots.assigned_slots()
     }
 
     /// The group that slots were given to lately: it may own some that the routes do not show.
@@ -232,10 +235,10 @@ impl Reader {
     /// A store that cannot be read is not served any further: the next key may be damaged without showing it.
     fn stop_on_failure<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
-            let is_broken = matches!(error.kind(), Kind::Damaged | Kind::Failed);
+            let is_broken = matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure);
             if is_broken && !self.shared.suffer(&self.state, &error) {
                 let replaced = || {
-                    Error::new(Kind::Frozen, "all rows were replaced while this was read")
+                    Error::new(ErrorCode::Migrating, "all rows were replaced while this was read")
                         .hint("ask again in a moment")
                 };
                 return self.shared.check_open().err().unwrap_or_else(replaced);
@@ -252,11 +255,12 @@ impl Reader {
             from = from.max(behind);
         }
         // Only who asks for their prefix sees the databases of the Redis protocol.
-        let shown = match query.prefix.starts_with(&keys::DATABASES) {
+        let shown = match query.prefix.starts_with(&keys::DATABASE_MARKER) {
             true => vec![(from, to)],
-            false => {
-                keys::database(0).into_iter().map(|(a, b)| (a.max(from.clone()), b.min(to.clone()))).collect()
-            }
+            false => keys::database_ranges(0)
+                .into_iter()
+                .map(|(a, b)| (a.max(from.clone()), b.min(to.clone())))
+                .collect(),
         };
         let mut page = ListPage::default();
         let (mut bytes, mut rows, mut scanned, mut ended) = (0, 0, 0, false);
@@ -300,17 +304,17 @@ impl Reader {
 
     /// A row as a listed key; `None` if it is expired or its slot is not owned.
     fn listed(&self, row: &[u8], value: &[u8], values: bool) -> Result<Option<ListedKey>> {
-        let key =
-            keys::record_key(row).ok_or_else(|| Error::new(Kind::Damaged, "a record's row has no key"))?;
+        let key = keys::record_key(row)
+            .ok_or_else(|| Error::new(ErrorCode::Corrupt, "a record's row has no key"))?;
         let (meta, offset) = record::decode_meta(value)?;
         if expired(&meta, self.published.counters.clock) || self.published.slots.owner(slot(key)).is_none() {
             return Ok(None);
         }
         // A value in parts is not listed: it would fill pages by itself.
-        let values = values && meta.parts.is_none();
-        let whole = if values { self.state.values().whole(row, value)? } else { value.into() };
+        let values = values && meta.chunks.is_none();
+        let whole = if values { self.state.value_log().resolve(row, value)? } else { value.into() };
         if values {
-            record::check(&whole, &record::decode_meta(&whole)?.0, offset)?;
+            record::verify_checksum(&whole, &record::decode_meta(&whole)?.0, offset)?;
         }
         let body = &whole[offset..];
         Ok(Some(ListedKey {
@@ -318,7 +322,7 @@ impl Reader {
             version: meta.version,
             size: meta.size,
             modified: meta.modified,
-            content_type: meta.types().0.to_owned(),
+            content_type: meta.content_type_and_encoding().0.to_owned(),
             value: values.then(|| JsonBytes(body.to_vec())),
         }))
     }

@@ -6,7 +6,7 @@
 
 use super::command::{BatchCommand, Command, FinishUpload, Reply};
 use super::tenant::Tenant;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 
@@ -74,13 +74,14 @@ impl LastRequest {
     /// Layout: the fields as postcard writes them.
     pub fn encode(&self) -> Result<Vec<u8>> {
         postcard::to_allocvec(self)
-            .map_err(|error| Error::new(Kind::Failed, "a reply does not encode").cause(error))
+            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a reply does not encode").cause(error))
     }
 
     /// Errors: `Damaged`.
     pub fn decode(row: &[u8]) -> Result<LastRequest> {
-        postcard::from_bytes(row)
-            .map_err(|error| Error::new(Kind::Damaged, "a remembered request is not readable").cause(error))
+        postcard::from_bytes(row).map_err(|error| {
+            Error::new(ErrorCode::Corrupt, "a remembered request is not readable").cause(error)
+        })
     }
 }
 
@@ -122,7 +123,7 @@ pub fn fingerprint(command: &Command) -> Result<u32> {
         .map(|sum| sum ^ finish.checksum.unwrap_or_default());
     }
     let encoded = postcard::to_allocvec(command)
-        .map_err(|error| Error::new(Kind::Failed, "a command does not encode").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error))?;
     Ok(crc32fast::hash(&encoded))
 }
 

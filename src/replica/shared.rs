@@ -6,12 +6,12 @@ use super::inbox::Commands;
 use super::machine::Machine;
 use super::snapshot::Offer;
 use super::watchdog::Watchdog;
-use crate::cluster::migrations::SlotSet;
-use crate::cluster::view::CopyProgress;
-use crate::error::{Error, Kind, Result};
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::view::SnapshotProgress;
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
 use crate::store::state::State;
-pub(super) use crate::store::values::lock;
+pub(super) use crate::store::value_log::lock;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -123,7 +123,7 @@ pub struct Shared<M: Machine> {
     /// The snapshots that this member holds for others, by id.
     pub(super) snapshots: Mutex<HashMap<u64, Offer>>,
     /// The copy of a snapshot into this member: under way, or the last one.
-    pub(super) copying: Mutex<Option<CopyProgress>>,
+    pub(super) copying: Mutex<Option<SnapshotProgress>>,
     /// The digests that were taken last, with the ids of their orders.
     pub(super) digests: Mutex<VecDeque<(u64, Digest)>>,
     pub(super) watchdog: Watchdog,
@@ -225,7 +225,7 @@ impl<M: Machine> Shared<M> {
 
     pub(super) fn closed_error(&self) -> Error {
         self.failure()
-            .map_or_else(|| Error::new(Kind::Closed, "this node is closed"), |error| as_refusal(&error))
+            .map_or_else(|| Error::new(ErrorCode::Closed, "this node is closed"), |error| as_refusal(&error))
     }
 
     /// Nobody reads at all from here on.
@@ -260,6 +260,6 @@ impl<M: Machine> Shared<M> {
 
 /// What a request is told after the node stopped: the failure is the node's, whatever its kind.
 pub(super) fn as_refusal(error: &Error) -> Error {
-    Error::new(Kind::Failed, format!("this node stopped serving: {}", error.detail()))
+    Error::new(ErrorCode::StorageFailure, format!("this node stopped serving: {}", error.detail()))
         .hint("see its log; the disk or the data folder needs attention")
 }

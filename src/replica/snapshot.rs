@@ -7,7 +7,7 @@
 
 use super::envelope::{seal, unseal};
 use super::keyspace;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::record;
 use crate::store::state::{Batch, State, View, try_scan};
@@ -158,7 +158,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
                 return Ok(ControlFlow::Break(()));
             }
             if !keys::is_local(row) {
-                let whole = offer.view.values().whole(row, value);
+                let whole = offer.view.value_log().resolve(row, value);
                 let whole = whole.or_else(|error| mended(offer, row, value).ok_or(error))?;
                 keyspace::check(row, &whole)?;
                 bytes += row.len() + whole.len();
@@ -167,20 +167,21 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION])
-        .map_err(|error| Error::new(Kind::Failed, "a chunk of a snapshot does not encode").cause(error))?;
+    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION]).map_err(|error| {
+        Error::new(ErrorCode::StorageFailure, "a chunk of a snapshot does not encode").cause(error)
+    })?;
     Ok(seal(chunk))
 }
 
 /// A value that was damaged when the view was taken, and that another member has given since.
 fn mended(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
-    let now = offer.state.value(row).ok()??.into_row();
-    record::is_same(value, &now).then_some(Cow::Owned(now))
+    let now = offer.state.record_at(row).ok()??.into_row();
+    record::is_same_record(value, &now).then_some(Cow::Owned(now))
 }
 
 /// Decodes a chunk. Errors: `Damaged` if it was changed on its way, or has another form.
 pub fn decode(chunk: &[u8]) -> Result<Chunk> {
-    let damaged = |what: &str| Error::new(Kind::Damaged, format!("a chunk of a snapshot {what}"));
+    let damaged = |what: &str| Error::new(ErrorCode::Corrupt, format!("a chunk of a snapshot {what}"));
     let body = unseal(chunk).ok_or_else(|| damaged("does not match its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
         return Err(damaged("has a version that is not known"));
@@ -198,14 +199,14 @@ pub fn decode(chunk: &[u8]) -> Result<Chunk> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::doubles::Disk;
+    use crate::store::doubles::SimDisk;
     use crate::store::record::{Meta, checksum};
     use crate::store::state::Generations;
     use proptest::prelude::*;
     use raft::eraftpb::ConfState;
 
     fn offer(rows: &Batch) -> Offer {
-        let (_, generations) = Disk::new(1, ConfState::default(), rows).open();
+        let (_, generations) = SimDisk::new(1, ConfState::default(), rows).open();
         let state = generations.live();
         let name = SnapshotName { id: 1, index: 2, term: 3 };
         Offer { name, view: state.view().unwrap(), state, bytes: 9 }
@@ -267,7 +268,7 @@ mod tests {
         let mut rows = Batch::default();
         let (row, value) = record_row("cat", b"picture", 1);
         rows.put(row, value);
-        assert_eq!(encode(&offer(&rows), &[], CHUNK_BYTES).unwrap_err().kind(), Kind::Damaged);
+        assert_eq!(encode(&offer(&rows), &[], CHUNK_BYTES).unwrap_err().code(), ErrorCode::Corrupt);
     }
 
     #[test]
@@ -285,7 +286,7 @@ mod tests {
             let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES).unwrap();
             let position = position.index(chunk.len());
             chunk[position] ^= 1u8 << bit;
-            prop_assert_eq!(decode(&chunk).unwrap_err().kind(), Kind::Damaged);
+            prop_assert_eq!(decode(&chunk).unwrap_err().code(), ErrorCode::Corrupt);
         }
 
         #[test]

@@ -1,7 +1,7 @@
 //! Room on the disk: what may still be accepted. No I/O: the free bytes come from outside.
 
-use crate::error::{Error, Kind, Result};
-use crate::store::folder::Free;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::data_dir::FreeSpace;
 
 /// Free bytes below which every command is refused, at most: a quarter of the reserve if that is less. What LevelDB's two
 /// memtables hold (`store/leveldb.rs`: 16 MiB each) is written to tables when a node that was killed starts again, and needs room.
@@ -28,14 +28,14 @@ pub fn is_log_in_the_way(free: Option<u64>, reserve: u64, bytes: u64) -> bool {
 /// The free space of the disk as it was at the last tick. What was accepted since counts against it as often as it will
 /// be written: to the log, to LevelDB's own log, and to a table.
 pub struct Space {
-    free: Option<Free>,
+    free: Option<FreeSpace>,
     reserve: u64,
     accepted: u64,
 }
 
 impl Space {
     /// What is `free`, or none if nobody can tell; below `reserve` free bytes, commands that need space are refused.
-    pub fn new(free: Option<Free>, reserve: u64) -> Space {
+    pub fn new(free: Option<FreeSpace>, reserve: u64) -> Space {
         Space { free, reserve, accepted: 0 }
     }
 
@@ -43,7 +43,7 @@ impl Space {
     pub fn admit(&mut self, size: u64, needs_space: bool) -> Result<()> {
         const WRITTEN_TIMES: u64 = 3;
         let Some(free) = self.free else { return Ok(()) };
-        free.check_files(!needs_space)?;
+        free.check_inodes(!needs_space)?;
         let free = free.bytes.saturating_sub(WRITTEN_TIMES * self.accepted);
         let last_reserve = LAST_RESERVE.min(self.reserve / 4);
         if free >= if needs_space { self.reserve } else { last_reserve } {
@@ -56,7 +56,7 @@ impl Space {
             last_reserve >> 20
         );
         let detail = format!("only {} MiB are free on the disk of this node", free >> 20);
-        Err(Error::new(Kind::DiskFull, detail).hint(reserves))
+        Err(Error::new(ErrorCode::DiskFull, detail).hint(reserves))
     }
 }
 
@@ -84,13 +84,13 @@ mod tests {
     #[test]
     fn what_was_accepted_counts_against_the_free_space() {
         const RESERVE: u64 = 64 << 20;
-        let free = Free { bytes: RESERVE + (20 << 20), files: 100 };
+        let free = FreeSpace { bytes: RESERVE + (20 << 20), inodes: 100 };
         let mut space = Space::new(Some(free), RESERVE);
         assert!(space.admit(8 << 20, true).is_ok());
-        assert_eq!(space.admit(1, true).unwrap_err().kind(), Kind::DiskFull);
+        assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
         assert!(space.admit(1, false).is_ok(), "a delete may use the last of it");
-        let mut space = Space::new(Some(Free { files: 20, ..free }), RESERVE);
-        assert_eq!(space.admit(1, true).unwrap_err().kind(), Kind::DiskFull);
+        let mut space = Space::new(Some(FreeSpace { inodes: 20, ..free }), RESERVE);
+        assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
         assert!(space.admit(1, false).is_ok(), "and the last files");
         assert!(
             Space::new(None, RESERVE).admit(u64::MAX, true).is_ok(),

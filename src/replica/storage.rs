@@ -114,7 +114,7 @@ impl<L: RaftLog> Storage for LogStorage<L> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::doubles::Disk;
+    use crate::store::doubles::SimDisk;
     use crate::store::log::LogWrite;
     use crate::store::state::Batch;
     use raft::eraftpb::ConfState;
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn what_made_the_membership_is_known_to_be_committed() {
         let membership = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-        let disk = Disk::new(1, membership.clone(), &Batch::default());
+        let disk = SimDisk::new(1, membership.clone(), &Batch::default());
         let mut log = disk.open().0;
         let entry = |index| Entry { index, term: 2, ..Entry::default() };
         let entries = (1..=12).map(entry).collect();

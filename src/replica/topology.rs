@@ -1,9 +1,9 @@
 //! The masters' machine: the [`Topology`] of `cluster`, kept in one row, behind the same pipeline as the keyspace.
 
 use super::machine::{Applied, Effect, Machine, Payload, Position, begin_payload, open_payload};
-use crate::cluster::membership::{Wanted, wanted_masters};
+use crate::cluster::membership::{DesiredMembership, desired_master_membership};
 use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::state::{Batch, State};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ fn decode_counters(row: &[u8]) -> Option<(Position, u64)> {
 
 fn encode_topology(topology: &Topology) -> Result<Vec<u8>> {
     serde_json::to_vec(topology)
-        .map_err(|error| Error::new(Kind::Failed, "the topology does not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::StorageFailure, "the topology does not encode").cause(error))
 }
 
 impl Machine for TopologyMachine {
@@ -50,14 +50,14 @@ impl Machine for TopologyMachine {
 
     fn load(state: &dyn State) -> Result<TopologyMachine> {
         let damaged = |what: &str| {
-            Error::new(Kind::Damaged, format!("the state's row of {what} is missing or not readable"))
+            Error::new(ErrorCode::Corrupt, format!("the state's row of {what} is missing or not readable"))
         };
         let counters = state.get(&keys::COUNTERS_ROW)?.ok_or_else(|| damaged("counters"))?;
         let (position, clock) = decode_counters(&counters).ok_or_else(|| damaged("counters"))?;
         let row = state.get(&keys::TOPOLOGY_ROW)?.ok_or_else(|| damaged("the topology"))?;
         let topology: Topology =
             serde_json::from_slice(&row).map_err(|error| damaged("the topology").cause(error))?;
-        topology.slots.check().map_err(|why| Error::new(Kind::Damaged, why))?;
+        topology.slots.validate().map_err(|why| Error::new(ErrorCode::Corrupt, why))?;
         Ok(TopologyMachine { position, clock, topology: Arc::new(topology) })
     }
 
@@ -84,8 +84,9 @@ impl Machine for TopologyMachine {
 
     fn encode(clock: u64, commands: &[TopologyCommand]) -> Result<Vec<u8>> {
         let mut payload = begin_payload(PAYLOAD, clock, 0);
-        serde_json::to_writer(&mut payload, commands)
-            .map_err(|error| Error::new(Kind::Failed, "a command does not encode").cause(error))?;
+        serde_json::to_writer(&mut payload, commands).map_err(|error| {
+            Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error)
+        })?;
         Ok(payload)
     }
 
@@ -101,7 +102,7 @@ impl Machine for TopologyMachine {
         if !payload.is_empty() {
             let (clock, commands) = open_payload(payload, PAYLOAD)?;
             let commands: Vec<TopologyCommand> = serde_json::from_slice(commands).map_err(|error| {
-                Error::new(Kind::Damaged, "an entry's commands do not decode").cause(error)
+                Error::new(ErrorCode::Corrupt, "an entry's commands do not decode").cause(error)
             })?;
             self.clock = self.clock.max(clock);
             let topology = Arc::make_mut(&mut self.topology);
@@ -124,8 +125,8 @@ impl Machine for TopologyMachine {
         None
     }
 
-    fn wanted(&self) -> Option<Wanted> {
-        Some(wanted_masters(&self.topology))
+    fn wanted(&self) -> Option<DesiredMembership> {
+        Some(desired_master_membership(&self.topology))
     }
 
     fn publish(&self) -> Arc<Topology> {

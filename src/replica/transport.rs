@@ -6,7 +6,7 @@ use super::envelope::{self, Sender};
 use super::snapshot::SnapshotName;
 use crate::cluster::membership::index_of;
 use crate::error::Result;
-use crate::system::budget;
+use crate::system::scale_to_memory;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::HashMap;
@@ -98,7 +98,7 @@ impl Transport {
         };
         let Peer { queue, waiting } = peer;
         let before = waiting.load(Ordering::Relaxed);
-        if before > 0 && before + bytes.len() > budget(QUEUE_BYTES) {
+        if before > 0 && before + bytes.len() > scale_to_memory(QUEUE_BYTES) {
             return Err("its queue is full".to_owned());
         }
         waiting.fetch_add(bytes.len(), Ordering::Relaxed);
@@ -138,7 +138,7 @@ impl Connection {
                 continue;
             };
             // Once for each kind of trouble, not once for each envelope.
-            if trouble.replace(error.kind()) != Some(error.kind()) {
+            if trouble.replace(error.code()) != Some(error.code()) {
                 log::warn!("member {}: {error}", index_of(to).unwrap_or_default());
             }
             (self.lost)(to);

@@ -1,7 +1,7 @@
 //! Senders on a wire that is slow, dead or deaf.
 
 use super::*;
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorCode};
 use crate::replica::shared::lock;
 use std::sync::Mutex;
 use std::time::Instant;
@@ -17,12 +17,12 @@ impl Wire for Scripted {
         lock(&self.envelopes).send((to, envelope.len())).unwrap();
         match lock(&self.answers).recv() {
             Ok(true) => Ok(()),
-            _ => Err(Error::new(Kind::Unreachable, "no answer")),
+            _ => Err(Error::new(ErrorCode::Unreachable, "no answer")),
         }
     }
 
     fn pull(&self, _from: u64, _name: SnapshotName, _after: Option<&[u8]>) -> Result<Vec<u8>> {
-        Err(Error::new(Kind::NotFound, "no snapshot"))
+        Err(Error::new(ErrorCode::NotFound, "no snapshot"))
     }
 
     fn ask(&self, _to: u64, _envelope: &[u8]) -> Result<Vec<u8>> {

@@ -4,11 +4,11 @@
 use super::handle::Replica;
 use super::keyspace::Keyspace;
 use super::shared::lock;
-use crate::cluster::verifying::Findings;
-use crate::error::{Kind, Result};
+use crate::cluster::verification::VerificationStats;
+use crate::error::{ErrorCode, Result};
 use crate::store::record::Record;
 use crate::store::{inspect, keys};
-use crate::system::yield_to_others;
+use crate::system::lower_thread_priority;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -21,15 +21,15 @@ const LOOK: Duration = Duration::from_millis(50);
 impl Replica<Keyspace> {
     /// Reads everything. Blocks, for as long as it takes, at a low priority. Errors: `Damaged` for an index that is not as it was
     /// written; `Closed`, `Failed`.
-    pub fn verify(&self, findings: &Mutex<Findings>) -> Result<()> {
-        yield_to_others();
-        self.applied()?.state.values().forget_lost();
+    pub fn verify(&self, findings: &Mutex<VerificationStats>) -> Result<()> {
+        lower_thread_priority();
+        self.applied()?.state.value_log().clear_unrecoverable();
         let (first, to) = keys::RECORDS;
         let mut from = first.to_vec();
         loop {
-            let rows = self.applied()?.state.first_rows(&from, to, PAGE_ROWS)?;
+            let rows = self.applied()?.state.scan_keys(&from, to, PAGE_ROWS)?;
             for key in rows.iter().filter_map(|row| keys::record_key(row)) {
-                inspect::check(key, &mut |row| self.read_whole(row, findings), findings)?;
+                inspect::verify_value(key, &mut |row| self.read_whole(row, findings), findings)?;
             }
             let Some(last) = rows.last() else { return Ok(()) };
             from = [&last[..], &[0]].concat();
@@ -37,12 +37,14 @@ impl Replica<Keyspace> {
     }
 
     /// Reads a row with its value; where that is damaged, once another member has given it.
-    fn read_whole(&self, row: &[u8], findings: &Mutex<Findings>) -> Result<Option<Record>> {
+    fn read_whole(&self, row: &[u8], findings: &Mutex<VerificationStats>) -> Result<Option<Record>> {
         let (began, mut waited) = (Instant::now(), false);
         loop {
-            let read = self.applied()?.state.value(row);
-            if !read.as_ref().is_err_and(|error| error.kind() == Kind::Frozen) || began.elapsed() > PATIENCE {
-                lock(findings).mended += u64::from(waited && matches!(read, Ok(Some(_))));
+            let read = self.applied()?.state.record_at(row);
+            if !read.as_ref().is_err_and(|error| error.code() == ErrorCode::Migrating)
+                || began.elapsed() > PATIENCE
+            {
+                lock(findings).repaired += u64::from(waited && matches!(read, Ok(Some(_))));
                 return read;
             }
             waited = true;

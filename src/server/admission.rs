@@ -12,8 +12,8 @@
 //! that reconnects in a loop mainly displaces itself.
 
 use super::node::lock;
-use crate::error::{Error, Kind, Result};
-use crate::system::budget;
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -186,7 +186,7 @@ impl Admission {
     }
 
     fn is_over_limit(&self, table: &Table) -> bool {
-        table.entries.len() > self.capacity() || table.pending_bytes > budget(PENDING_MEMORY)
+        table.entries.len() > self.capacity() || table.pending_bytes > scale_to_memory(PENDING_MEMORY)
     }
 
     fn notify_if_over_limit(&self, table: &Table) {
@@ -281,7 +281,7 @@ impl Connection {
             }
         };
         table.warn(&detail);
-        Err(Error::new(Kind::Overloaded, detail)
+        Err(Error::new(ErrorCode::Overloaded, detail)
             .hint("close idle connections, or raise the node's limit of open files"))
     }
 

@@ -10,9 +10,9 @@ use super::route::Call;
 use super::{blocking, body, respond, route, values};
 use crate::cluster::slots;
 use crate::cluster::view::{BatchBody, BatchOp, BatchReply, GroupView, MAX_BATCH_OPERATIONS};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{BatchCommand, Command, Condition, Put, Reply};
-use crate::replica::{PART, checksum};
+use crate::replica::{CHUNK_SIZE, checksum};
 use actix_web::HttpResponse;
 use tokio::time::timeout_at;
 
@@ -27,7 +27,7 @@ fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
         (Condition::Any, id) => Ok(id),
         _ => {
             let detail = "If-Match and If-None-Match say nothing about this request";
-            Err(Error::new(Kind::BadRequest, detail).hint(hint))
+            Err(Error::new(ErrorCode::BadRequest, detail).hint(hint))
         }
     }
 }
@@ -38,7 +38,7 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
     let body::Body { bytes, mut lease } = body::read(it.context, BYTES).await?;
     let parser = it.context.node.batch_parsers.acquire_for(it.context.tenant);
     let permit = timeout_at(it.context.deadline()?.into(), parser).await.map_err(|_| {
-        Error::new(Kind::Overloaded, "too many batches are waiting at this node; nothing was written")
+        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
             .hint("send fewer batches concurrently")
     })?;
     // A long one takes milliseconds: reads of single keys do not wait behind it.
@@ -57,7 +57,7 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
             let which = op.map_or_else(|| "an operation".to_owned(), |op| format!("operation {op}"));
             let found =
                 current.map_or("the key does not exist".into(), |v| format!("the key has version {v}"));
-            Err(Error::new(Kind::ConditionFailed, format!("{which} of the batch did not hold: {found}"))
+            Err(Error::new(ErrorCode::ConditionFailed, format!("{which} of the batch did not hold: {found}"))
                 .hint("nothing was written"))
         }
         reply => Err(values::unexpected(&reply)),
@@ -88,9 +88,9 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
         _ if view.groups.is_empty() => node.no_worker(),
         Some((GroupView { group, .. }, _)) => {
             let of = format!("worker {index} holds the same keys as worker {group}");
-            Error::new(Kind::Conflict, format!("{of}; /clear/{group} clears all copies"))
+            Error::new(ErrorCode::Conflict, format!("{of}; /clear/{group} clears all copies"))
         }
-        None => Error::new(Kind::NotFound, format!("there is no group {index}"))
+        None => Error::new(ErrorCode::NotFound, format!("there is no group {index}"))
             .hint("catstore status shows the groups"),
     })
 }
@@ -102,25 +102,25 @@ pub fn parse(body: &[u8]) -> Result<Vec<BatchCommand>> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.
         let error = respond::shown(error.to_string().as_bytes());
-        Error::new(Kind::BadRequest, format!("the body is not a batch: {error}"))
+        Error::new(ErrorCode::BadRequest, format!("the body is not a batch: {error}"))
             .hint("send {\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"happy\"}]}")
     })?;
     if body.ops.is_empty() {
-        return Err(Error::new(Kind::BadRequest, "the batch has no operations"));
+        return Err(Error::new(ErrorCode::BadRequest, "the batch has no operations"));
     }
     if body.ops.len() > MAX_BATCH_OPERATIONS {
         let detail = format!("the batch has more than {MAX_BATCH_OPERATIONS} operations");
-        return Err(Error::new(Kind::TooLarge, detail).hint("split it into several batches"));
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into several batches"));
     }
     let parsed = body.ops.into_iter().enumerate().map(|(position, op)| {
-        command(op).map_err(|error| error.within(&format!("operation {position} of the batch")))
+        command(op).map_err(|error| error.context(&format!("operation {position} of the batch")))
     });
     let commands = parsed.collect::<Result<Vec<BatchCommand>>>()?;
     let mut slots = commands.iter().map(|command| slots::slot(key(command)));
     let first = slots.next();
     if let Some(position) = slots.position(|slot| Some(slot) != first) {
         let detail = format!("operations 0 and {} of the batch have keys in different slots", position + 1);
-        return Err(Error::new(Kind::CrossSlot, detail)
+        return Err(Error::new(ErrorCode::CrossSlot, detail)
             .hint("give the keys a common {tag}, as in {user1}.name and {user1}.mail"));
     }
     Ok(commands)
@@ -137,9 +137,10 @@ pub fn key(command: &BatchCommand) -> &[u8] {
 fn command(op: BatchOp) -> Result<BatchCommand> {
     let command = match op {
         // A batch stores each value as one row, and readers rely on no row being larger than a chunk.
-        BatchOp::Put { value, .. } if value.0.len() > PART => {
-            let detail = format!("the value has {} bytes; the limit in a batch is {PART}", value.0.len());
-            return Err(Error::new(Kind::ValueTooLarge, detail).hint("store it with PUT /kv/KEY"));
+        BatchOp::Put { value, .. } if value.0.len() > CHUNK_SIZE => {
+            let detail =
+                format!("the value has {} bytes; the limit in a batch is {CHUNK_SIZE}", value.0.len());
+            return Err(Error::new(ErrorCode::ValueTooLarge, detail).hint("store it with PUT /kv/KEY"));
         }
         BatchOp::Put { key, value, content_type, ttl } => BatchCommand::Put(Put {
             key: key.0,
@@ -164,8 +165,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn kind(body: &str) -> Kind {
-        parse(body.as_bytes()).unwrap_err().kind()
+    fn kind(body: &str) -> ErrorCode {
+        parse(body.as_bytes()).unwrap_err().code()
     }
 
     #[test]
@@ -192,24 +193,27 @@ mod tests {
 
     #[test]
     fn what_is_wrong_has_its_own_word() {
-        assert_eq!(kind("happy"), Kind::BadRequest);
-        assert_eq!(kind(r#"{"ops":[]}"#), Kind::BadRequest);
-        assert_eq!(kind(r#"{"ops":[{"op":"get","key":"a"}]}"#), Kind::BadRequest);
-        assert_eq!(kind(r#"{"ops":[{"op":"delete","key":"a","extra":1}]}"#), Kind::BadRequest);
-        assert_eq!(kind(r#"{"ops":[{"op":"put","key":"a","value":"b","ttl":"0"}]}"#), Kind::BadRequest);
+        assert_eq!(kind("happy"), ErrorCode::BadRequest);
+        assert_eq!(kind(r#"{"ops":[]}"#), ErrorCode::BadRequest);
+        assert_eq!(kind(r#"{"ops":[{"op":"get","key":"a"}]}"#), ErrorCode::BadRequest);
+        assert_eq!(kind(r#"{"ops":[{"op":"delete","key":"a","extra":1}]}"#), ErrorCode::BadRequest);
+        assert_eq!(kind(r#"{"ops":[{"op":"put","key":"a","value":"b","ttl":"0"}]}"#), ErrorCode::BadRequest);
         assert_eq!(
             kind(r#"{"ops":[{"op":"put","key":"a","value":"b","content_type":"a\nb"}]}"#),
-            Kind::BadRequest
+            ErrorCode::BadRequest
         );
-        assert_eq!(kind(r#"{"ops":[{"op":"delete","key":""}]}"#), Kind::KeyEmpty);
-        assert_eq!(kind(r#"{"ops":[{"op":"delete","key":"a"},{"op":"delete","key":"b"}]}"#), Kind::CrossSlot);
+        assert_eq!(kind(r#"{"ops":[{"op":"delete","key":""}]}"#), ErrorCode::KeyEmpty);
+        assert_eq!(
+            kind(r#"{"ops":[{"op":"delete","key":"a"},{"op":"delete","key":"b"}]}"#),
+            ErrorCode::CrossSlot
+        );
         let long = format!(r#"{{"ops":[{{"op":"delete","key":"{}"}}]}}"#, "k".repeat(4097));
-        assert_eq!(kind(&long), Kind::KeyTooLong);
+        assert_eq!(kind(&long), ErrorCode::KeyTooLong);
         let many = format!(
             r#"{{"ops":[{}]}}"#,
             vec![r#"{"op":"delete","key":"a"}"#; MAX_BATCH_OPERATIONS + 1].join(",")
         );
-        assert_eq!(kind(&many), Kind::TooLarge);
+        assert_eq!(kind(&many), ErrorCode::RequestTooLarge);
     }
 
     proptest! {

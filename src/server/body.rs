@@ -4,8 +4,8 @@
 
 use super::handler::Context;
 use super::node::{Node, lock};
-use crate::error::{Error, Kind, Result};
-use crate::system::budget;
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::scale_to_memory;
 use actix_web::dev::Payload;
 use actix_web::error::PayloadError;
 use actix_web::http::header::CONTENT_LENGTH;
@@ -71,7 +71,7 @@ impl Budget {
 
     /// Whether `more` bytes would fit if this budget could hold `ratio` bytes for each one left free.
     fn has_room(&self, more: usize, ratio: usize) -> bool {
-        let free = budget(TOTAL).checked_sub(self.held() + more);
+        let free = scale_to_memory(TOTAL).checked_sub(self.held() + more);
         free.is_some_and(|free| self.own.load(Ordering::Relaxed) + more <= ratio * free)
     }
 
@@ -87,7 +87,7 @@ impl Budget {
 
     /// True while little of it is taken, so that some can be used to be faster.
     pub fn is_idle(&self) -> bool {
-        self.held() < budget(TOTAL) / 8
+        self.held() < scale_to_memory(TOTAL) / 8
     }
 }
 
@@ -111,7 +111,7 @@ impl BudgetShare {
     pub fn grow(&mut self, more: usize) -> Result<()> {
         // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
         self.grow_unchecked(more);
-        let detail = if self.budget.held() > budget(TOTAL) {
+        let detail = if self.budget.held() > scale_to_memory(TOTAL) {
             "too many bytes are under way to or from this node"
         } else if self.budget.has_quota && !self.budget.has_room(0, TOKEN_RATIO) {
             "this token has used up its share of the node's memory for requests and unread replies"
@@ -119,7 +119,7 @@ impl BudgetShare {
             return Ok(());
         };
         self.shrink(more);
-        Err(Error::new(Kind::Overloaded, detail).hint("send fewer or smaller requests at once"))
+        Err(Error::new(ErrorCode::Overloaded, detail).hint("send fewer or smaller requests at once"))
     }
 
     /// Takes `more` bytes regardless of the limits, for memory that cannot be refused.
@@ -190,7 +190,7 @@ impl<'a> Intake<'a> {
                 None if self.announced.is_none_or(|length| length == self.got) => self.ended = true,
                 _ => {
                     let detail = format!("the body broke off after {} bytes", self.got);
-                    return Err(Error::new(Kind::BadRequest, detail));
+                    return Err(Error::new(ErrorCode::BadRequest, detail));
                 }
             }
         }
@@ -201,8 +201,10 @@ impl<'a> Intake<'a> {
         if let Some(there) = self.payload.next().now_or_never() {
             return Ok(there);
         }
-        let too_slow =
-            Error::new(Kind::TooSlow, format!("the body came too slowly: {} bytes so far", self.got));
+        let too_slow = Error::new(
+            ErrorCode::RequestTimeout,
+            format!("the body came too slowly: {} bytes so far", self.got),
+        );
         let elapsed = self.began.elapsed();
         if elapsed > PATIENCE && self.got < PACE * elapsed.as_secs() {
             return Err(too_slow);
@@ -212,7 +214,7 @@ impl<'a> Intake<'a> {
             chunk = self.payload.next() => Ok(chunk),
             () = tokio::time::sleep(SILENCE) => Err(too_slow),
             () = last_call(&mut stopping) => {
-                Err(Error::new(Kind::Closed, "this node is stopping, and the body had not arrived"))
+                Err(Error::new(ErrorCode::Closed, "this node is stopping, and the body had not arrived"))
             }
         }
     }
@@ -233,8 +235,11 @@ pub async fn read_within(context: &Context<'_>, limit: usize, budget: &Arc<Budge
     while announced > limit as u64 || !intake.is_over().await? {
         let length = bytes.len() + intake.rest.len();
         if announced.max(length as u64) > limit as u64 {
-            return Err(Error::new(Kind::TooLarge, format!("the body has more than {limit} bytes"))
-                .hint("send it in smaller pieces"));
+            return Err(Error::new(
+                ErrorCode::RequestTooLarge,
+                format!("the body has more than {limit} bytes"),
+            )
+            .hint("send it in smaller pieces"));
         }
         lease.grow_to(length)?;
         bytes.extend_from_slice(&std::mem::take(&mut intake.rest));
@@ -255,11 +260,11 @@ mod tests {
 
     #[test]
     fn a_budget_is_bounded_and_given_back() {
-        let (held, total) = (Arc::new(Budget::default()), budget(TOTAL));
+        let (held, total) = (Arc::new(Budget::default()), scale_to_memory(TOTAL));
         let mut first = held.lease();
         first.grow(total).unwrap();
         let mut second = held.lease();
-        assert_eq!(second.grow(1).unwrap_err().kind(), Kind::Overloaded);
+        assert_eq!(second.grow(1).unwrap_err().code(), ErrorCode::Overloaded);
         drop(second);
         assert_eq!(held.held(), total);
         drop(first);

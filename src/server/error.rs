@@ -2,7 +2,7 @@
 //! (RFC 9457) with a stable word. 4xx, 503 and 507 say that nothing was written; only 504 leaves it open.
 
 use crate::cluster::view::Problem;
-use crate::error::{Advice, Error, Kind};
+use crate::error::{Error, ErrorCode, RetryAdvice};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -15,23 +15,25 @@ pub const PROBLEM: &str = "application/problem+json";
 pub const ERROR: HeaderName = HeaderName::from_static("catstore-error");
 
 /// The status of a kind of error.
-pub fn status(kind: Kind) -> StatusCode {
+pub fn status(kind: ErrorCode) -> StatusCode {
     match kind {
-        Kind::NotFound => StatusCode::NOT_FOUND,
-        Kind::ConditionFailed => StatusCode::PRECONDITION_FAILED,
-        Kind::BadRequest | Kind::KeyEmpty | Kind::KeyTooLong | Kind::CrossSlot | Kind::Usage => {
-            StatusCode::BAD_REQUEST
-        }
-        Kind::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-        Kind::LengthRequired => StatusCode::LENGTH_REQUIRED,
-        Kind::ValueTooLarge | Kind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        Kind::OutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
-        Kind::TooSlow => StatusCode::REQUEST_TIMEOUT,
-        Kind::Unauthorized => StatusCode::UNAUTHORIZED,
-        Kind::Forbidden => StatusCode::FORBIDDEN,
-        Kind::Conflict => StatusCode::CONFLICT,
-        Kind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
-        Kind::UnknownOutcome => StatusCode::GATEWAY_TIMEOUT,
+        ErrorCode::NotFound => StatusCode::NOT_FOUND,
+        ErrorCode::ConditionFailed => StatusCode::PRECONDITION_FAILED,
+        ErrorCode::BadRequest
+        | ErrorCode::KeyEmpty
+        | ErrorCode::KeyTooLong
+        | ErrorCode::CrossSlot
+        | ErrorCode::Usage => StatusCode::BAD_REQUEST,
+        ErrorCode::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+        ErrorCode::LengthRequired => StatusCode::LENGTH_REQUIRED,
+        ErrorCode::ValueTooLarge | ErrorCode::RequestTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        ErrorCode::OutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
+        ErrorCode::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
+        ErrorCode::Unauthorized => StatusCode::UNAUTHORIZED,
+        ErrorCode::Forbidden => StatusCode::FORBIDDEN,
+        ErrorCode::Conflict => StatusCode::CONFLICT,
+        ErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        ErrorCode::UnknownOutcome => StatusCode::GATEWAY_TIMEOUT,
         // Trouble of this node or its group, which may pass.
         _ => StatusCode::SERVICE_UNAVAILABLE,
     }
@@ -39,13 +41,13 @@ pub fn status(kind: Kind) -> StatusCode {
 
 /// The problem document of an error; its cause joins the detail.
 pub fn problem(error: &Error) -> Problem {
-    let status = status(error.kind());
+    let status = status(error.code());
     let detail = match error.source() {
         Some(cause) => format!("{}: {cause}", error.detail()),
         None => error.detail().to_owned(),
     };
     Problem {
-        kind: error.kind().word().to_owned(),
+        kind: error.code().as_str().to_owned(),
         title: status.canonical_reason().unwrap_or("Error").to_owned(),
         status: status.as_u16(),
         detail,
@@ -57,7 +59,7 @@ pub fn problem(error: &Error) -> Problem {
 pub fn stated(word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
     let problem = serde_json::from_slice::<Problem>(body).ok();
     let word = word.and_then(|word| word.to_str().ok());
-    let kind = Kind::from_word(word.or(problem.as_ref().map(|problem| problem.kind.as_str()))?)?;
+    let kind = ErrorCode::parse(word.or(problem.as_ref().map(|problem| problem.kind.as_str()))?)?;
     let Some(problem) = problem else { return Some(Error::new(kind, "the answer does not say more")) };
     let error = Error::new(kind, problem.detail);
     Some(if let Some(hint) = problem.hint { error.hint(hint) } else { error })
@@ -65,21 +67,21 @@ pub fn stated(word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
 
 /// The bytes of an answer on a connection that is not served.
 pub fn raw(error: &Error) -> String {
-    let (status, body) = (status(error.kind()), serde_json::to_string(&problem(error)).unwrap_or_default());
+    let (status, body) = (status(error.code()), serde_json::to_string(&problem(error)).unwrap_or_default());
     let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: {PROBLEM}");
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
 /// The answer to a request that failed.
 pub fn respond(error: &Error) -> HttpResponse {
-    let mut response = HttpResponse::build(status(error.kind()));
-    response.insert_header((CONTENT_TYPE, PROBLEM)).insert_header((ERROR, error.kind().word()));
-    if error.kind() == Kind::Unauthorized {
+    let mut response = HttpResponse::build(status(error.code()));
+    response.insert_header((CONTENT_TYPE, PROBLEM)).insert_header((ERROR, error.code().as_str()));
+    if error.code() == ErrorCode::Unauthorized {
         response.insert_header((WWW_AUTHENTICATE, "Bearer"));
         // Browsers ask for a password then, which is the token.
         response.append_header((WWW_AUTHENTICATE, "Basic realm=\"catstore\", charset=\"UTF-8\""));
     }
-    if error.kind().advice() == Advice::Retry || error.kind() == Kind::Moved {
+    if error.code().retry_advice() == RetryAdvice::Later || error.code() == ErrorCode::Moved {
         response.insert_header((RETRY_AFTER, "1"));
     }
     response.body(serde_json::to_vec(&problem(error)).unwrap_or_default())
@@ -91,23 +93,23 @@ mod tests {
 
     #[test]
     fn only_unknown_outcomes_leave_it_open() {
-        for kind in Kind::ALL {
+        for kind in ErrorCode::ALL {
             let status = status(kind).as_u16();
-            assert_eq!(status == 504, kind.advice() == Advice::Unknown, "{kind:?}");
+            assert_eq!(status == 504, kind.retry_advice() == RetryAdvice::OutcomeUnknown, "{kind:?}");
             assert!((400..500).contains(&status) || matches!(status, 503 | 504 | 507), "{kind:?}");
         }
     }
 
     #[test]
     fn a_problem_names_what_happened_and_what_to_do() {
-        let error = Error::new(Kind::System, "cannot do it")
+        let error = Error::new(ErrorCode::Io, "cannot do it")
             .cause(std::io::Error::other("the reason"))
             .hint("do this");
         let problem = problem(&error);
         assert_eq!(problem.kind, "system");
         assert_eq!(problem.detail, "cannot do it: the reason");
         assert_eq!(problem.hint.as_deref(), Some("do this"));
-        let response = respond(&Error::new(Kind::Unauthorized, "no"));
+        let response = respond(&Error::new(ErrorCode::Unauthorized, "no"));
         assert_eq!(response.headers().get("www-authenticate").unwrap(), "Bearer");
     }
 }

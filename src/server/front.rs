@@ -10,7 +10,7 @@ use super::metrics::UnderWay;
 use super::node::Node;
 use super::socket::{Duplex, Socket};
 use super::{error, redis};
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorCode};
 use actix_http::error::DispatchError;
 use actix_http::{HttpService, KeepAlive};
 use actix_service::map_config;
@@ -199,7 +199,7 @@ async fn open(
         (None, true) => "this node does not speak TLS",
     };
     let answer = match is_http(&first[..count]) {
-        true => error::raw(&Error::new(Kind::Forbidden, why)),
+        true => error::raw(&Error::new(ErrorCode::Forbidden, why)),
         false => format!("-ERR {why}\r\n"),
     };
     tcp.write_all(answer.as_bytes()).await.and(tcp.shutdown().await)?;

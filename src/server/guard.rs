@@ -8,7 +8,7 @@
 
 use super::options::split;
 use super::tokens::{Grant, TokenFile};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use actix_web::http::Method;
 use actix_web::http::header::{
     HeaderMap, HeaderName, HeaderValue, ORIGIN, REFERER, UPGRADE_INSECURE_REQUESTS, USER_AGENT,
@@ -50,7 +50,7 @@ impl Guard {
             return Ok(Grant::all());
         }
         let Some(header) = authorization else {
-            return Err(Error::new(Kind::Unauthorized, "this node asks for a token")
+            return Err(Error::new(ErrorCode::Unauthorized, "this node asks for a token")
                 .hint("send Authorization: Bearer TOKEN, or give --token-file FILE"));
         };
         let scheme = |name: &[u8]| {
@@ -62,7 +62,7 @@ impl Guard {
         let password = || basic()?.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec);
         let given = scheme(b"Bearer ").map(<[u8]>::to_vec).or_else(password).unwrap_or_default();
         self.grant(&given).ok_or_else(|| {
-            Error::new(Kind::Unauthorized, "the token is not one of this cluster")
+            Error::new(ErrorCode::Unauthorized, "the token is not one of this cluster")
                 .hint("use one of the token file that the node has")
         })
     }
@@ -170,7 +170,7 @@ fn same_origin(origin: &[u8], host: Option<&str>) -> bool {
 }
 
 fn forbidden(detail: &str) -> Error {
-    Error::new(Kind::Forbidden, detail)
+    Error::new(ErrorCode::Forbidden, detail)
 }
 
 #[cfg(test)]

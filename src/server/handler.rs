@@ -12,7 +12,7 @@ use super::proxy::{self, CLUSTER, DEADLINE, EPOCH, FORWARDED, MOST_HOPS, OWNER, 
 use super::respond;
 use super::route::{self, Access, Call, Endpoint};
 use super::tokens::{Grant, TokenRole};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::tenant::Tenant;
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
@@ -98,10 +98,12 @@ impl<'a> Context<'a> {
         let now = Instant::now();
         let Some(left) = self.request.headers().get(DEADLINE) else { return Ok(now + LIMIT) };
         match left.to_str().ok().and_then(|text| text.parse::<u64>().ok()) {
-            Some(0) => Err(Error::new(Kind::NoMajority, "the request's deadline has passed")
+            Some(0) => Err(Error::new(ErrorCode::NoQuorum, "the request's deadline has passed")
                 .hint("try again a little later")),
             Some(left) => Ok(now + LIMIT.min(Duration::from_millis(left))),
-            None => Err(Error::new(Kind::BadRequest, "Catstore-Deadline is not a number of milliseconds")),
+            None => {
+                Err(Error::new(ErrorCode::BadRequest, "Catstore-Deadline is not a number of milliseconds"))
+            }
         }
     }
 
@@ -215,7 +217,7 @@ impl Handler {
             if own != given {
                 let [own, given] = [&own, given].map(|id| respond::shown(id.as_bytes()));
                 let detail = format!("this node belongs to cluster {own}, not {given}; nothing was done");
-                return Err(Error::new(Kind::Moved, detail)
+                return Err(Error::new(ErrorCode::Moved, detail)
                     .hint("ask a node of your cluster for its routes: catstore status"));
             }
         }
@@ -256,7 +258,7 @@ impl Handler {
         grant.check_key(&key).ok()?;
         let replica = self.node.as_worker()?.store.replica().ok()?;
         let record = replica.reader().ok()??.get(&key).ok()?;
-        let whole = record.as_ref().is_none_or(|record| record.meta.parts.is_none());
+        let whole = record.as_ref().is_none_or(|record| record.meta.chunks.is_none());
         whole.then(|| respond::found(record, &key, request, endpoint.style()))
     }
 }

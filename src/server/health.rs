@@ -13,7 +13,7 @@ use super::proxy::WAY_OUT;
 use super::route::Call;
 use super::routing::Route;
 use super::{respond, spawn};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use actix_web::HttpResponse;
 use std::sync::Arc;
 use std::thread::sleep;
@@ -34,19 +34,19 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The obstacle: [`Kind::Closed`], the error that stopped the store, or else [`Kind::NoMajority`].
 pub fn check(node: &Node) -> Result<()> {
     if *node.stopping.borrow() {
-        return Err(Error::new(Kind::Closed, "this node is stopping").hint("use another node"));
+        return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
     node.store().check_health()?;
     if let Some(worker) = node.as_worker() {
         let replica = worker.store.replica()?;
         if replica.is_catching_up() || replica.awaits()? {
-            return Err(Error::new(Kind::NoMajority, "this worker is still catching up with its group")
+            return Err(Error::new(ErrorCode::NoQuorum, "this worker is still catching up with its group")
                 .hint("use another node; catstore status shows the progress"));
         }
     }
     if lock(&node.upstream_seen).is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
         let detail = "this node cannot reach a worker that is able to serve its requests";
-        return Err(Error::new(Kind::NoMajority, detail).hint(WAY_OUT));
+        return Err(Error::new(ErrorCode::NoQuorum, detail).hint(WAY_OUT));
     }
     Ok(())
 }
@@ -58,7 +58,7 @@ pub async fn live() -> Result<HttpResponse> {
 
 /// `GET /readyz`: [`check`] without the reason, because the caller may have no token.
 pub async fn ready(call: Call<'_>) -> Result<HttpResponse> {
-    check(call.context.node).map_err(|_| Error::new(Kind::NoMajority, "not ready"))?;
+    check(call.context.node).map_err(|_| Error::new(ErrorCode::NoQuorum, "not ready"))?;
     live().await
 }
 
@@ -111,6 +111,6 @@ fn upstream(node: &Node) -> Option<Vec<String>> {
     }
     let view = node.view();
     let groups = groups.into_iter().filter_map(|group| view.group(group));
-    let members = groups.flat_map(|group| group.target().into_iter().chain(&group.members));
+    let members = groups.flat_map(|group| group.preferred_member().into_iter().chain(&group.members));
     Some(members.map(|member| member.address.clone()).collect())
 }

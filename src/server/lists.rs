@@ -16,10 +16,10 @@ use super::params::encode;
 use super::proxy::{Intent, MARGIN, Message, Proxy, ProxyAnswer, Target, body_of};
 use super::respond::{self, json_bytes};
 use super::values;
-use crate::cluster::migrations::SlotSet;
-use crate::cluster::slots::SLOTS;
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::SLOT_COUNT;
 use crate::cluster::view::{JsonBytes, ListPage, ListedKey};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::reader::{ListQuery, PAGE_BYTES, weight};
 use actix_web::HttpResponse;
 use actix_web::http::Method;
@@ -76,7 +76,7 @@ pub async fn list_all(
     let (deadline, mut again) = (listing.deadline, false);
     let is_late = || Instant::now() + PAUSE + MARGIN >= deadline;
     let changed = || {
-        Error::new(Kind::Frozen, "slots changed hands while their keys were listed")
+        Error::new(ErrorCode::Migrating, "slots changed hands while their keys were listed")
             .hint("ask again in a moment")
     };
     loop {
@@ -84,7 +84,7 @@ pub async fn list_all(
         groups.extend(&more);
         let (page, lag) = match listing.round(groups).await {
             // Another look that had no time says nothing new.
-            Err(error) if again && error.kind() == Kind::NoMajority && is_late() => return Err(changed()),
+            Err(error) if again && error.code() == ErrorCode::NoQuorum && is_late() => return Err(changed()),
             round => round?,
         };
         match page {
@@ -128,7 +128,8 @@ impl<'a> Listing<'a> {
     ) -> Result<Listing<'a>> {
         let deadline = context.deadline()?;
         let permit = timeout_at(deadline.into(), places.acquire_for(context.tenant)).await.map_err(|_| {
-            Error::new(Kind::Overloaded, "too many lists are being read here").hint("ask again in a moment")
+            Error::new(ErrorCode::Overloaded, "too many lists are being read here")
+                .hint("ask again in a moment")
         })?;
         Ok(Listing { context, query, deadline, stale, permit })
     }
@@ -170,7 +171,7 @@ impl<'a> Listing<'a> {
         // A leader's page has no lag.
         let lag = answer.headers().get(respond::LAG).map_or(Some(0), |lag| lag.to_str().ok()?.parse().ok());
         let body = body_of(answer, LARGEST).await.map_err(broken)?;
-        let unreadable = |_| Error::new(Kind::UnknownOutcome, "it is not readable");
+        let unreadable = |_| Error::new(ErrorCode::UnknownOutcome, "it is not readable");
         let page = blocking(move || serde_json::from_slice(&body).map_err(unreadable));
         Ok((page.await.map_err(broken)?, lag))
     }
@@ -194,9 +195,9 @@ impl<'a> Listing<'a> {
 
 /// A page that did not come whole is no unknown outcome: nothing is written by a list.
 fn broken(error: Error) -> Error {
-    match error.kind() {
-        Kind::UnknownOutcome => {
-            Error::new(Kind::NoMajority, "a group's page of the list broke off").hint("try again")
+    match error.code() {
+        ErrorCode::UnknownOutcome => {
+            Error::new(ErrorCode::NoQuorum, "a group's page of the list broke off").hint("try again")
         }
         _ => error,
     }
@@ -221,7 +222,7 @@ struct GroupPage {
 impl GroupPage {
     /// A page that covers `slots`.
     fn new(page: ListPage, slots: SlotSet, gave_to: Option<u32>) -> GroupPage {
-        let slots = Some(slots).filter(|slots| slots.count() < SLOTS);
+        let slots = Some(slots).filter(|slots| slots.count() < SLOT_COUNT);
         GroupPage { keys: page.keys, after: page.after, slots, gave_to }
     }
 }
@@ -248,8 +249,8 @@ impl Merger {
         let GroupPage { keys, after, slots, gave_to } = page;
         let slots = slots.unwrap_or_else(SlotSet::all);
         let sorted = keys.windows(2).all(|pair| pair[0].key.0 < pair[1].key.0);
-        if !sorted || slots.check().is_err() {
-            return Err(Error::new(Kind::Unreachable, "a group's page of the list is not readable"));
+        if !sorted || slots.validate().is_err() {
+            return Err(Error::new(ErrorCode::Unreachable, "a group's page of the list is not readable"));
         }
         self.overlaps |= self.covered.overlaps(&slots);
         self.covered = self.covered.union(&slots);
@@ -262,7 +263,7 @@ impl Merger {
     /// The page of all groups together, if every slot was covered exactly once; else the groups that were given slots
     /// lately.
     fn finish(self) -> Result<ListPage, BTreeSet<u32>> {
-        match !self.overlaps && self.covered.count() == SLOTS {
+        match !self.overlaps && self.covered.count() == SLOT_COUNT {
             true => Ok(self.page),
             false => Err(self.gave_to),
         }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::migrations::Span;
+use crate::cluster::slot_migration::SlotSpan;
 use crate::cluster::slots::slot;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ fn page(keys: &[&str], after: Option<&str>) -> ListPage {
 }
 
 fn span(first: u16, last: u16) -> SlotSet {
-    SlotSet::of([Span { first, last }])
+    SlotSet::from_spans([SlotSpan { first, last }])
 }
 
 fn merged(one: ListPage, two: ListPage, limit: usize) -> ListPage {
@@ -64,7 +64,7 @@ fn each_slot_is_covered_exactly_once() {
         }
         merger.finish()
     };
-    let last = SLOTS - 1;
+    let last = SLOT_COUNT - 1;
     assert!(finish(&[SlotSet::all()]).is_ok());
     assert!(finish(&[span(0, 9), span(10, last)]).is_ok());
     assert!(finish(&[span(10, last), SlotSet::default(), span(0, 9)]).is_ok());
@@ -79,7 +79,7 @@ fn each_slot_is_covered_exactly_once() {
 fn what_is_no_page_is_refused() {
     let mut merger = Merger::new(10);
     let upside_down = GroupPage::new(page(&["b", "a"], None), SlotSet::all(), None);
-    assert_eq!(merger.add(upside_down).unwrap_err().kind(), Kind::Unreachable);
+    assert_eq!(merger.add(upside_down).unwrap_err().code(), ErrorCode::Unreachable);
     let text = r#"{"keys":[],"slots":[{"first":9,"last":20000}]}"#;
     assert!(merger.add(serde_json::from_str(text).unwrap()).is_err());
 }
@@ -136,11 +136,11 @@ proptest! {
         rows in prop::collection::vec(1..30usize, 5),
         order in any::<usize>(),
     ) {
-        let wide = usize::from(SLOTS).div_ceil(owners.len());
-        let slots: Vec<SlotSet> = (0..5).map(|group| SlotSet::of(
-            owners.iter().enumerate().filter(|(_, owner)| **owner == group).map(|(at, _)| Span {
+        let wide = usize::from(SLOT_COUNT).div_ceil(owners.len());
+        let slots: Vec<SlotSet> = (0..5).map(|group| SlotSet::from_spans(
+            owners.iter().enumerate().filter(|(_, owner)| **owner == group).map(|(at, _)| SlotSpan {
                 first: (at * wide) as u16,
-                last: ((at + 1) * wide - 1).min(usize::from(SLOTS) - 1) as u16,
+                last: ((at + 1) * wide - 1).min(usize::from(SLOT_COUNT) - 1) as u16,
             }))).collect();
         let mut found = Vec::new();
         let mut after: Vec<u8> = Vec::new();
@@ -169,16 +169,16 @@ proptest! {
     /// Whatever sets of slots pages name, a list is made of them only if each slot is in one.
     #[test]
     fn gaps_and_overlaps_are_seen(
-        sets in prop::collection::vec(prop::collection::vec((0..SLOTS, 0..9000u16), 0..3), 0..5),
+        sets in prop::collection::vec(prop::collection::vec((0..SLOT_COUNT, 0..9000u16), 0..3), 0..5),
         fill: bool,
     ) {
-        let mut sets: Vec<SlotSet> = sets.into_iter().map(|spans| SlotSet::of(
-            spans.into_iter().map(|(first, more)| Span { first, last: (first + more).min(SLOTS - 1) }))).collect();
+        let mut sets: Vec<SlotSet> = sets.into_iter().map(|spans| SlotSet::from_spans(
+            spans.into_iter().map(|(first, more)| SlotSpan { first, last: (first + more).min(SLOT_COUNT - 1) }))).collect();
         if fill {
             let covered = sets.iter().fold(SlotSet::default(), |all, set| all.union(set));
-            sets.push(SlotSet::all().minus(&covered));
+            sets.push(SlotSet::all().difference(&covered));
         }
-        let mut counts = vec![0u32; usize::from(SLOTS)];
+        let mut counts = vec![0u32; usize::from(SLOT_COUNT)];
         sets.iter().flat_map(SlotSet::iter).for_each(|slot| counts[usize::from(slot)] += 1);
         let mut merger = Merger::new(1);
         for set in &sets {

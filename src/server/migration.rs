@@ -9,9 +9,9 @@ use super::proxy::{does_not_lead, starting};
 use super::route::Call;
 use super::worker::{Registered, Worker};
 use super::{body, respond, runtime, spawn};
-use crate::cluster::migrations::{MigrationFacts, Phase};
+use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress};
 use crate::cluster::view::ClusterView;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{Command, Reply, Request};
 use crate::replica::envelope;
 use crate::replica::handle::{KeyspaceHandle, Lead};
@@ -48,7 +48,7 @@ struct Question {
 pub struct Migration {
     /// Woken when a migration was ordered, called off, or noted as done.
     pub wakeup: Wakeup,
-    facts: Mutex<Option<MigrationFacts>>,
+    facts: Mutex<Option<MigrationProgress>>,
 }
 
 impl Migration {
@@ -59,7 +59,7 @@ impl Migration {
     }
 
     /// How far the migration is that this worker drives.
-    pub fn facts(&self) -> Option<MigrationFacts> {
+    pub fn facts(&self) -> Option<MigrationProgress> {
         lock(&self.facts).clone()
     }
 }
@@ -171,7 +171,7 @@ impl<'a> MigrationDriver<'a> {
             version: counters.version,
             order: self.view.migrations.iter().find(|order| order.from == group),
             takes: self.view.migrations.iter().find(|order| order.to == group),
-            next_migration: self.view.next_migration,
+            next_migration: self.view.next_migration_id,
             slots: knows.then_some(&self.view.slots),
             rate: self.view.move_rate,
         }
@@ -181,14 +181,14 @@ impl<'a> MigrationDriver<'a> {
     fn note(&self, migrator: &Migrator) {
         let Published { counters, migrations, slots, .. } = &self.applied.published;
         let moving = migrations.outgoing.as_ref().map_or(0, |out| u64::from(out.slots.count()));
-        let owned = u64::from(slots.owned().count());
+        let owned = u64::from(slots.assigned_slots().count());
         let facts = migrator.facts(migrations, counters.bytes * moving / owned.max(moving).max(1));
-        let phase = |facts: &Option<MigrationFacts>| facts.as_ref().map(|facts| (facts.id, facts.phase));
+        let phase = |facts: &Option<MigrationProgress>| facts.as_ref().map(|facts| (facts.id, facts.phase));
         let (now, before) =
             (phase(&facts), std::mem::replace(&mut *lock(&self.worker.migration.facts), facts));
         if let Some((id, step)) = now.filter(|_| now != phase(&before)) {
             log::info!("migration {id}: {step:?}");
-            if matches!(step, Phase::Release | Phase::Done) {
+            if matches!(step, MigrationPhase::Cleanup | MigrationPhase::Done) {
                 self.worker.heartbeat.wake();
             }
         }
@@ -200,7 +200,7 @@ impl<'a> MigrationDriver<'a> {
         match self.runtime.block_on(self.replica.submit(request, Instant::now() + CALL))? {
             Reply::MigrationNoted | Reply::MigrationTarget(_) if adopts => self.worker.follow(self.node),
             Reply::MigrationNoted | Reply::MigrationTarget(_) => {}
-            reply => return Err(unfit(Kind::Failed, &reply)),
+            reply => return Err(unfit(ErrorCode::StorageFailure, &reply)),
         }
         Ok(())
     }
@@ -211,23 +211,23 @@ impl<'a> MigrationDriver<'a> {
         let incarnation = self.view.group(to).map_or(1, |group| group.incarnation);
         let (cluster, from) = (cluster.clone(), (*group, self.replica.incarnation()));
         let body = postcard::to_allocvec(&Question { cluster, from, to: (to, incarnation), step })
-            .map_err(|error| Error::new(Kind::Failed, "a step does not encode").cause(error))?;
+            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a step does not encode").cause(error))?;
         let mut tried = Vec::new();
-        let mut why = Error::new(Kind::Unreachable, format!("no member of group {to} is known"));
+        let mut why = Error::new(ErrorCode::Unreachable, format!("no member of group {to} is known"));
         while let Some(peer) = self.node.next_member(to, &tried) {
             tried.push(peer.index);
             match self.node.wire.post_bytes(&peer.address, "/internal/migrate", &body, CALL) {
                 Ok(answer) => {
                     return serde_json::from_slice(&answer).map_err(|error| {
-                        Error::new(Kind::Unreachable, "the target's word is not readable").cause(error)
+                        Error::new(ErrorCode::Unreachable, "the target's word is not readable").cause(error)
                     });
                 }
                 Err(error) => {
-                    if error.kind() == Kind::Unreachable {
+                    if error.code() == ErrorCode::Unreachable {
                         self.node.avoid(peer.index);
                     }
                     // What the one that leads refuses says more than that the others do not lead.
-                    if matches!(why.kind(), Kind::Moved | Kind::Unreachable) {
+                    if matches!(why.code(), ErrorCode::Moved | ErrorCode::Unreachable) {
                         why = error;
                     }
                 }
@@ -237,7 +237,7 @@ impl<'a> MigrationDriver<'a> {
     }
 }
 
-fn unfit(kind: Kind, reply: &Reply) -> Error {
+fn unfit(kind: ErrorCode, reply: &Reply) -> Error {
     Error::new(kind, format!("a step of a migration was answered with {reply:?}"))
 }
 
@@ -247,17 +247,17 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
     let worker = node.worker()?;
     let body = body::read(it.context, envelope::LARGEST).await?;
     let Question { cluster, from, to, step } = postcard::from_bytes(&body.bytes)
-        .map_err(|error| Error::new(Kind::BadRequest, "this is no step of a migration").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::BadRequest, "this is no step of a migration").cause(error))?;
     let replica = worker.store.replica()?;
     let registered = worker.registered().ok_or_else(starting)?;
     let own = (registered.group, replica.incarnation());
     let known = node.view().group(from.0).map_or(0, |group| group.incarnation);
     if cluster != registered.cluster || to != own || from.1 < known {
         let detail = format!("this is group {} in incarnation {}; the step is for another one", own.0, own.1);
-        return Err(Error::new(Kind::Conflict, detail));
+        return Err(Error::new(ErrorCode::Conflict, detail));
     }
     if !step.is_of_target() {
-        return Err(Error::new(Kind::BadRequest, "this step of a migration is none of its target"));
+        return Err(Error::new(ErrorCode::BadRequest, "this step of a migration is none of its target"));
     }
     if replica.lead() != Lead::Here {
         return Err(does_not_lead());
@@ -265,6 +265,6 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
     let request = Request { id: None, command: Command::Migration(step) };
     match replica.submit(request, it.context.deadline()?).await? {
         Reply::MigrationTarget(word) => Ok(respond::json(&word, false)),
-        reply => Err(unfit(Kind::UnknownOutcome, &reply)),
+        reply => Err(unfit(ErrorCode::UnknownOutcome, &reply)),
     }
 }

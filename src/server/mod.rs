@@ -73,7 +73,7 @@ pub use socket::NodeTls;
 pub use tokens::Tokens;
 pub use upload::MOST_BYTES;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::Options;
 use actix_web::web;
 use master::Master;
@@ -131,25 +131,25 @@ fn new_worker(options: &WorkerOptions, events: Sender<Event>) -> Result<Arc<Node
 fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> impl Future<Output = Result<T>> {
-    let stopping = |error| Err(Error::new(Kind::Overloaded, "the node is stopping").cause(error));
+    let stopping = |error| Err(Error::new(ErrorCode::Overloaded, "the node is stopping").cause(error));
     let work = web::block(work);
     async move { work.await.unwrap_or_else(stopping) }
 }
 
 /// Begins a thread.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
-    let failed = |error| Error::new(Kind::System, format!("cannot start the thread {name}")).cause(error);
+    let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the thread {name}")).cause(error);
     Builder::new().name(name.to_owned()).spawn(work).map_err(failed)
 }
 
 /// What a thread of its own waits with for a replica.
 fn runtime() -> Result<Runtime> {
-    let failed = |error| Error::new(Kind::System, "cannot wait for the replica").cause(error);
+    let failed = |error| Error::new(ErrorCode::Io, "cannot wait for the replica").cause(error);
     tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(failed)
 }
 
 /// A random number.
 fn random() -> Result<u64> {
-    let failed = |error| Error::new(Kind::System, format!("the system gives no random numbers: {error}"));
+    let failed = |error| Error::new(ErrorCode::Io, format!("the system gives no random numbers: {error}"));
     getrandom::u64().map_err(failed)
 }

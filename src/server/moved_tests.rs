@@ -6,7 +6,7 @@ use super::options::WorkerOptions;
 use super::run::serve;
 use super::wire_tests::{Answer, CREATED, Running, master, node_options};
 use super::{new_worker, worker};
-use crate::cluster::migrations::{MigrationOrder, SlotSet, Span};
+use crate::cluster::slot_migration::{MigrationTask, SlotSet, SlotSpan};
 use crate::cluster::slots::{SlotRange, SlotTable, slot};
 use crate::cluster::topology::{NodeEntry, Topology};
 use crate::cluster::view::{ClusterView, HeartbeatReply, RegisterReply};
@@ -125,7 +125,7 @@ fn who_names_the_new_owner_is_believed() {
     let (two, asked_two) = scripted(|_| CREATED.into());
     let addresses = [one, two];
     let master = master(None);
-    master.node.learn(view(1, &addresses, SlotTable::whole(0)));
+    master.node.learn(view(1, &addresses, SlotTable::with_single_owner(0)));
     assert_eq!(put(&master, "").status, 201);
     assert_eq!((count(&asked_one), count(&asked_two)), (1, 1));
     assert!(asked_two.lock().unwrap()[0].contains("happy"), "the body is kept");
@@ -142,8 +142,8 @@ fn who_knows_no_owner_waits_for_newer_routes() {
     let addresses = [one, two];
     for path in ["/kv/A", "/kv/A?consistency=stale"] {
         let master = master(None);
-        master.node.learn(view(1, &addresses, SlotTable::whole(0)));
-        learn_later(&master, view(2, &addresses, SlotTable::whole(1)));
+        master.node.learn(view(1, &addresses, SlotTable::with_single_owner(0)));
+        learn_later(&master, view(2, &addresses, SlotTable::with_single_owner(1)));
         let began = Instant::now();
         assert_eq!(master.get(path, "").status, 200);
         assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
@@ -157,7 +157,7 @@ fn who_knows_no_owner_waits_for_newer_routes() {
 fn a_slot_without_an_owner_is_waited_for_until_the_deadline() {
     let (one, asked) = scripted(|_| moved(None));
     let master = master(None);
-    master.node.learn(view(1, &[one], SlotTable::whole(0)));
+    master.node.learn(view(1, &[one], SlotTable::with_single_owner(0)));
     for (headers, word) in [("", "moved"), ("Catstore-Request-Id: i\r\n", "moved")] {
         let answer = put(&master, &format!("Catstore-Deadline: 900\r\n{headers}"));
         assert_eq!((answer.status, answer.word().as_str()), (503, word), "{}", answer.body);
@@ -170,8 +170,8 @@ fn a_group_that_is_not_known_yet_is_waited_for() {
     let (one, _) = scripted(|_| moved(Some(1)));
     let (two, _) = scripted(|_| CREATED.into());
     let master = master(None);
-    master.node.learn(view(1, std::slice::from_ref(&one), SlotTable::whole(0)));
-    learn_later(&master, view(2, &[one, two], SlotTable::whole(0)));
+    master.node.learn(view(1, std::slice::from_ref(&one), SlotTable::with_single_owner(0)));
+    learn_later(&master, view(2, &[one, two], SlotTable::with_single_owner(0)));
     assert_eq!(put(&master, "").status, 201);
 }
 
@@ -183,7 +183,7 @@ fn a_slot_on_its_way_is_waited_for() {
         if asked % 4 == 0 { CREATED.into() } else { refusal("moving", "Retry-After: 1\r\n") }
     });
     let master = master(None);
-    master.node.learn(view(1, &[one], SlotTable::whole(0)));
+    master.node.learn(view(1, &[one], SlotTable::with_single_owner(0)));
     let began = Instant::now();
     // Also a write without a request id: it was certainly not done.
     assert_eq!(put(&master, "").status, 201);
@@ -191,7 +191,7 @@ fn a_slot_on_its_way_is_waited_for() {
     assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
 
     let (one, _) = scripted(|_| refusal("moving", ""));
-    master.node.learn(view(2, &[one], SlotTable::whole(0)));
+    master.node.learn(view(2, &[one], SlotTable::with_single_owner(0)));
     let answer = put(&master, "Catstore-Deadline: 700\r\n");
     assert_eq!((answer.status, answer.word().as_str()), (503, "moving"), "{}", answer.body);
 }
@@ -208,7 +208,7 @@ fn what_may_have_been_written_stays_unknown_wherever_it_goes() {
     });
     let (two, asked_two) = scripted(|_| refusal("overloaded", ""));
     let master = master(None);
-    master.node.learn(view(1, &[one, two], SlotTable::whole(0)));
+    master.node.learn(view(1, &[one, two], SlotTable::with_single_owner(0)));
     let answer = put(&master, "Catstore-Request-Id: i\r\nCatstore-Deadline: 900\r\n");
     assert_eq!((answer.status, answer.word().as_str()), (504, "unknown_outcome"), "{}", answer.body);
     assert_eq!(count(&asked_two), 1, "the repeat goes to the new owner");
@@ -286,7 +286,7 @@ fn a_page_names_a_group_that_the_routes_do_not() {
     });
     let (two, _) = scripted(|_| page(&["b"], None, &[(100, 16383)]));
     let master = master(None);
-    master.node.learn(view(1, &[one, two], SlotTable::whole(0)));
+    master.node.learn(view(1, &[one, two], SlotTable::with_single_owner(0)));
     assert_eq!(keys(&master.get("/kv", "")), (vec!["b".into()], None));
 }
 
@@ -306,7 +306,8 @@ fn workers(count: usize, others: &[String]) -> (Vec<Source>, Routes) {
     let (master, _) = scripted(move |request| {
         let topology = known.lock().unwrap().clone();
         if request.starts_with("POST /internal/register") {
-            let slots = if next == 0 { SlotTable::whole(0).ranges().to_vec() } else { Vec::new() };
+            let slots =
+                if next == 0 { SlotTable::with_single_owner(0).ranges().to_vec() } else { Vec::new() };
             let (index, note, founds, incarnation) = (next, None, true, 1);
             next += 1;
             return document(&RegisterReply {
@@ -314,26 +315,26 @@ fn workers(count: usize, others: &[String]) -> (Vec<Source>, Routes) {
                 group: index,
                 note,
                 slots,
-                founds,
+                bootstrap: founds,
                 incarnation,
                 topology,
             });
         }
         let (leaders, topology) = (topology.view().leaders(), Some(topology));
         document(&HeartbeatReply {
-            register: false,
+            must_register: false,
             topology,
             leaders,
             down: Default::default(),
-            refused: None,
-            leads: true,
+            rejection: None,
+            is_leader: true,
             incarnation: 1,
         })
     });
     let sources: Vec<(Source, WorkerOptions)> = (0..count).map(|_| Source::new(&master)).collect();
     let own = sources.iter().map(|(source, _)| format!("127.0.0.1:{}", source.node.port));
     let addresses: Vec<String> = own.chain(others.iter().cloned()).collect();
-    *routes.lock().unwrap() = topology(1, &addresses, SlotTable::whole(0));
+    *routes.lock().unwrap() = topology(1, &addresses, SlotTable::with_single_owner(0));
     for (source, options) in &sources {
         worker::start(&source.node.node, options, source.node.port).unwrap();
     }
@@ -375,7 +376,7 @@ impl Source {
     }
 
     fn begin(&self) {
-        let slots = SlotSet::of([Span { first: slot(b"A"), last: slot(b"A") }]);
+        let slots = SlotSet::from_spans([SlotSpan { first: slot(b"A"), last: slot(b"A") }]);
         self.step(MigrationStep::Begin { id: 1, slots, to: 1 });
     }
 }
@@ -512,12 +513,12 @@ fn half_of_the_slots_move_and_nobody_notices_though_the_masters_never_hear_of_it
             .collect();
         threads.push(scope.spawn(|| lists(&nodes, &expected, &stop)));
         std::thread::sleep(Duration::from_millis(300));
-        let slots = SlotSet::of([Span { first: 0, last: 8191 }]);
+        let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
         {
             let mut routes = routes.lock().unwrap();
-            let order = MigrationOrder { id: 1, slots, from: 0, to: 1, cancelled: false, switched: false };
+            let order = MigrationTask { id: 1, slots, from: 0, to: 1, cancelled: false, switched: false };
             routes.migrations.insert(1, order);
-            (routes.epoch, routes.next_migration) = (2, 2);
+            (routes.epoch, routes.next_migration_id) = (2, 2);
         }
         let end = Instant::now() + Duration::from_secs(30);
         let owned = |at: usize| sources[at].replica().applied().unwrap().published.slots.ranges().len();

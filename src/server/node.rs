@@ -18,11 +18,11 @@ use super::redis::cursors::Cursors;
 use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
-use crate::error::{Error, Kind, Result};
-use crate::replica::Folder;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::DataDir;
 use crate::replica::handle::{Handle, Lead, Numbers, Options, Replica};
 use crate::replica::machine::Machine;
-use crate::system::budget;
+use crate::system::scale_to_memory;
 use actix_web::http::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,11 +161,11 @@ impl Node {
             budget: Arc::default(),
             answers: Arc::default(),
             large_replies: LargeReplies::default(),
-            lists: FairSemaphore::new(budget(LISTS)),
-            pages: FairSemaphore::new(budget(LISTS)),
-            batch_parsers: FairSemaphore::new(budget(BATCH_PARSERS)),
+            lists: FairSemaphore::new(scale_to_memory(LISTS)),
+            pages: FairSemaphore::new(scale_to_memory(LISTS)),
+            batch_parsers: FairSemaphore::new(scale_to_memory(BATCH_PARSERS)),
             unbuffered_reads: FairSemaphore::new(UNBUFFERED_READS),
-            write_windows: TenantWindows::new(budget(WRITE_WINDOW)),
+            write_windows: TenantWindows::new(scale_to_memory(WRITE_WINDOW)),
             forwarding: Quota::new(MAX_PENDING_FORWARDS),
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
@@ -180,7 +180,7 @@ impl Node {
     }
 
     /// Notes where this node is: `process` is a random number.
-    pub fn settle(&self, address: &str, folder: &Folder, process: u64) {
+    pub fn settle(&self, address: &str, folder: &DataDir, process: u64) {
         let (data, uuid) = (folder.path().to_owned(), folder.identity().uuid.clone());
         // Set once: a node starts once per process.
         let _ = self.place.set(NodeInfo { address: address.to_owned(), data, uuid, process });
@@ -194,7 +194,7 @@ impl Node {
     /// Takes `view` if it is newer than the one that is known; true if it was.
     pub fn learn(&self, mut view: ClusterView) -> bool {
         let mut known = self.view.write().unwrap_or_else(PoisonError::into_inner);
-        let newer = known.cluster.is_empty() || view.rank() > known.rank();
+        let newer = known.cluster.is_empty() || view.version() > known.version();
         if newer {
             view.set_leaders(&known.leaders());
             *known = Arc::new(view);
@@ -230,7 +230,7 @@ impl Node {
     /// Errors: why others would refuse this node's certificate at `address`, so many `days` from now.
     pub fn check_certificate(&self, address: &str, days: u64) -> Result<()> {
         let checked = self.tls.as_ref().map_or(Ok(()), |tls| tls.check(host_of(address), days));
-        checked.map_err(|error| error.within(&format!("others would refuse this node at {address}")))
+        checked.map_err(|error| error.context(&format!("others would refuse this node at {address}")))
     }
 
     /// The data folder of this node; empty before it is known.
@@ -241,7 +241,7 @@ impl Node {
     /// How new the topology is that its routes are of; `(0, 0)` if it knows none.
     pub fn known(&self) -> (u64, u64) {
         let view = self.view();
-        if view.cluster.is_empty() { (0, 0) } else { view.rank() }
+        if view.cluster.is_empty() { (0, 0) } else { view.version() }
     }
 
     /// The id of this node's cluster, once it is known.
@@ -280,7 +280,7 @@ impl Node {
             NodeRole::Master(_) => self.address(),
             NodeRole::Worker(worker) => worker.masters.first().map_or("", |master| master),
         };
-        Error::new(Kind::NoWorker, "no worker stores keys yet")
+        Error::new(ErrorCode::NoWorkers, "no worker stores keys yet")
             .hint(format!("start one: catstore worker 3001 --master {master}"))
     }
 
@@ -307,7 +307,7 @@ pub struct Store<M: Machine> {
     /// The replica, or why there is none: `NoMajority` before it has started, `Closed`, or what it failed of.
     replica: RwLock<Result<Handle<M>>>,
     /// The folder while no replica holds it and one can be opened. Locked while the replica is opened or closed.
-    folder: Mutex<Option<Folder>>,
+    folder: Mutex<Option<DataDir>>,
     /// How often the folder was opened, this time included.
     pub starts: AtomicU64,
     /// The random number of this run of the process; 0 before it is known.
@@ -340,7 +340,7 @@ pub trait Lifecycle {
 impl<M: Machine> Store<M> {
     /// One that has not started.
     pub fn new(role: &'static str, options: Options) -> Store<M> {
-        let starting = Error::new(Kind::NoMajority, format!("this {role} is starting"));
+        let starting = Error::new(ErrorCode::NoQuorum, format!("this {role} is starting"));
         Store {
             role,
             options,
@@ -361,21 +361,21 @@ impl<M: Machine> Store<M> {
     }
 
     /// Starts for the first time. Blocks.
-    pub fn start(&self, folder: Folder) -> Result<()> {
+    pub fn start(&self, folder: DataDir) -> Result<()> {
         let mut own = lock(&self.folder);
         *own = Some(folder);
         self.open_folder(&mut own).map(drop)
     }
 
     /// Closes the replica, changes its folder and opens it again. Blocks.
-    pub fn reopen(&self, change: impl FnOnce(&mut Folder) -> Result<()>) -> Result<()> {
+    pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
         let mut folder = lock(&self.folder);
         self.close_folder(&mut folder)?;
         folder.as_mut().map_or(Ok(()), change)?;
         self.open_folder(&mut folder).map(drop)
     }
 
-    fn open_folder(&self, folder: &mut Option<Folder>) -> Result<bool> {
+    fn open_folder(&self, folder: &mut Option<DataDir>) -> Result<bool> {
         let Some(own) = folder.take() else { return self.replica().map(|_| false) };
         let opened = Replica::open(own, &self.options, self.run.load(Ordering::Relaxed))
             .and_then(|replica| replica.wait_ready(Instant::now() + READY).map(|()| replica));
@@ -386,12 +386,12 @@ impl<M: Machine> Store<M> {
         opened.map(|_| true)
     }
 
-    fn close_folder(&self, folder: &mut Option<Folder>) -> Result<()> {
+    fn close_folder(&self, folder: &mut Option<DataDir>) -> Result<()> {
         if folder.is_some() {
             return Ok(());
         }
         let replica = self.replica()?;
-        self.set(Err(Error::new(Kind::Closed, format!("this {} is closed", self.role))
+        self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role))
             .hint("open it: catstore open IDX, or catstore open --master ADDR")));
         *folder = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
         Ok(())
@@ -400,12 +400,12 @@ impl<M: Machine> Store<M> {
 
 impl<M: Machine> Lifecycle for Store<M> {
     fn state(&self) -> &'static str {
-        match self.replica().map_err(|error| error.kind()) {
+        match self.replica().map_err(|error| error.code()) {
             Ok(replica) if replica.failure().is_some() => "failed",
             Ok(replica) if replica.is_stalled() => "stalled",
             Ok(_) => "open",
-            Err(Kind::NoMajority) => "starting",
-            Err(Kind::Closed) => "closed",
+            Err(ErrorCode::NoQuorum) => "starting",
+            Err(ErrorCode::Closed) => "closed",
             Err(_) => "failed",
         }
     }
@@ -413,7 +413,7 @@ impl<M: Machine> Lifecycle for Store<M> {
     fn open(&self) -> Result<bool> {
         let busy = |_| {
             let detail = format!("this {} is being closed or opened", self.role);
-            Error::new(Kind::Overloaded, detail).hint("ask again in a moment")
+            Error::new(ErrorCode::Overloaded, detail).hint("ask again in a moment")
         };
         self.open_folder(&mut *self.folder.try_lock().map_err(busy)?)
     }
@@ -440,11 +440,12 @@ impl<M: Machine> Lifecycle for Store<M> {
             Some(failure) => Err(failure),
             None if replica.is_stalled() => {
                 let detail = format!("this {} is stalled: its disk does not complete writes", self.role);
-                Err(Error::new(Kind::NoMajority, detail).hint("use another node, and check this node's disk"))
+                Err(Error::new(ErrorCode::NoQuorum, detail)
+                    .hint("use another node, and check this node's disk"))
             }
             None if replica.lead() == Lead::Nobody => {
                 let detail = format!("this {} knows nobody who leads its group", self.role);
-                Err(Error::new(Kind::NoMajority, detail)
+                Err(Error::new(ErrorCode::NoQuorum, detail)
                     .hint("see catstore status for who is down and how to start it"))
             }
             None => Ok(()),

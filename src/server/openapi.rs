@@ -6,7 +6,7 @@ use super::error::PROBLEM;
 use super::respond;
 use super::route::{Access, ENDPOINTS, Endpoint};
 use super::status::SOFTWARE;
-use crate::error::{Kind, Result};
+use crate::error::{ErrorCode, Result};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ pub async fn document() -> Result<HttpResponse> {
     let mut document: Value = serde_json::from_str(include_str!("openapi.json")).expect("a file of ours");
     document["info"]["version"] = SOFTWARE.into();
     document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"] =
-        json!(Kind::ALL.map(Kind::word));
+        json!(ErrorCode::ALL.map(ErrorCode::as_str));
     for endpoint in ENDPOINTS.iter().filter(|endpoint| !endpoint.summary.is_empty()) {
         let path = if endpoint.template.is_empty() { "/" } else { endpoint.template };
         for method in endpoint.methods.split(' ') {

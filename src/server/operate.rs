@@ -13,7 +13,7 @@ use super::route::{Call, Style};
 use super::upload;
 use super::values::{self, PutRequest, check_value, judge, submit, unexpected};
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::blob;
 use crate::replica::command::{Command, Condition, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
@@ -25,8 +25,8 @@ use crate::replica::operation::{
 };
 use crate::replica::reader::{Progress, ReadBudget};
 use crate::replica::tenant::Tenant;
-use crate::replica::wall_clock;
-use crate::system::budget;
+use crate::replica::wall_clock_ms;
+use crate::system::scale_to_memory;
 use actix_http::BoxedPayloadStream;
 use actix_web::HttpResponse;
 use actix_web::dev::Payload;
@@ -76,7 +76,7 @@ pub struct LargeReplies {
 
 impl Default for LargeReplies {
     fn default() -> LargeReplies {
-        LargeReplies { reads: FairSemaphore::new(budget(MAX_LARGE_READS)), unsent: Arc::default() }
+        LargeReplies { reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)), unsent: Arc::default() }
     }
 }
 
@@ -91,7 +91,7 @@ impl LargeReplies {
             permit
         };
         let permit = tokio::time::timeout_at(deadline.into(), wait).await;
-        permit.map_err(|_| Error::new(Kind::Overloaded, "too many large reads are in progress"))
+        permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads are in progress"))
     }
 }
 
@@ -144,13 +144,14 @@ pub fn check_transaction(node: &Node, watched: usize, operations: &[Operation], 
 /// The error for a command or transaction that exceeds [`MAX_TRANSACTION_KEYS`].
 pub fn too_many_keys() -> Error {
     let detail = format!("a command or transaction is limited to {MAX_TRANSACTION_KEYS} keys");
-    Error::new(Kind::TooLarge, detail).hint("split it into smaller ones")
+    Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
 }
 
 /// The error for a command or transaction that exceeds [`MAX_TRANSACTION_BYTES`].
 pub fn too_many_bytes() -> Error {
     let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
-    Error::new(Kind::TooLarge, detail).hint("split it, and store larger values with a plain SET or over HTTP")
+    Error::new(ErrorCode::RequestTooLarge, detail)
+        .hint("split it, and store larger values with a plain SET or over HTTP")
 }
 
 /// Converts an outcome that aborted its transaction into an error.
@@ -175,7 +176,7 @@ fn check_outcome(outcome: Outcome, max_reply: usize) -> Result<Outcome> {
         ),
         outcome => return Ok(outcome),
     };
-    Err(Error::new(Kind::TooLarge, detail).hint(hint))
+    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint))
 }
 
 /// Executes `operations`, sending each group its share concurrently, and returns one result per operation. Returns `None` if a
@@ -232,14 +233,14 @@ pub async fn operate(
                     continue;
                 }
                 Ok(Reply::Operated(Some(_))) => {
-                    Error::new(Kind::Overloaded, "too many expensive writes are in progress")
+                    Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress")
                 }
                 Ok(Reply::NotOwner { .. }) if Instant::now() + PAUSE < deadline => {
                     moved = true;
                     left.extend(rest);
                     continue;
                 }
-                Ok(_) => Error::new(Kind::Frozen, "slots are being migrated"),
+                Ok(_) => Error::new(ErrorCode::Migrating, "slots are being migrated"),
                 Err(error) => error,
             };
             if !watched.is_empty() {
@@ -258,7 +259,7 @@ pub async fn operate(
             deadline = Instant::now() + timeout;
         }
     }
-    let lost = || Err(Error::new(Kind::UnknownOutcome, "a group's reply is incomplete"));
+    let lost = || Err(Error::new(ErrorCode::UnknownOutcome, "a group's reply is incomplete"));
     let mut results: Vec<_> = done.into_iter().map(|result| result.unwrap_or_else(lost)).collect();
     let mut start = 0;
     for length in lengths {
@@ -273,18 +274,18 @@ pub async fn operate(
 fn mark_partial(results: &mut [Result<Outcome>], writes: &[bool]) {
     let may_have_written = results.iter().zip(writes).any(|(result, writes)| match result {
         Ok(_) => *writes,
-        Err(error) => *writes && error.kind() == Kind::UnknownOutcome,
+        Err(error) => *writes && error.code() == ErrorCode::UnknownOutcome,
     });
     for result in results.iter_mut().filter(|_| may_have_written) {
         // `CrossSlot` concerns one command of a `MULTI`, like any other runtime error.
         if let Err(error) = result
-            && !matches!(error.kind(), Kind::UnknownOutcome | Kind::CrossSlot)
+            && !matches!(error.code(), ErrorCode::UnknownOutcome | ErrorCode::CrossSlot)
         {
             let detail = format!(
                 "partially applied: other groups may have written their keys, but one failed ({})",
                 error.detail()
             );
-            *error = Error::new(Kind::UnknownOutcome, detail).hint("read the keys to find out");
+            *error = Error::new(ErrorCode::UnknownOutcome, detail).hint("read the keys to find out");
         }
     }
 }
@@ -297,7 +298,8 @@ fn divide(
     operations: Vec<(Position, Operation)>,
     done: &mut [Option<Result<Outcome>>],
 ) -> Result<Vec<Share>> {
-    let crossed = || Error::new(Kind::CrossSlot, "Keys in request don't hash to the same slot of one group");
+    let crossed =
+        || Error::new(ErrorCode::CrossSlot, "Keys in request don't hash to the same slot of one group");
     let group_of = node.owners();
     let owner = |keys: &mut dyn Iterator<Item = &[u8]>| -> Result<(u32, u16)> {
         let mut owners = keys.map(slot).map(|slot| Ok((group_of(slot)?, slot)));
@@ -356,7 +358,7 @@ pub async fn ask(
         ProxyAnswer::Here(reply) => Ok(reply),
         ProxyAnswer::There(answer) => {
             let body = body_of(answer, LONGEST_BODY).await?;
-            let broken = |_| Error::new(Kind::UnknownOutcome, "another node's answer is not readable");
+            let broken = |_| Error::new(ErrorCode::UnknownOutcome, "another node's answer is not readable");
             postcard::from_bytes(&body).map_err(broken)
         }
     }
@@ -397,7 +399,7 @@ async fn enter_write_window(
     let window = context.node.write_windows.enter(context.tenant, group, cost);
     // The other half is left for the write, so that overload does not turn into unknown outcomes.
     tokio::time::timeout(deadline.saturating_duration_since(Instant::now()) / 2, window).await.map_err(|_| {
-        Error::new(Kind::Overloaded, "this token has too many writes in flight; nothing was written")
+        Error::new(ErrorCode::Overloaded, "this token has too many writes in flight; nothing was written")
             .hint("send fewer or smaller requests concurrently")
     })
 }
@@ -409,7 +411,7 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
         (_, group) => Target::Group(number(group)?),
     };
     let Body { bytes, lease: _lease } = body::read(it.context, LONGEST_BODY).await?;
-    let unreadable = |error| Error::new(Kind::BadRequest, "this is no request of a node").cause(error);
+    let unreadable = |error| Error::new(ErrorCode::BadRequest, "this is no request of a node").cause(error);
     let request: GroupRequest = blob::decode(&bytes.into(), 0).map_err(unreadable)?;
     let reply = ask(it.context, target, &request, it.context.deadline()?).await?;
     let bytes = postcard::to_stdvec(&reply).map_err(|_| unexpected(&reply))?;
@@ -446,7 +448,7 @@ async fn here(
     deadline: Instant,
 ) -> Result<Reply> {
     let node = context.node;
-    let ahead = match wall_clock() as i64 - replica.clock()? as i64 {
+    let ahead = match wall_clock_ms() as i64 - replica.clock()? as i64 {
         ahead if ahead.abs() <= SAME_TIME => 0,
         ahead => ahead,
     };
@@ -465,7 +467,7 @@ async fn here(
                     Ok((Progress::NeedsLog, _)) => {}
                     Ok((Progress::WatchFailed, _)) => return Ok(Reply::Operated(None)),
                     Ok((_, outcomes)) => return Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
-                    Err(error) if error.kind() == Kind::Moved => {
+                    Err(error) if error.code() == ErrorCode::Moved => {
                         let slots = replica.applied()?.published.slots;
                         let watched = operations.watched.iter().map(|(key, _)| slot(key));
                         let mut all = watched.chain(operations.list.iter().map(|it| slot(&it.key)));
@@ -539,7 +541,7 @@ async fn read_chunked(
         }
         Ok(outcomes)
     });
-    read.await.map_err(|error| Error::new(Kind::UnknownOutcome, error.detail()))
+    read.await.map_err(|error| Error::new(ErrorCode::UnknownOutcome, error.detail()))
 }
 
 /// Returns whether `operations` is a lone `SET` whose value is stored in chunks.
@@ -557,7 +559,7 @@ async fn put_long(context: &Context<'_>, operations: &[Operation]) -> Option<Res
     let Action::Set { value, ttl, if_exists, .. } = &operation.action else { return None };
     let ttl = match ttl {
         Ttl::Never | Ttl::Keep => None,
-        Ttl::Until(Expiry::At(at)) => Some((at - wall_clock() as i64).max(1) as u64),
+        Ttl::Until(Expiry::At(at)) => Some((at - wall_clock_ms() as i64).max(1) as u64),
         Ttl::Until(Expiry::In(after) | Expiry::Later(after)) => Some((*after).max(1) as u64),
     };
     let condition = match if_exists {

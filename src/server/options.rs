@@ -4,8 +4,8 @@
 
 use super::socket::NodeTls;
 use super::tokens::TokenFile;
-use crate::cluster::topology::Recovered;
-use crate::error::{Error, Kind, Result};
+use crate::cluster::topology::RecoveredTopology;
+use crate::error::{Error, ErrorCode, Result};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub struct MasterOptions {
     /// Workers to build a lost topology from, as `host:port`; none: nothing is recovered.
     pub recover: Vec<String>,
     /// The topology that was built of what they know, and that a person has agreed to.
-    pub recovered: Option<Recovered>,
+    pub recovered: Option<RecoveredTopology>,
     /// Members that a group should have, if that was said.
     pub replicas: Option<u32>,
     /// After how long a node that is not heard of is unfit to vote, if that was said.
@@ -89,7 +89,7 @@ impl NodeOptions {
             return Ok(());
         }
         Err(Error::new(
-            Kind::Usage,
+            ErrorCode::Usage,
             format!("--host {} lets other machines in, and there is no token", self.host),
         )
         .hint("add --token-file FILE (`catstore token` makes one), or --insecure"))
@@ -154,7 +154,7 @@ pub fn check_pair(advertised: &str, master: &str) -> Result<()> {
     }
     let (far, near) = if worker_is_local { (master, advertised) } else { (advertised, master) };
     let detail = format!("{far} is on the network, but {near} can be reached from its own machine only");
-    Err(Error::new(Kind::Conflict, detail)
+    Err(Error::new(ErrorCode::Conflict, detail)
         .hint("start both with --host 127.0.0.1, or both with --host 0.0.0.0 --token-file FILE"))
 }
 
@@ -232,7 +232,7 @@ mod tests {
         assert!(check_pair("127.0.0.1:3001", "localhost:3000").is_ok());
         assert!(check_pair("10.0.0.5:3001", "10.0.0.1:3000").is_ok());
         let error = check_pair("127.0.0.1:3001", "10.0.0.1:3000").unwrap_err();
-        assert_eq!(error.kind(), Kind::Conflict);
+        assert_eq!(error.code(), ErrorCode::Conflict);
         assert!(error.hint_text().unwrap().contains("--host 0.0.0.0 --token-file FILE"));
         assert!(check_pair("10.0.0.5:3001", "127.0.0.1:3000").is_err());
     }
@@ -256,7 +256,7 @@ mod tests {
         assert!(options("localhost", None, false).check().is_ok());
         assert!(options("0.0.0.0", Some("admin t"), false).check().is_ok());
         assert!(options("0.0.0.0", None, true).check().is_ok());
-        assert_eq!(options("0.0.0.0", None, false).check().unwrap_err().kind(), Kind::Usage);
-        assert_eq!(options("cats.example", None, false).check().unwrap_err().kind(), Kind::Usage);
+        assert_eq!(options("0.0.0.0", None, false).check().unwrap_err().code(), ErrorCode::Usage);
+        assert_eq!(options("cats.example", None, false).check().unwrap_err().code(), ErrorCode::Usage);
     }
 }

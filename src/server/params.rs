@@ -1,7 +1,7 @@
 //! What clients write into paths, queries and headers, and how it is read: strictly. Bad input is refused instead of being guessed
 //! at.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::Condition;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ const LONGEST_TYPE: usize = 255;
 pub const LONGEST_TTL: u64 = 100 * 365 * 24 * 3600 * 1000;
 
 fn bad(detail: impl Into<String>) -> Error {
-    Error::new(Kind::BadRequest, detail)
+    Error::new(ErrorCode::BadRequest, detail)
 }
 
 /// The beginning of `text`, as an error shows it.
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(check_content_type(" text/plain ").unwrap(), "text/plain");
         assert_eq!(check_content_type("").unwrap(), "");
         for bad in ["a\r\nSet-Cookie: x", "caf\u{e9}", "\u{0}", &"a".repeat(256)] {
-            assert_eq!(check_content_type(bad).unwrap_err().kind(), Kind::BadRequest);
+            assert_eq!(check_content_type(bad).unwrap_err().code(), ErrorCode::BadRequest);
         }
         assert_eq!(content_type_of_path(Path::new("a/cat.JPG")), "image/jpeg");
         assert_eq!(content_type_of_path(Path::new("cat")), UNKNOWN);
@@ -248,7 +248,7 @@ mod tests {
             assert_eq!(parse_ttl(text).unwrap(), milliseconds, "{text}");
         }
         for bad in ["", "0", "0s", "s", "-1", "1.5s", "1 s", "99999999999999999999", "36501d", "1w", "１s"] {
-            assert_eq!(parse_ttl(bad).unwrap_err().kind(), Kind::BadRequest, "{bad}");
+            assert_eq!(parse_ttl(bad).unwrap_err().code(), ErrorCode::BadRequest, "{bad}");
         }
         assert!(parse_ttl("18446744073709551615d").is_err());
     }
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(decode(b"a%20b%2Fc%2f%00%ff").unwrap(), b"a b/c/\x00\xff");
         assert_eq!(decode(b"a+b").unwrap(), b"a+b");
         for bad in [&b"%zz"[..], b"%4", b"%", b"a%", b"%%41", b"%+1"] {
-            assert_eq!(decode(bad).unwrap_err().kind(), Kind::BadRequest, "{bad:?}");
+            assert_eq!(decode(bad).unwrap_err().code(), ErrorCode::BadRequest, "{bad:?}");
         }
     }
 
@@ -279,7 +279,11 @@ mod tests {
             b"",
         ];
         for bad in table {
-            assert_eq!(condition_of_write(Some(bad), None).unwrap_err().kind(), Kind::BadRequest, "{bad:?}");
+            assert_eq!(
+                condition_of_write(Some(bad), None).unwrap_err().code(),
+                ErrorCode::BadRequest,
+                "{bad:?}"
+            );
         }
         assert!(condition_of_write(None, Some(b"\"7\"")).is_err());
         assert!(condition_of_write(Some(b"*"), Some(b"*")).is_err());
@@ -294,7 +298,11 @@ mod tests {
         assert_eq!(query.text("limit").unwrap().unwrap(), "5");
         assert_eq!(query.bytes("prefix"), None);
         for bad in ["limits=5", "limit=1&limit=2", "limit", "limit=%4", "=5"] {
-            assert_eq!(Query::parse(Some(bad), &["limit"]).unwrap_err().kind(), Kind::BadRequest, "{bad}");
+            assert_eq!(
+                Query::parse(Some(bad), &["limit"]).unwrap_err().code(),
+                ErrorCode::BadRequest,
+                "{bad}"
+            );
         }
         let mut query = Query::parse(Some("values=maybe"), &["values"]).unwrap();
         assert!(query.is_second("values", ["false", "true"]).is_err());

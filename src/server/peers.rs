@@ -16,7 +16,7 @@ use super::values::{judge, reader, submit, unexpected};
 use super::{blocking, body, error, respond};
 use crate::cluster::membership::index_of;
 use crate::cluster::view::BackupView;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{Command, Reply, Request as Ordered};
 use crate::replica::envelope;
 use crate::replica::snapshot::SnapshotName;
@@ -65,7 +65,7 @@ pub fn check_protocol(theirs: &[u8]) -> Result<()> {
     let theirs = respond::shown(theirs);
     let detail =
         format!("catstore {SOFTWARE} speaks protocol {PROTOCOL_VERSION} with other nodes, not {theirs}");
-    Err(Error::new(Kind::Conflict, detail)
+    Err(Error::new(ErrorCode::Conflict, detail)
         .hint("the changelog says how to get from one release to the other"))
 }
 
@@ -119,7 +119,7 @@ impl HttpWire {
         timeout: Duration,
     ) -> Result<R> {
         let body = serde_json::to_vec(document)
-            .map_err(|error| Error::new(Kind::System, "cannot write the request as JSON").cause(error))?;
+            .map_err(|error| Error::new(ErrorCode::Io, "cannot write the request as JSON").cause(error))?;
         decode(&self.post_bytes(address, path, &body, timeout)?, address)
     }
 
@@ -147,8 +147,8 @@ impl HttpWire {
         timeout: Duration,
     ) -> Result<Vec<u8>> {
         let unreachable = |error: ureq::Error| match error {
-            ureq::Error::Other(why) => Error::new(Kind::Unreachable, format!("{address}: {why}")),
-            error => Error::new(Kind::Unreachable, format!("{address} does not answer")).cause(error),
+            ureq::Error::Other(why) => Error::new(ErrorCode::Unreachable, format!("{address}: {why}")),
+            error => Error::new(ErrorCode::Unreachable, format!("{address} does not answer")).cause(error),
         };
         let mut request = Request::builder().method(method).uri(format!("http://{address}{path}"));
         request = request.header(PROTOCOL.as_str(), PROTOCOL_VERSION);
@@ -165,7 +165,7 @@ impl HttpWire {
         let body = answer.body_mut().with_config().limit(LARGEST).read_to_vec().map_err(unreachable)?;
         match error::stated(None, &body) {
             _ if answer.status().is_success() => Ok(body),
-            Some(error) => Err(error.within(&format!("{address} says"))),
+            Some(error) => Err(error.context(&format!("{address} says"))),
             None => Err(stranger(address)),
         }
     }
@@ -197,7 +197,10 @@ impl HttpWire {
         match self.address(member) {
             Ok(known) if known != address => {
                 let index = index_of(member).unwrap_or_default();
-                Err(Error::new(Kind::Conflict, format!("member {index} is at {known}, not at {address}")))
+                Err(Error::new(
+                    ErrorCode::Conflict,
+                    format!("member {index} is at {known}, not at {address}"),
+                ))
             }
             _ => Ok(()),
         }
@@ -208,14 +211,14 @@ impl HttpWire {
         let places = lock(&self.places);
         places.found.get(&member).or_else(|| places.addresses.get(&member)).cloned().ok_or_else(|| {
             let index = index_of(member).unwrap_or_default();
-            Error::new(Kind::Unreachable, format!("the address of member {index} is not known"))
+            Error::new(ErrorCode::Unreachable, format!("the address of member {index} is not known"))
         })
     }
 }
 
 /// Not a refusal: nothing of this cluster has spoken.
 fn stranger(address: &str) -> Error {
-    Error::new(Kind::Unreachable, format!("what answers at {address} is not a catstore node"))
+    Error::new(ErrorCode::Unreachable, format!("what answers at {address} is not a catstore node"))
 }
 
 fn decode<R: DeserializeOwned>(body: &[u8], address: &str) -> Result<R> {
@@ -281,7 +284,7 @@ impl Wire for HttpWire {
 pub async fn document<T: DeserializeOwned>(context: &Context<'_>) -> Result<T> {
     let body = body::read(context, DOCUMENT).await?;
     serde_json::from_slice(&body.bytes).map_err(|error| {
-        Error::new(Kind::BadRequest, format!("the body is not what nodes send here: {error}"))
+        Error::new(ErrorCode::BadRequest, format!("the body is not what nodes send here: {error}"))
     })
 }
 
@@ -368,6 +371,7 @@ pub async fn order_digest(it: Call<'_>) -> Result<HttpResponse> {
 /// `GET /internal/digest/ID`: 404 until it is taken.
 pub async fn digest(it: Call<'_>) -> Result<HttpResponse> {
     let digest = it.context.node.worker()?.store.replica()?.digest(number(it.rest)?);
-    let digest = digest.ok_or_else(|| Error::new(Kind::NotFound, "this digest is not taken here (yet)"))?;
+    let digest =
+        digest.ok_or_else(|| Error::new(ErrorCode::NotFound, "this digest is not taken here (yet)"))?;
     Ok(respond::json(&digest, false))
 }

@@ -17,7 +17,7 @@ use super::node::Node;
 use super::peers::{PROTOCOL, PROTOCOL_VERSION};
 use super::respond;
 use super::routing::{PeerAddress, Route};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::KeyspaceHandle;
 use actix_web::HttpResponse;
 use actix_web::body::{BoxBody, SizedStream, to_bytes_limited};
@@ -180,22 +180,22 @@ struct RetryState {
 impl RetryState {
     /// `error`, or that the outcome is unknown, if it is.
     fn last_word(&self, error: Error) -> Error {
-        if self.unknown && error.kind() != Kind::UnknownOutcome {
+        if self.unknown && error.code() != ErrorCode::UnknownOutcome {
             let detail = format!("a member was sent the write and did not answer; then: {}", error.detail());
-            return Error::new(Kind::UnknownOutcome, detail).hint(
+            return Error::new(ErrorCode::UnknownOutcome, detail).hint(
                 "send it again with the same Catstore-Request-Id, or read the key to see whether it was written",
             );
         }
         // Clients are told of the group, not of one node.
-        let is_silent = error.kind() == Kind::Unreachable;
-        if is_silent { Error::new(Kind::NoMajority, error.detail()).hint(WAY_OUT) } else { error }
+        let is_silent = error.code() == ErrorCode::Unreachable;
+        if is_silent { Error::new(ErrorCode::NoQuorum, error.detail()).hint(WAY_OUT) } else { error }
     }
 
     /// The answer of another node. After an attempt of unknown outcome only a reply counts.
     fn pass(&self, answer: HttpResponse) -> Result<HttpResponse> {
         let status = answer.status();
         if self.unknown && !status.is_success() {
-            return Err(Error::new(Kind::NoMajority, format!("a later attempt got {status}")));
+            return Err(Error::new(ErrorCode::NoQuorum, format!("a later attempt got {status}")));
         }
         Ok(answer)
     }
@@ -299,12 +299,12 @@ impl<'a> Proxy<'a> {
 
     /// Why this member did not do it. Errors with what is no reason to ask anybody else.
     fn refused_here(&self, replica: &KeyspaceHandle, error: Error) -> Result<Refused> {
-        let given_to = match (error.kind(), self.target) {
-            (Kind::Moved, Target::Slot(slot)) => {
+        let given_to = match (error.code(), self.target) {
+            (ErrorCode::Moved, Target::Slot(slot)) => {
                 let published = replica.applied()?.published;
                 published.slots.owner(slot).is_none().then(|| published.migrations.given_to(slot))
             }
-            (Kind::Moved | Kind::Frozen | Kind::UnknownOutcome, _) => None,
+            (ErrorCode::Moved | ErrorCode::Migrating | ErrorCode::UnknownOutcome, _) => None,
             _ => return Err(error),
         };
         Ok(Refused { error, given_to })
@@ -315,22 +315,22 @@ impl<'a> Proxy<'a> {
         let (node, group) = (self.context.node, state.group.unwrap_or_default());
         let Refused { error, given_to } = refused;
         state.lives |= !is_dead(&error);
-        match (error.kind(), given_to, self.target) {
-            (Kind::UnknownOutcome, ..)
+        match (error.code(), given_to, self.target) {
+            (ErrorCode::UnknownOutcome, ..)
                 if !self.is_repeatable() || state.end.is_some_and(|end| Instant::now() >= end) =>
             {
                 return Err(error);
             }
-            (Kind::UnknownOutcome, ..) => {
+            (ErrorCode::UnknownOutcome, ..) => {
                 state.unknown |= self.writes();
                 state.last = Some(error);
             }
             // The same member does it a little later.
-            (Kind::Frozen, ..) => {
+            (ErrorCode::Migrating, ..) => {
                 state.last = Some(error);
                 return Ok(false);
             }
-            (Kind::Moved, Some(given_to), Target::Slot(slot)) => {
+            (ErrorCode::Moved, Some(given_to), Target::Slot(slot)) => {
                 if given_to.is_none() && node.view().slots.ranges().is_empty() {
                     return Err(node.no_worker());
                 }
@@ -348,7 +348,7 @@ impl<'a> Proxy<'a> {
                 let is_behind = given_to.is_none() && self.intent == Intent::StaleRead;
                 return Ok(is_behind || given_to.is_some() && !state.redirects.is_multiple_of(4));
             }
-            (Kind::Moved, ..) => state.last = Some(no_leader(group)),
+            (ErrorCode::Moved, ..) => state.last = Some(no_leader(group)),
             _ => state.last = Some(error),
         }
         // A member knows one leader at most; any other node has the other members to ask, and so has a stale read.
@@ -391,7 +391,7 @@ impl<'a> Proxy<'a> {
         let _waiting = wait(self.context)?;
         if Instant::now() + MARGIN >= self.deadline {
             // That says nothing of the node.
-            let late = || Error::new(Kind::NoMajority, "no time was left to forward the request");
+            let late = || Error::new(ErrorCode::NoQuorum, "no time was left to forward the request");
             return Err(state.last.take().unwrap_or_else(|| late().hint(WAY_OUT)));
         }
         state.tried.push(peer.index);
@@ -408,7 +408,8 @@ impl<'a> Proxy<'a> {
         };
         let authorization = node.wire.authorization().and_then(|text| text.try_into().ok());
         let answer = self.forward(peer, patience, authorization).await;
-        if answer.as_ref().is_err_and(|it| is_dead(&it.error) || it.error.kind() == Kind::UnknownOutcome) {
+        if answer.as_ref().is_err_and(|it| is_dead(&it.error) || it.error.code() == ErrorCode::UnknownOutcome)
+        {
             node.avoid(peer.index);
         }
         Ok(answer)
@@ -467,9 +468,9 @@ impl<'a> Proxy<'a> {
         let PeerAddress { index, address } = peer;
         let error = if sent && self.writes() {
             let detail = format!("worker {index} at {address} was sent the write, and then: {why}");
-            Error::new(Kind::UnknownOutcome, detail).hint("read the key to see whether it was written")
+            Error::new(ErrorCode::UnknownOutcome, detail).hint("read the key to see whether it was written")
         } else {
-            Error::new(Kind::Unreachable, format!("worker {index} at {address} does not answer: {why}"))
+            Error::new(ErrorCode::Unreachable, format!("worker {index} at {address} does not answer: {why}"))
         };
         Refused { error, given_to: None }
     }
@@ -522,16 +523,16 @@ impl<'a> Proxy<'a> {
 
 /// The error of an answer that says that another node, or the same one later, may do what was asked.
 fn refusal(status: StatusCode, word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
-    use Kind::{Frozen, Moved, NoMajority, UnknownOutcome};
+    use ErrorCode::{Migrating, Moved, NoQuorum, UnknownOutcome};
     let error = error::stated(word, body).filter(|_| matches!(status.as_u16(), 503 | 504))?;
-    let lives = matches!(error.kind(), UnknownOutcome | Moved | NoMajority | Frozen);
+    let lives = matches!(error.code(), UnknownOutcome | Moved | NoQuorum | Migrating);
     (lives || is_dead(&error)).then_some(error)
 }
 
 /// True for the error of a node that will not do it soon: it does not answer, or is closed.
 fn is_dead(error: &Error) -> bool {
-    use Kind::{Closed, Damaged, Failed, Foreign, System, Unreachable};
-    matches!(error.kind(), Closed | Failed | Damaged | Foreign | System | Unreachable)
+    use ErrorCode::{Closed, Corrupt, IncompatibleDataDir, Io, StorageFailure, Unreachable};
+    matches!(error.code(), Closed | StorageFailure | Corrupt | IncompatibleDataDir | Io | Unreachable)
 }
 
 /// A long answer as it comes, judged by its progress.
@@ -584,21 +585,27 @@ pub fn check_forwarded_headers(headers: &HeaderMap) -> Result<()> {
     let is_too_long =
         |name: &HeaderName| headers.get(name).is_some_and(|value| value.len() > MAX_HEADER_BYTES);
     let Some(name) = PASSED_ON.into_iter().find(is_too_long) else { return Ok(()) };
-    Err(Error::new(Kind::TooLarge, format!("the header {name} is longer than {MAX_HEADER_BYTES} bytes"))
-        .hint("send fewer tags or ranges"))
+    Err(Error::new(
+        ErrorCode::RequestTooLarge,
+        format!("the header {name} is longer than {MAX_HEADER_BYTES} bytes"),
+    )
+    .hint("send fewer tags or ranges"))
 }
 
 /// Counts a request among those that wait for other nodes, or for somebody to lead. Errors: `Overloaded`.
 pub fn wait(context: &Context<'_>) -> Result<QuotaShare> {
     context.node.forwarding.try_take(context.tenant, 1).ok_or_else(|| {
-        Error::new(Kind::Overloaded, format!("{MAX_PENDING_FORWARDS} requests already wait for other nodes"))
+        Error::new(
+            ErrorCode::Overloaded,
+            format!("{MAX_PENDING_FORWARDS} requests already wait for other nodes"),
+        )
     })
 }
 
 /// The body of a good answer; the error that any other states.
 pub async fn body_of(answer: HttpResponse, limit: usize) -> Result<Bytes> {
     let status = answer.status();
-    let broken = || Error::new(Kind::UnknownOutcome, "an answer broke off, or is too long");
+    let broken = || Error::new(ErrorCode::UnknownOutcome, "an answer broke off, or is too long");
     let word = answer.headers().get(ERROR).cloned();
     let body = to_bytes_limited(answer.into_body(), limit).await;
     let body = body.ok().and_then(Result::ok).ok_or_else(broken)?;
@@ -606,7 +613,7 @@ pub async fn body_of(answer: HttpResponse, limit: usize) -> Result<Bytes> {
         return Ok(body);
     }
     let detail = format!("another node answered {} without a reason", status.as_u16());
-    Err(error::stated(word.as_ref(), &body).unwrap_or_else(|| Error::new(Kind::UnknownOutcome, detail)))
+    Err(error::stated(word.as_ref(), &body).unwrap_or_else(|| Error::new(ErrorCode::UnknownOutcome, detail)))
 }
 
 /// The client of one thread.
@@ -630,7 +637,7 @@ pub fn client(node: &Node) -> awc::Client {
 
 /// The error of a node that was asked for a cluster before it knows its own.
 pub fn starting() -> Error {
-    Error::new(Kind::NoMajority, "this node is starting and does not know its cluster yet")
+    Error::new(ErrorCode::NoQuorum, "this node is starting and does not know its cluster yet")
         .hint("ask again in a moment")
 }
 
@@ -647,7 +654,10 @@ pub async fn relay(context: &Context<'_>, address: String, writes: bool) -> Resu
     let view = context.node.view_for_others();
     let mut members = view.groups.iter().flat_map(|group| &group.members);
     if !view.masters.contains(&address) && !members.any(|member| member.address == address) {
-        return Err(Error::new(Kind::NotFound, "the cluster has no node at the address in Catstore-Node"));
+        return Err(Error::new(
+            ErrorCode::NotFound,
+            "the cluster has no node at the address in Catstore-Node",
+        ));
     }
     let body = body::read(context, 64 << 10).await?;
     let bytes = Bytes::from(body.bytes);
@@ -687,18 +697,18 @@ pub const WAY_OUT: &str = "catstore status says who is down and how to start it;
 
 /// The error of a group that nobody leads.
 pub fn no_leader(group: u32) -> Error {
-    Error::new(Kind::NoMajority, format!("nobody leads group {group} at the moment")).hint(WAY_OUT)
+    Error::new(ErrorCode::NoQuorum, format!("nobody leads group {group} at the moment")).hint(WAY_OUT)
 }
 
 /// The error of a request for a key of a group that this node is not in, or whose slots it does not own.
 pub fn moved() -> Error {
-    Error::new(Kind::Moved, "the key belongs to another worker than the one that was asked")
+    Error::new(ErrorCode::Moved, "the key belongs to another worker than the one that was asked")
         .hint("ask /cluster for the routes")
 }
 
 /// The error of a member that was asked for something that only its leader can do: certainly not done.
 pub fn does_not_lead() -> Error {
-    Error::new(Kind::Moved, "this member does not lead its group").hint("ask /cluster for the routes")
+    Error::new(ErrorCode::Moved, "this member does not lead its group").hint("ask /cluster for the routes")
 }
 
 #[cfg(test)]

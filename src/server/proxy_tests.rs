@@ -1,5 +1,5 @@
 use super::*;
-use crate::error::Advice;
+use crate::error::RetryAdvice;
 
 #[test]
 fn only_a_failed_connection_proves_that_nothing_was_sent() {
@@ -28,17 +28,20 @@ fn seen(status: u16, word: Option<&'static str>, body: &str) -> Option<Error> {
 fn some_errors_are_worth_another_attempt_and_others_are_answers() {
     let problem = r#"{"type":"closed","title":"x","status":503,"detail":"it is closed","hint":"open it"}"#;
     let error = seen(503, None, problem).unwrap();
-    assert_eq!((error.kind(), error.hint_text(), is_dead(&error)), (Kind::Closed, Some("open it"), true));
+    assert_eq!(
+        (error.code(), error.hint_text(), is_dead(&error)),
+        (ErrorCode::Closed, Some("open it"), true)
+    );
     // The answer to HEAD has no body.
     assert!(!is_dead(&seen(503, Some("moved"), "").unwrap()));
-    assert_eq!(seen(504, Some("unknown_outcome"), "").unwrap().kind(), Kind::UnknownOutcome);
+    assert_eq!(seen(504, Some("unknown_outcome"), "").unwrap().code(), ErrorCode::UnknownOutcome);
     assert!(seen(503, Some("overloaded"), "").is_none());
     assert!(seen(503, Some("value_hurt"), "").is_none());
     assert!(seen(503, None, "<html>").is_none());
     assert!(seen(404, Some("not_found"), "").is_none() && seen(200, None, "{}").is_none());
-    for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::UnknownOutcome) {
-        if seen(error::status(kind).as_u16(), Some(kind.word()), "").is_some() {
-            assert_ne!(kind.advice(), Advice::Unknown, "{kind:?}");
+    for kind in ErrorCode::ALL.into_iter().filter(|kind| *kind != ErrorCode::UnknownOutcome) {
+        if seen(error::status(kind).as_u16(), Some(kind.as_str()), "").is_some() {
+            assert_ne!(kind.retry_advice(), RetryAdvice::OutcomeUnknown, "{kind:?}");
         }
     }
 }

@@ -22,35 +22,36 @@ fn a_removed_worker_that_votes_is_not_ended_by_a_refused_registration() {
     let own = Arc::new(OnceLock::new());
     let (address, mut known) = (own.clone(), false);
     let (master, _) = scripted(move |request| {
-        let mut topology = topology(1, std::slice::from_ref(address.get().unwrap()), SlotTable::whole(0));
+        let mut topology =
+            topology(1, std::slice::from_ref(address.get().unwrap()), SlotTable::with_single_owner(0));
         if request.starts_with("POST /internal/register") {
             if std::mem::replace(&mut known, true) {
                 return refusal();
             }
-            let (slots, note) = (SlotTable::whole(0).ranges().to_vec(), None);
+            let (slots, note) = (SlotTable::with_single_owner(0).ranges().to_vec(), None);
             return document(&RegisterReply {
                 index: 0,
                 group: 0,
                 note,
                 slots,
-                founds: true,
+                bootstrap: true,
                 incarnation: 1,
                 topology,
             });
         }
         counted.fetch_add(1, Ordering::Relaxed);
         topology.epoch = 2;
-        topology.workers.get_mut(&0).unwrap().removed = Some("replaced".into());
+        topology.workers.get_mut(&0).unwrap().removal_reason = Some("replaced".into());
         let refused = (!votes.load(Ordering::Relaxed)).then(|| "replaced".to_owned());
         let leaders = topology.view().leaders();
         // A master that does not know this run asks for a registration.
         document(&HeartbeatReply {
-            register: true,
+            must_register: true,
             topology: Some(topology),
             leaders,
             down: Default::default(),
-            refused,
-            leads: true,
+            rejection: refused,
+            is_leader: true,
             incarnation: 1,
         })
     });

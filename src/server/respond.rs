@@ -12,7 +12,7 @@ use super::node::Node;
 use super::params::{TEXT, UNKNOWN, matches};
 use super::route::Style;
 use super::{blocking, error};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::reader::ValueParts;
 use crate::replica::tenant::Tenant;
 use crate::replica::{Meta, Record};
@@ -122,7 +122,7 @@ pub fn found(record: Option<Record>, key: &[u8], request: &HttpRequest, style: S
 
 /// The error of a key that does not exist.
 pub fn absent(key: &[u8]) -> Error {
-    Error::new(Kind::NotFound, format!("there is no key {}", shown(key)))
+    Error::new(ErrorCode::NotFound, format!("there is no key {}", shown(key)))
 }
 
 /// What a value answers to a read, wherever its bytes are: `body` is called for the range that the answer
@@ -136,7 +136,7 @@ pub fn value(
     let (asked, version, size) = (request.headers(), meta.version, meta.size);
     let names_it = |header| asked.get(header).map(|tags| matches(tags.as_bytes(), version));
     if names_it(IF_MATCH) == Some(false) {
-        let error = Error::new(Kind::ConditionFailed, format!("the key has version {version}"));
+        let error = Error::new(ErrorCode::ConditionFailed, format!("the key has version {version}"));
         let mut response = error::respond(&error);
         tag(&mut response, version);
         return response;
@@ -150,7 +150,7 @@ pub fn value(
         None => HttpResponse::Ok().body(body(0..size)),
         Some(range) if range.is_empty() => {
             let detail = format!("the value has {size} bytes; the range lies outside");
-            let mut response = error::respond(&Error::new(Kind::OutOfRange, detail));
+            let mut response = error::respond(&Error::new(ErrorCode::OutOfRange, detail));
             set(&mut response, CONTENT_RANGE, &format!("bytes */{size}"));
             response
         }
@@ -160,7 +160,7 @@ pub fn value(
         }
     };
     if response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
-        let (content_type, encoding) = meta.types();
+        let (content_type, encoding) = meta.content_type_and_encoding();
         set(&mut response, CONTENT_TYPE, if content_type.is_empty() { UNKNOWN } else { content_type });
         encoding.into_iter().for_each(|encoding| set(&mut response, CONTENT_ENCODING, encoding));
     }
@@ -314,7 +314,7 @@ impl ValueStream {
             }
         }
         let piece = self.part.as_ref().filter(|(_, part, _)| part.len() >= range.end);
-        let short = || self.named(&Error::new(Kind::Damaged, "a part is shorter than its value says"));
+        let short = || self.named(&Error::new(ErrorCode::Corrupt, "a part is shorter than its value says"));
         piece.map(|(_, part, _)| Some(part.slice(range))).ok_or_else(short)
     }
 
@@ -330,11 +330,11 @@ impl ValueStream {
         let detail = format!("the value of {} cannot be read: {}", self.key, error.detail());
         let hint = error.hint_text().unwrap_or("try again a little later").to_owned();
         // It is about the value, not about this node: nobody else has a better answer.
-        let kind = match error.kind() {
-            kind @ (Kind::Closed | Kind::Failed | Kind::Overloaded) => kind,
+        let kind = match error.code() {
+            kind @ (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Overloaded) => kind,
             // It was replaced meanwhile: the next answer is of the new one.
-            Kind::Conflict => Kind::NoMajority,
-            _ => Kind::ValueHurt,
+            ErrorCode::Conflict => ErrorCode::NoQuorum,
+            _ => ErrorCode::ValueUnrecoverable,
         };
         Error::new(kind, detail).hint(hint)
     }

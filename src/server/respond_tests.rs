@@ -19,8 +19,8 @@ fn meta(bytes: &[u8]) -> Meta {
         checksum: checksum(bytes),
         content_type: "text/plain".into(),
         size: bytes.len() as u64,
-        parts: None,
-        placed: false,
+        chunks: None,
+        indirect: false,
         computed: false,
     }
 }

@@ -10,7 +10,7 @@ use super::params::{Query, decode, number};
 use super::tokens::TokenRole;
 use super::upload::{self, UploadRequest};
 use super::{batch, error, health, lists, metrics, migration, operate, peers, redis, status, values, verify};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::reader::ListQuery;
 use Access::{Control, Look, Read, Write};
 use actix_web::HttpResponse;
@@ -287,7 +287,7 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
     let public = ENDPOINTS.iter().filter(|endpoint| endpoint.label != "internal");
     let mut paths: Vec<&str> = public.map(|it| if it.path.is_empty() { "/" } else { it.path }).collect();
     paths.dedup();
-    Err(Error::new(Kind::NotFound, format!("there is no path {}", shown.escape_debug()))
+    Err(Error::new(ErrorCode::NotFound, format!("there is no path {}", shown.escape_debug()))
         .hint(format!("the paths are {}", paths.join(" "))))
 }
 
@@ -336,9 +336,8 @@ impl Endpoint {
     /// The parameters of a request. Errors: `BadRequest`.
     pub fn query(&self, raw: Option<&str>) -> Result<Query> {
         if raw == Some("") && self.access == Write {
-            return Err(
-                Error::new(Kind::BadRequest, "the key or value ends with a bare ?").hint("write a ? as %3F")
-            );
+            return Err(Error::new(ErrorCode::BadRequest, "the key or value ends with a bare ?")
+                .hint("write a ? as %3F"));
         }
         Query::parse(raw, self.parameters)
     }
@@ -354,7 +353,7 @@ pub async fn other_methods(it: Call<'_>) -> Result<HttpResponse> {
     let mut response = if *it.context.request.method() == Method::OPTIONS {
         HttpResponse::NoContent().finish()
     } else {
-        let error = Error::new(Kind::MethodNotAllowed, "the method does not fit this path");
+        let error = Error::new(ErrorCode::MethodNotAllowed, "the method does not fit this path");
         error::respond(&error.hint(format!("use one of: {allow}")))
     };
     if let Ok(allow) = HeaderValue::try_from(allow) {
@@ -367,7 +366,7 @@ pub async fn other_methods(it: Call<'_>) -> Result<HttpResponse> {
 async fn list(mut it: Call<'_>) -> Result<HttpResponse> {
     let limit = it.query.number("limit")?.unwrap_or(1000);
     if !(1..=LONGEST_PAGE).contains(&limit) {
-        return Err(Error::new(Kind::BadRequest, format!("limit is 1 to {LONGEST_PAGE}")));
+        return Err(Error::new(ErrorCode::BadRequest, format!("limit is 1 to {LONGEST_PAGE}")));
     }
     let values = it.query.is_second("values", ["false", "true"])?;
     let prefix = it.context.grant.narrow(&it.query.bytes("prefix").unwrap_or_default())?.to_vec();
@@ -411,7 +410,7 @@ impl<'a> Call<'a> {
         match self.query.text("upload")? {
             Some(name) if !(1..=LONGEST_NAME).contains(&name.len()) => {
                 let detail = format!("the name of an upload has 1 to {LONGEST_NAME} bytes");
-                Err(Error::new(Kind::BadRequest, detail))
+                Err(Error::new(ErrorCode::BadRequest, detail))
             }
             name => Ok(name.map(|name| UploadRequest::new(self.context, self.context.tenant, key, &name))),
         }
@@ -423,7 +422,7 @@ impl<'a> Call<'a> {
         let key = key(first, self.style)?;
         self.context.grant.check_key(&key)?;
         if first.len() == self.rest.len() {
-            return Err(Error::new(Kind::BadRequest, "something is missing behind the key")
+            return Err(Error::new(ErrorCode::BadRequest, "something is missing behind the key")
                 .hint(format!("the form is {form}; to send a body use PUT /kv/KEY")));
         }
         Ok((key, decode(rest.as_bytes())?))
@@ -434,7 +433,7 @@ impl<'a> Call<'a> {
 pub fn key(text: &str, style: Style) -> Result<Vec<u8>> {
     let text = if style == Style::Classic { text.strip_suffix('/').unwrap_or(text) } else { text };
     if style == Style::Classic && text.contains('/') {
-        return Err(Error::new(Kind::BadRequest, "the key is more than one path segment")
+        return Err(Error::new(ErrorCode::BadRequest, "the key is more than one path segment")
             .hint("write a slash in a key as %2F, or use /kv/KEY"));
     }
     let key = decode(text.as_bytes())?;
@@ -445,9 +444,9 @@ pub fn key(text: &str, style: Style) -> Result<Vec<u8>> {
 /// Checks the length of a key. Errors: [`Kind::KeyEmpty`], [`Kind::KeyTooLong`].
 pub fn check_key(key: &[u8]) -> Result<()> {
     let kind = match key.len() {
-        0 => Kind::KeyEmpty,
+        0 => ErrorCode::KeyEmpty,
         1..=LONGEST_KEY => return Ok(()),
-        _ => Kind::KeyTooLong,
+        _ => ErrorCode::KeyTooLong,
     };
     Err(Error::new(kind, format!("the key has {} bytes", key.len())).hint("a key has 1 to 4096 bytes"))
 }

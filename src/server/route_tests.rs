@@ -32,7 +32,7 @@ fn a_path_has_its_row() {
         assert_eq!(found(method, path), expected, "{method} {path}");
     }
     for path in ["/nothing", "/master/x", "/kvx", "*"] {
-        assert_eq!(find("GET", path).map(drop).unwrap_err().kind(), Kind::NotFound, "{path}");
+        assert_eq!(find("GET", path).map(drop).unwrap_err().code(), ErrorCode::NotFound, "{path}");
     }
 }
 
@@ -67,7 +67,7 @@ fn keys_are_decoded_once_they_are_split() {
         assert_eq!(key(text, Style::Resource).ok().as_deref(), resource, "{text}");
     }
     assert!(key(&"k".repeat(4096), Style::Resource).is_ok());
-    assert_eq!(key(&"k".repeat(4097), Style::Resource).unwrap_err().kind(), Kind::KeyTooLong);
+    assert_eq!(key(&"k".repeat(4097), Style::Resource).unwrap_err().code(), ErrorCode::KeyTooLong);
 }
 
 #[test]

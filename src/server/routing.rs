@@ -132,7 +132,7 @@ impl Node {
                 let view = self.view();
                 // One that was drained may lead until its group has let go of it.
                 let known = |group: &GroupView| {
-                    let mut members = group.members.iter().chain(&group.former);
+                    let mut members = group.members.iter().chain(&group.drained);
                     members.find(|member| member.index == leader).map(PeerAddress::from)
                 };
                 let leader = self.group().and_then(|group| view.group(group)).and_then(known);
@@ -160,7 +160,7 @@ impl Node {
             group.members.iter().filter(|member| Some(member.index) != own && !tried.contains(&member.index));
         let next = left.min_by_key(|member| {
             let leads = Some(member.index) == group.leader;
-            (is_silent(member.index), !leads, !member.voter, !member.fit, member.index)
+            (is_silent(member.index), !leads, !member.voter, !member.vote_eligible, member.index)
         });
         next.map(PeerAddress::from)
     }

@@ -12,7 +12,7 @@ use super::guard::host_of;
 use super::node::{Event, Node};
 use super::options::NodeOptions;
 use super::{error, health, spawn};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::{stderr, system};
 use actix_web::dev::{Server, ServerHandle};
 use actix_web::rt::System;
@@ -71,8 +71,8 @@ pub fn run(
     start: impl FnOnce(&Arc<Node>, u16) -> Result<String> + Send + 'static,
 ) -> Result<()> {
     raise_open_files();
-    stderr::unblock()
-        .map_err(|error| Error::new(Kind::System, "cannot start the thread log").cause(error))?;
+    stderr::init_non_blocking()
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the thread log").cause(error))?;
     listen_for_signals(&node)?;
     let serving = serve(options, &node, Limits::default())?;
     health::start_probes(&node)?;
@@ -103,11 +103,11 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
                 return Ok(());
             }
             Ok(Event::ServerEnded) | Err(RecvTimeoutError::Disconnected) => {
-                return Err(Error::new(Kind::System, "the HTTP server ended by itself"));
+                return Err(Error::new(ErrorCode::Io, "the HTTP server ended by itself"));
             }
             Err(RecvTimeoutError::Timeout) => {}
         }
-        system::catch_up();
+        system::retry_pending_spawns();
         node.failed_logins.tick();
         node.guard.tokens.iter().for_each(|tokens| tokens.reload());
         // A new certificate cannot be checked before the node knows its own address.
@@ -128,7 +128,7 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
         }
         if let Some(failure) = node.store().check() {
             log::error!("the store stopped: {failure}");
-            if failure.kind() == Kind::Damaged {
+            if failure.code() == ErrorCode::Corrupt {
                 return Err(failure);
             }
         }
@@ -178,7 +178,7 @@ fn turn_away(listeners: &[TcpListener]) -> Vec<TcpStream> {
         }
     }
     let stopping =
-        Error::new(Kind::Closed, "this node is stopping; nothing was done").hint("ask another node");
+        Error::new(ErrorCode::Closed, "this node is stopping; nothing was done").hint("ask another node");
     let answer = error::raw(&stopping);
     for stream in &mut late {
         // A new socket has room for it; a client that went away needs no answer.
@@ -202,7 +202,7 @@ fn wait(deadline: Instant, mut done: impl FnMut() -> bool) -> bool {
 pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<Serving> {
     let NodeOptions { host, port, .. } = options;
     let failed = |error: io::Error| {
-        Error::new(Kind::System, format!("cannot listen on port {port} of {host}"))
+        Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
             .cause(error)
             .hint("choose another port or --host, or stop what uses it")
     };
@@ -257,7 +257,7 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
 /// nothing.
 fn listen_for_signals(node: &Node) -> Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])
-        .map_err(|error| Error::new(Kind::System, "signals cannot be heard").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Io, "signals cannot be heard").cause(error))?;
     let events = node.events.clone();
     let listen = move || {
         for (round, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {

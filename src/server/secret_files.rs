@@ -5,7 +5,7 @@
 //! than the requested name, so links and renamed copies do not bypass them.
 
 use super::tokens::looks_like_token_file;
-use crate::replica::Folder;
+use crate::replica::DataDir;
 use memchr::memmem;
 use rustls::pki_types::PrivateKeyDer;
 use std::fs::{self, File};
@@ -38,7 +38,7 @@ pub fn reason_to_reject(
     if metadata.nlink() > 1 {
         return Ok(Some("it has other hard links, which may be in a protected directory"));
     }
-    if path.ancestors().skip(1).any(Folder::is_data_directory) {
+    if path.ancestors().skip(1).any(DataDir::is_data_dir) {
         return Ok(Some("it is in a node's data directory"));
     }
     let mut start = Vec::new();

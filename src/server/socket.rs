@@ -1,9 +1,9 @@
 //! An accepted connection, plain or under TLS, and the certificate that a node shows. A node speaks one of the two, never both.
 
 use super::admission::Connection;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
-use crate::tls::{Authorities, provider, refusal};
+use crate::tls::{CaBundle, crypto_provider, handshake_error};
 use actix_web::rt::net::TcpStream;
 use rustls::ServerConfig;
 use rustls::client::danger::ServerCertVerifier as _;
@@ -27,14 +27,14 @@ pub struct NodeTls {
     /// Its certificate with those that lead to an authority, and what accepts connections with them.
     certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
     /// Who vouches for the other nodes.
-    pub authorities: Arc<Authorities>,
+    pub authorities: Arc<CaBundle>,
 }
 
 impl NodeTls {
     /// Reads three PEM files. Errors: `Usage`, also if the key is not that of the certificate.
     pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<Arc<NodeTls>> {
         let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse_certificate)?;
-        Ok(Arc::new(NodeTls { certificate, authorities: Authorities::open(ca)? }))
+        Ok(Arc::new(NodeTls { certificate, authorities: CaBundle::open(ca)? }))
     }
 
     /// Errors: why others would refuse this node under the name `host`, so many `days` from now.
@@ -50,7 +50,7 @@ impl NodeTls {
             self.verify(chain, host, Duration::ZERO)?;
             if !lasts(chain) && lasts(&self.certificate.get().0) {
                 let detail = format!("the certificate will have expired in {MIN_REMAINING_VALIDITY:?}");
-                return Err(Error::new(Kind::Usage, detail).hint("issue one that is valid for longer"));
+                return Err(Error::new(ErrorCode::Usage, detail).hint("issue one that is valid for longer"));
             }
             Ok(())
         });
@@ -59,10 +59,11 @@ impl NodeTls {
     /// Verifies `chain` as another node would after `delay`.
     fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
         let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
-        let name = host.try_into().map_err(|_| Error::new(Kind::Usage, "no certificate has such a name"))?;
+        let name =
+            host.try_into().map_err(|_| Error::new(ErrorCode::Usage, "no certificate has such a name"))?;
         // rustls took the chain, so it is not empty.
         let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
-        verified.map(drop).map_err(|error| refusal(&error))
+        verified.map(drop).map_err(|error| handshake_error(&error))
     }
 
     pub(super) fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
@@ -72,7 +73,7 @@ impl NodeTls {
 
 /// Parses a certificate chain and its private key from PEM text.
 fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcceptor)> {
-    let usage = |detail: &str, hint: &str| Error::new(Kind::Usage, detail).hint(hint);
+    let usage = |detail: &str, hint: &str| Error::new(ErrorCode::Usage, detail).hint(hint);
     let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
     if chain.is_empty() {
         return Err(usage("no PEM certificate found", "--tls-cert needs a BEGIN CERTIFICATE block"));
@@ -84,13 +85,13 @@ fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcc
             usage("no PEM private key found", "--tls-key needs a BEGIN PRIVATE KEY block")
         }
     })?;
-    provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
+    crypto_provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
         usage(
             "the private key is malformed or of an unsupported type",
             "use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
         )
     })?;
-    let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
     let config =
         config.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), key));
     let config = config.map_err(|error| match error {
@@ -99,7 +100,7 @@ fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcc
             "use the key that it was issued for, and put the node's certificate first in the file",
         ),
         error => {
-            let reason = refusal(&error);
+            let reason = handshake_error(&error);
             usage(reason.detail(), reason.hint_text().unwrap_or_default())
         }
     })?;

@@ -11,9 +11,9 @@ use super::respond;
 use super::route::Call;
 use super::tokens::TokenRole;
 use super::worker::Worker;
-use crate::cluster::migrations::Phase;
-use crate::cluster::view::{ClusterView, FactsReply, WorkerFacts};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::slot_migration::MigrationPhase;
+use crate::cluster::view::{ClusterView, RecoveryReport, WorkerReport};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::read_topology;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY};
@@ -50,7 +50,7 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
             }
         }
         Ok(false) => {}
-        Err(error) if error.kind() == Kind::Closed => return Err(error),
+        Err(error) if error.code() == ErrorCode::Closed => return Err(error),
         Err(error) => log::debug!("it does not open: {error}"),
     }
     Ok(())
@@ -60,7 +60,7 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
 #[derive(Serialize)]
 struct Described<'a> {
     #[serde(flatten)]
-    facts: WorkerFacts,
+    facts: WorkerReport,
     failure: Option<String>,
     masters: &'a [String],
     heartbeat: serde_json::Value,
@@ -87,7 +87,7 @@ pub async fn facts(it: Call<'_>) -> Result<HttpResponse> {
     let topology = node.place.get().and_then(|place| read_topology(&place.data));
     let topology = topology.filter(|_| worker.registered().is_some()).ok_or_else(proxy::starting)?;
     let run = worker.store.run.load(Ordering::Relaxed);
-    Ok(respond::json(&FactsReply { facts: worker_facts(node, worker), run, topology }, false))
+    Ok(respond::json(&RecoveryReport { report: worker_facts(node, worker), run_id: run, topology }, false))
 }
 
 /// `/master`: opens the master if it was closed, and describes what it holds.
@@ -96,7 +96,7 @@ pub async fn master(it: Call<'_>) -> Result<HttpResponse> {
     let master = requests::this_master(node)?;
     open(it.context).await?;
     if let Err(starting) = master.store.replica()
-        && starting.kind() == Kind::NoMajority
+        && starting.code() == ErrorCode::NoQuorum
     {
         return Err(starting);
     }
@@ -113,7 +113,7 @@ pub async fn close(it: Call<'_>) -> Result<HttpResponse> {
         "the master is closed; /master opens it again".to_owned()
     } else {
         let detail = "/close without an index closes a master, and this is a worker";
-        return Err(Error::new(Kind::BadRequest, detail).hint("close a worker with /close/IDX"));
+        return Err(Error::new(ErrorCode::BadRequest, detail).hint("close a worker with /close/IDX"));
     };
     let closing = Arc::clone(&node);
     blocking(move || {
@@ -179,7 +179,7 @@ pub fn check_copy(node: &Node, address: &str) -> Result<()> {
         return Ok(());
     }
     let detail = format!("{} is a copy: the node at {address} serves the original", node.data());
-    Err(Error::new(Kind::Conflict, detail).hint(
+    Err(Error::new(ErrorCode::Conflict, detail).hint(
         "stop that node if this one is to take its place; to try a backup, start it in a network of its own: unshare --net",
     ))
 }
@@ -197,19 +197,20 @@ pub async fn health(it: Call<'_>) -> Result<HttpResponse> {
 }
 
 /// What a worker says of itself.
-pub fn worker_facts(node: &Node, worker: &Worker) -> WorkerFacts {
+pub fn worker_facts(node: &Node, worker: &Worker) -> WorkerReport {
     let replica = worker.store.replica().ok();
     let numbers = replica.as_ref().map(|replica| replica.numbers()).unwrap_or_default();
     let view = node.view();
     // The masters know how others have ended.
-    let is_news = |id: u64| id >= view.next_migration || view.migrations.iter().any(|order| order.id == id);
+    let is_news =
+        |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|order| order.id == id);
     let moving = worker.migration.facts();
-    WorkerFacts {
+    WorkerReport {
         cluster: worker.registered().map(|facts| facts.cluster.clone()).unwrap_or_default(),
         index: worker.index().unwrap_or_default(),
         group: worker.group().unwrap_or_default(),
         uuid: node.place.get().map(|place| place.uuid.clone()).unwrap_or_default(),
-        starts: worker.store.starts.load(Ordering::Relaxed),
+        start_count: worker.store.starts.load(Ordering::Relaxed),
         address: node.address().to_owned(),
         data: node.data(),
         state: node.store().state().to_owned(),
@@ -217,26 +218,26 @@ pub fn worker_facts(node: &Node, worker: &Worker) -> WorkerFacts {
         term: numbers.term,
         keys: numbers.keys,
         bytes: numbers.bytes,
-        loose_bytes: numbers.loose_bytes,
+        unreferenced_bytes: numbers.loose_bytes,
         version: numbers.version,
         applied: numbers.applied,
         leader: numbers.leader,
         voters: numbers.voters,
-        outgoing: numbers.outgoing,
+        outgoing_voters: numbers.outgoing,
         learners: numbers.learners,
-        last: numbers.last,
+        last_index: numbers.last,
         last_term: numbers.last_term,
         // A closed worker says it too: who promotes another has to know that this one may hold more.
         incarnation: numbers.incarnation.max(worker.incarnation()),
-        copy: replica.and_then(|replica| replica.copying()),
+        snapshot: replica.and_then(|replica| replica.copying()),
         slots: numbers.slots,
-        moving: moving.filter(|moving| moving.phase != Phase::Done || is_news(moving.id)),
-        migrations_done: numbers.migrations_done,
-        received: numbers.received.filter(|id| is_news(*id)),
-        awaits: numbers.awaits,
-        mended: numbers.mended,
-        hurt: numbers.hurt,
-        software: SOFTWARE.to_owned(),
+        migration: moving.filter(|moving| moving.phase != MigrationPhase::Done || is_news(moving.id)),
+        last_outgoing_migration: numbers.migrations_done,
+        last_incoming_migration: numbers.received.filter(|id| is_news(*id)),
+        awaiting_slots: numbers.awaits,
+        repaired_values: numbers.mended,
+        unrecoverable_values: numbers.hurt,
+        software_version: SOFTWARE.to_owned(),
     }
 }
 
@@ -250,12 +251,12 @@ pub fn this_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
         },
         (None, Some(_)) => "this is a master".to_owned(),
         (None, None) => {
-            return Err(Error::new(Kind::NotFound, "this is a master; /worker is a path of workers")
+            return Err(Error::new(ErrorCode::NotFound, "this is a master; /worker is a path of workers")
                 .hint("ask /master for the workers"));
         }
     };
     let index = index.unwrap_or_default();
-    let error = Error::new(Kind::Conflict, format!("{who}, not worker {index}"));
+    let error = Error::new(ErrorCode::Conflict, format!("{who}, not worker {index}"));
     Err(match node.view().worker(index) {
         Some((_, member)) => error.hint(format!("worker {index} is at {}", node.url(&member.address))),
         None => error.hint(format!("no worker {index} is known; /cluster lists those that are")),

@@ -3,7 +3,7 @@
 
 use super::params::decode;
 use super::respond::shown;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::replica::tenant::Tenant;
 use bytes::Bytes;
@@ -62,7 +62,7 @@ impl Grant {
             return Ok(());
         }
         let detail = format!("this needs the role {}, and the token has {}", needed.word(), self.role.word());
-        Err(Error::new(Kind::Forbidden, detail).hint("use another token"))
+        Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
     /// Errors: `Forbidden` unless `key` is below the prefix. The empty key stands for all keys.
@@ -71,7 +71,7 @@ impl Grant {
             return Ok(());
         }
         let detail = format!("the token is only for keys that begin with {}", shown(&self.prefix));
-        Err(Error::new(Kind::Forbidden, detail).hint("use another token"))
+        Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
     /// What is listed if keys below `prefix` are asked for: those that the token is for. Errors: `Forbidden` if there can be none.
@@ -195,7 +195,7 @@ fn is_token(word: &str) -> bool {
 }
 
 fn wrong(detail: impl Into<String>) -> Error {
-    Error::new(Kind::Usage, detail)
+    Error::new(ErrorCode::Usage, detail)
         .hint("lines are `admin TOKEN`, `write TOKEN [PREFIX]`, `read TOKEN [PREFIX]`")
 }
 

@@ -16,11 +16,11 @@ use super::values::{self, PutRequest, check_value, reader, stored, write};
 use super::worker::Worker;
 use super::{blocking, random, respond, secret_files};
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{Command, FinishUpload, Put, PutPart, UploadName};
 use crate::replica::keyspace::upload_name;
 use crate::replica::tenant::Tenant;
-use crate::replica::{PART, checksum};
+use crate::replica::{CHUNK_SIZE, checksum};
 use actix_web::HttpResponse;
 use actix_web::dev::Payload;
 use bytes::Bytes;
@@ -54,8 +54,8 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
     let mut part = Vec::with_capacity(first);
     body.fill(&mut part, SHORT).await?;
     if !body.is_over().await? {
-        room.grow_later(PART - SHORT).await?;
-        body.fill(&mut part, PART).await?;
+        room.grow_later(CHUNK_SIZE - SHORT).await?;
+        body.fill(&mut part, CHUNK_SIZE).await?;
     }
     if body.is_over().await? {
         return put_whole(context, options, Bytes::from(part)).await;
@@ -68,8 +68,8 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
         }
         let (mut part, mut room) = first.unwrap_or_else(|| (Vec::new(), context.body_budget().lease()));
         if part.is_empty() {
-            room.grow_later(PART).await?;
-            body.fill(&mut part, PART).await?;
+            room.grow_later(CHUNK_SIZE).await?;
+            body.fill(&mut part, CHUNK_SIZE).await?;
         }
         Ok(Some(((part, room), (body, None))))
     });
@@ -92,10 +92,9 @@ pub async fn put(context: &Context<'_>, mut body: Intake<'_>, options: PutReques
     }
     let finished = upload.finish(size, Some(checksum.finalize()), options).await;
     // After other errors the value may still be committed, or the group is unavailable and there is no time for another request.
-    if finished
-        .as_ref()
-        .is_err_and(|error| matches!(error.kind(), Kind::ValueTooLarge | Kind::Conflict | Kind::Overloaded))
-    {
+    if finished.as_ref().is_err_and(|error| {
+        matches!(error.code(), ErrorCode::ValueTooLarge | ErrorCode::Conflict | ErrorCode::Overloaded)
+    }) {
         upload.discard().await;
     }
     finished
@@ -113,7 +112,7 @@ pub async fn put_whole(context: &Context<'_>, options: PutRequest, value: Bytes)
 pub async fn put_file(mut it: Call<'_>) -> Result<HttpResponse> {
     let ((key, path), context) = (it.key_and_rest("/put_file/KEY/PATH")?, it.context);
     let Some(worker) = context.node.as_worker() else {
-        return Err(Error::new(Kind::Conflict, "a master reads no files")
+        return Err(Error::new(ErrorCode::Conflict, "a master reads no files")
             .hint("ask a worker: catstore status lists them"));
     };
     let data = context.node.place.get().map(|place| place.data.clone()).unwrap_or_default();
@@ -131,7 +130,7 @@ pub async fn finish(mut it: Call<'_>) -> Result<HttpResponse> {
     let size = it.required("size")?;
     let checksum = it.query.text("checksum")?.map(|text| u32::from_str_radix(&text, 16)).transpose();
     let checksum = checksum
-        .map_err(|_| Error::new(Kind::BadRequest, "`checksum` is no CRC-32 in hexadecimal digits"))?;
+        .map_err(|_| Error::new(ErrorCode::BadRequest, "`checksum` is no CRC-32 in hexadecimal digits"))?;
     let content_type = values::content_type_of(it.context)?;
     upload.finish(size, checksum, PutRequest::new(&mut it, key, content_type)?).await
 }
@@ -161,7 +160,7 @@ impl<'a> UploadRequest<'a> {
         loop {
             match self.step(command.clone()).await {
                 // Others write as well: this one is only as fast as the disk.
-                Err(error) if error.kind() == Kind::Overloaded && began.elapsed() < SILENCE => {
+                Err(error) if error.code() == ErrorCode::Overloaded && began.elapsed() < SILENCE => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 sent => return sent,
@@ -184,11 +183,12 @@ impl<'a> UploadRequest<'a> {
     /// Does a step of the upload. Whatever becomes of it, the value was not written.
     async fn step(&self, command: Command) -> Result<()> {
         let outcome = write(self.context, Target::Slot(slot(&self.key)), None, command).await;
-        outcome.map(drop).map_err(|error| match error.kind() {
-            Kind::UnknownOutcome => {
-                Error::new(Kind::NoMajority, format!("{}; nothing of the value was written", error.detail()))
-                    .hint("send it again; put-file goes on from what is there")
-            }
+        outcome.map(drop).map_err(|error| match error.code() {
+            ErrorCode::UnknownOutcome => Error::new(
+                ErrorCode::NoQuorum,
+                format!("{}; nothing of the value was written", error.detail()),
+            )
+            .hint("send it again; put-file goes on from what is there"),
             _ => error,
         })
     }
@@ -204,9 +204,9 @@ impl<'a> UploadRequest<'a> {
 
     /// `PUT /kv/KEY?upload=ID&part=N`.
     pub async fn take_part(self, number: u32) -> Result<HttpResponse> {
-        let Body { bytes, lease: _lease } = body::read(self.context, PART).await?;
+        let Body { bytes, lease: _lease } = body::read(self.context, CHUNK_SIZE).await?;
         if bytes.is_empty() {
-            return Err(Error::new(Kind::BadRequest, "a part has at least one byte")
+            return Err(Error::new(ErrorCode::BadRequest, "a part has at least one byte")
                 .hint("an empty value is put without ?upload"));
         }
         self.step(self.part_command(number, Bytes::from(bytes))).await?;
@@ -236,7 +236,7 @@ impl<'a> UploadRequest<'a> {
 
 /// The error of an upload that is not there.
 pub fn no_upload() -> Error {
-    Error::new(Kind::NotFound, "there is no such upload; nothing was written")
+    Error::new(ErrorCode::NotFound, "there is no such upload; nothing was written")
         .hint("one of which nothing comes is forgotten after an hour: begin again with part 0")
 }
 
@@ -260,7 +260,7 @@ impl LocalFile {
         path: Vec<u8>,
     ) -> Result<LocalFile> {
         let root = worker.files.clone().ok_or_else(|| {
-            Error::new(Kind::Forbidden, "this worker reads no files: it was started without --files")
+            Error::new(ErrorCode::Forbidden, "this worker reads no files: it was started without --files")
                 .hint("start it with --files DIR, or use PUT /kv/KEY")
         })?;
         blocking(move || open_below(&root, &data, &token_files, &path)).await
@@ -291,11 +291,11 @@ fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]) ->
     check_place(root, data, &real, path)?;
     let metadata = file.metadata().map_err(|error| unreadable(path, error))?;
     if !metadata.is_file() {
-        return Err(Error::new(Kind::Forbidden, format!("{} is not a regular file", shown(path))));
+        return Err(Error::new(ErrorCode::Forbidden, format!("{} is not a regular file", shown(path))));
     }
     let reason = secret_files::reason_to_reject(&file, &real, token_files);
     if let Some(reason) = reason.map_err(|error| unreadable(path, error))? {
-        return Err(Error::new(Kind::Forbidden, format!("{} may not be read: {reason}", shown(path)))
+        return Err(Error::new(ErrorCode::Forbidden, format!("{} may not be read: {reason}", shown(path)))
             .hint("to store it anyway, upload it with `catstore put-file` or PUT /kv/KEY"));
     }
     Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&asked) })
@@ -303,12 +303,12 @@ fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]) ->
 
 fn check_parts(path: &[u8]) -> Result<()> {
     if path.is_empty() || path.contains(&0) {
-        return Err(Error::new(Kind::BadRequest, "the path of the file is missing or has a NUL byte"));
+        return Err(Error::new(ErrorCode::BadRequest, "the path of the file is missing or has a NUL byte"));
     }
     for part in path.split(|byte| *byte == b'/') {
         if part.is_empty() || part.starts_with(b".") {
             return Err(Error::new(
-                Kind::Forbidden,
+                ErrorCode::Forbidden,
                 format!("{} has an empty part or one that begins with a dot", shown(path)),
             )
             .hint("give a plain path below --files"));
@@ -319,12 +319,15 @@ fn check_parts(path: &[u8]) -> Result<()> {
 
 fn check_place(root: &Path, data: &Path, real: &Path, path: &[u8]) -> Result<()> {
     let below = real.strip_prefix(root).map_err(|_| {
-        Error::new(Kind::Forbidden, format!("{} leads out of the folder that may be read", shown(path)))
+        Error::new(ErrorCode::Forbidden, format!("{} leads out of the folder that may be read", shown(path)))
             .hint("start the worker with --files DIR")
     })?;
     let hidden = below.components().any(|part| part.as_os_str().as_bytes().starts_with(b"."));
     if hidden || real.starts_with(data) {
-        return Err(Error::new(Kind::Forbidden, format!("{} leads to a file that is not read", shown(path))));
+        return Err(Error::new(
+            ErrorCode::Forbidden,
+            format!("{} leads to a file that is not read", shown(path)),
+        ));
     }
     Ok(())
 }
@@ -333,10 +336,10 @@ fn unreadable(path: &[u8], error: io::Error) -> Error {
     use io::ErrorKind;
     match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => {
-            Error::new(Kind::NotFound, format!("there is no file {}", shown(path)))
+            Error::new(ErrorCode::NotFound, format!("there is no file {}", shown(path)))
                 .hint("the path is taken below the worker's --files folder")
         }
-        _ => Error::new(Kind::Forbidden, format!("cannot read {}", shown(path))).cause(error),
+        _ => Error::new(ErrorCode::Forbidden, format!("cannot read {}", shown(path))).cause(error),
     }
 }
 
@@ -367,7 +370,7 @@ mod tests {
             file.file.read_to_end(&mut bytes).unwrap();
             Ok::<_, Error>((bytes, file.content_type))
         };
-        let kind = |path: &[u8]| load(path).unwrap_err().kind();
+        let kind = |path: &[u8]| load(path).unwrap_err().code();
 
         assert_eq!(load(b"sub/cat.jpg").unwrap(), (b"meow".to_vec(), "image/jpeg"));
         assert_eq!(&load(b"cat.png").unwrap().0[..], b"meow");
@@ -385,12 +388,12 @@ mod tests {
             b"./sub/cat.jpg",
             b"sub/",
         ] {
-            assert_eq!(kind(path), Kind::Forbidden, "{}", String::from_utf8_lossy(path));
+            assert_eq!(kind(path), ErrorCode::Forbidden, "{}", String::from_utf8_lossy(path));
         }
-        assert_eq!(kind(b"nothing"), Kind::NotFound);
-        assert_eq!(kind(b"sub/cat.jpg/x"), Kind::NotFound);
-        assert_eq!(kind(b""), Kind::BadRequest);
-        assert_eq!(kind(b"a\0b"), Kind::BadRequest);
+        assert_eq!(kind(b"nothing"), ErrorCode::NotFound);
+        assert_eq!(kind(b"sub/cat.jpg/x"), ErrorCode::NotFound);
+        assert_eq!(kind(b""), ErrorCode::BadRequest);
+        assert_eq!(kind(b"a\0b"), ErrorCode::BadRequest);
         assert!(load(b"loop").is_err());
     }
 
@@ -401,7 +404,7 @@ mod tests {
         let made = std::process::Command::new("mkfifo").arg(root.join("pipe")).status();
         if made.is_ok_and(|status| status.success()) {
             let opened = open_below(&root, Path::new("/none"), &[], b"pipe");
-            assert_eq!(opened.unwrap_err().kind(), Kind::Forbidden);
+            assert_eq!(opened.unwrap_err().code(), ErrorCode::Forbidden);
         }
     }
 }

@@ -12,7 +12,7 @@ use super::respond::{self, found};
 use super::route::{Call, Style};
 use super::upload;
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{BatchCommand, Command, Condition, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
 use crate::replica::keyspace::frozen;
@@ -71,7 +71,7 @@ pub async fn reader(
     let (reader, lag) = replica.stale_reader()?;
     // A copy that is not there yet owns nothing, and says nothing of what the group holds.
     if !reader.owns_slots() && replica.numbers().voters.is_empty() {
-        return Err(Error::new(Kind::Moved, "this copy of the group's keys is not there yet"));
+        return Err(Error::new(ErrorCode::Moved, "this copy of the group's keys is not there yet"));
     }
     Ok((reader, lag))
 }
@@ -108,7 +108,7 @@ pub async fn put(mut it: Call<'_>) -> Result<HttpResponse> {
     let content_type = content_type_of(it.context)?;
     let options = PutRequest::new(&mut it, key, content_type)?;
     if it.context.header(CONTENT_LENGTH).or(it.context.header(TRANSFER_ENCODING)).is_none() {
-        return Err(Error::new(Kind::LengthRequired, "the request has no body; nothing was written")
+        return Err(Error::new(ErrorCode::LengthRequired, "the request has no body; nothing was written")
             .hint("an empty value is a body with Content-Length: 0, as of curl -X PUT -d ''"));
     }
     upload::put(it.context, Intake::of(it.context), options).await
@@ -155,14 +155,14 @@ pub async fn delete(mut it: Call<'_>) -> Result<HttpResponse> {
 pub fn conditions(context: &Context<'_>) -> Result<(Condition, Option<String>)> {
     if context.header(CONTENT_RANGE).is_some() {
         // As `curl -C` sends it: the part would take the value's place (RFC 9110, section 14.5).
-        return Err(Error::new(Kind::BadRequest, "a part of a value cannot be put")
+        return Err(Error::new(ErrorCode::BadRequest, "a part of a value cannot be put")
             .hint("send all of it; `catstore put-file KEY FILE --resume` sends what is missing"));
     }
     let condition = params::condition_of_write(context.header(IF_MATCH), context.header(IF_NONE_MATCH))?;
     let Some(id) = context.header(REQUEST_ID) else { return Ok((condition, None)) };
     if !(1..=128).contains(&id.len()) || !id.iter().all(u8::is_ascii_graphic) {
         let detail = "Catstore-Request-Id is not 1 to 128 printable characters";
-        return Err(Error::new(Kind::BadRequest, detail));
+        return Err(Error::new(ErrorCode::BadRequest, detail));
     }
     Ok((condition, Some(context.tenant.scope_request_id(&String::from_utf8_lossy(id)))))
 }
@@ -191,7 +191,7 @@ fn condition_failed(key: &[u8], current: Option<u64>) -> HttpResponse {
         None => format!("there is no key {}", respond::shown(key)),
     };
     let hint = "nothing was written; read the key and decide anew";
-    let mut response = error::respond(&Error::new(Kind::ConditionFailed, detail).hint(hint));
+    let mut response = error::respond(&Error::new(ErrorCode::ConditionFailed, detail).hint(hint));
     if let Some(version) = current {
         respond::tag(&mut response, version);
     }
@@ -201,7 +201,7 @@ fn condition_failed(key: &[u8], current: Option<u64>) -> HttpResponse {
 /// A reply that does not fit its command. The command may have been applied.
 pub fn unexpected(reply: &Reply) -> Error {
     log::error!("the replica answered {reply:?} to another command");
-    Error::new(Kind::UnknownOutcome, "the replica's reply does not fit the request")
+    Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not fit the request")
         .hint("was the same Catstore-Request-Id used for another request?")
 }
 
@@ -238,49 +238,49 @@ pub fn judge(reply: Reply) -> Result<Reply> {
         Reply::Frozen { slot } => return Err(frozen(slot)),
         Reply::NoUpload => return Err(upload::no_upload()),
         Reply::Migrating { id } => (
-            Kind::Frozen,
+            ErrorCode::Migrating,
             format!("the group is in migration {id}; nothing was removed"),
             "`catstore status` shows how far it is; the same command later",
         ),
         Reply::PartRefused { next } => (
-            Kind::Conflict,
+            ErrorCode::Conflict,
             format!(
                 "part {next} of the upload comes next, or this one was another before; nothing was written"
             ),
             "GET /kv/KEY?upload=ID says which part comes next; another value needs another ID",
         ),
         Reply::UploadDiffers => (
-            Kind::Conflict,
+            ErrorCode::Conflict,
             "the parts that came are not the value; nothing was written".to_owned(),
             "all parts but the last are equally long; did the file change? begin again with another ID",
         ),
         Reply::TooManyUploads => (
-            Kind::Overloaded,
+            ErrorCode::Overloaded,
             "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)".to_owned(),
             "complete or delete some of them; an idle upload expires after an hour",
         ),
         Reply::TooManyRequestIds => (
-            Kind::Overloaded,
+            ErrorCode::Overloaded,
             "this token used too many request ids in the last ten minutes (65536 with a prefix, otherwise 1048576)".to_owned(),
             "try again later, or use numbered ids (SESSION:NUMBER), which count once per session",
         ),
         Reply::OverBudget { retry: true } => (
-            Kind::Overloaded,
+            ErrorCode::Overloaded,
             "the group is busy with large values; nothing was written".to_owned(),
             "try again a little later",
         ),
         Reply::OverBudget { retry: false } => (
-            Kind::TooLarge,
+            ErrorCode::RequestTooLarge,
             "the batch touches more than 256 MiB of values that were built by APPEND or SETRANGE; nothing was written".to_owned(),
             "split it into smaller batches",
         ),
         Reply::RequestIdReused => (
-            Kind::Conflict,
+            ErrorCode::Conflict,
             "the request id belongs to another request of the last ten minutes".to_owned(),
             "give each request an id of its own; only a repeat has the same",
         ),
         Reply::RequestIdPassed => (
-            Kind::UnknownOutcome,
+            ErrorCode::UnknownOutcome,
             "a later request of the same session was done: whether this one was is not known any more"
                 .to_owned(),
             "a session has one request under way at a time; read the key to see whether it was written",
@@ -299,7 +299,7 @@ fn check_length(command: &Command, limit: u64) -> Result<()> {
         Command::Batch(commands) => commands.iter().enumerate().try_for_each(|(position, command)| {
             let BatchCommand::Put(put) = command else { return Ok(()) };
             check_value(put.value.len() as u64, limit)
-                .map_err(|error| error.within(&format!("operation {position} of the batch")))
+                .map_err(|error| error.context(&format!("operation {position} of the batch")))
         }),
         _ => Ok(()),
     }
@@ -310,6 +310,6 @@ pub fn check_value(length: u64, limit: u64) -> Result<()> {
     if length <= limit {
         return Ok(());
     }
-    Err(Error::new(Kind::ValueTooLarge, format!("the value has {length} bytes; the limit is {limit}"))
+    Err(Error::new(ErrorCode::ValueTooLarge, format!("the value has {length} bytes; the limit is {limit}"))
         .hint("the worker's --max-value raises it"))
 }

@@ -6,8 +6,8 @@ use super::respond;
 use super::route::Call;
 use super::status::this_worker;
 use crate::cluster::membership::raft_id;
-use crate::cluster::verifying::{Course, Findings, Verification};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::verification::{Verification, VerificationState, VerificationStats};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::digest::Digest;
 use crate::replica::handle::{KeyspaceHandle, Lead};
 use crate::stderr;
@@ -49,7 +49,7 @@ pub fn wait_for_copy(node: &Node) -> Result<()> {
                 None => format!("waiting for a copy of group {group}: has it a leader? (catstore status)\n"),
                 Some(copied) if copied.done => format!("catching up with group {group}\n"),
                 Some(copied) => {
-                    let (bytes, total) = (HumanBytes(copied.bytes), HumanBytes(copied.total));
+                    let (bytes, total) = (HumanBytes(copied.bytes), HumanBytes(copied.total_bytes));
                     format!("copying group {group}: {bytes} of {total}\n")
                 }
             });
@@ -71,7 +71,7 @@ pub fn wait_for_copy(node: &Node) -> Result<()> {
 /// The replica, unless the node stops.
 fn running(node: &Node) -> Result<KeyspaceHandle> {
     if *node.stopping.borrow() {
-        return Err(Error::new(Kind::Closed, "this worker stops"));
+        return Err(Error::new(ErrorCode::Closed, "this worker stops"));
     }
     node.worker()?.store.replica()
 }
@@ -95,10 +95,10 @@ fn compare(node: &Node, replica: &KeyspaceHandle) -> Result<Option<(u32, Digest)
                     "the copy differs from worker {leader} at entry {}: digest {} here, {} there",
                     ours.index, ours.hash, theirs.hash
                 );
-                return Err(Error::new(Kind::Damaged, detail)
+                return Err(Error::new(ErrorCode::Corrupt, detail)
                     .hint("keep both folders as they are; start another clone with a new --data"));
             }
-            Err(error) if error.kind() == Kind::Closed => return Err(error),
+            Err(error) if error.code() == ErrorCode::Closed => return Err(error),
             Err(error) => log::warn!("the rows were not compared with those of worker {leader}: {error}"),
         }
     }
@@ -109,7 +109,7 @@ fn compare(node: &Node, replica: &KeyspaceHandle) -> Result<Option<(u32, Digest)
 fn digests(node: &Node, replica: &KeyspaceHandle, leader: u32) -> Result<(Digest, Digest)> {
     let view = node.view();
     let (_, member) = view.worker(leader).ok_or_else(|| {
-        Error::new(Kind::Unreachable, format!("the address of worker {leader} is not known"))
+        Error::new(ErrorCode::Unreachable, format!("the address of worker {leader} is not known"))
     })?;
     let members = [leader, node.index().unwrap_or_default()].map(raft_id);
     let snapshots = replica.numbers().snapshots;
@@ -120,22 +120,22 @@ fn digests(node: &Node, replica: &KeyspaceHandle, leader: u32) -> Result<(Digest
         if let Some(ours) = replica.digest(id) {
             match node.wire.get(&member.address, &format!("/internal/digest/{id}"), CALL) {
                 Ok(theirs) => return Ok((ours, theirs)),
-                Err(error) if error.kind() == Kind::NotFound => {}
+                Err(error) if error.code() == ErrorCode::NotFound => {}
                 Err(error) => return Err(error),
             }
         } else if replica.numbers().snapshots > snapshots {
-            return Err(Error::new(Kind::Unreachable, "the order may have come within a snapshot"));
+            return Err(Error::new(ErrorCode::Unreachable, "the order may have come within a snapshot"));
         }
         std::thread::sleep(LOOK);
     }
-    Err(Error::new(Kind::Unreachable, "the digests were not taken in time"))
+    Err(Error::new(ErrorCode::Unreachable, "the digests were not taken in time"))
 }
 
 /// A verification of a worker.
 pub struct VerifyRun {
     began: Instant,
     ended: OnceLock<Instant>,
-    findings: Mutex<Findings>,
+    findings: Mutex<VerificationStats>,
     /// What it says of itself besides.
     document: Mutex<Verification>,
 }
@@ -152,9 +152,9 @@ pub async fn verify(it: Call<'_>) -> Result<HttpResponse> {
     let numbers = replica.numbers();
     let document = Verification {
         worker: index,
-        number: last.as_ref().map_or(1, |run| lock(&run.document).number + 1),
-        keys_about: numbers.keys,
-        bytes_about: numbers.bytes,
+        id: last.as_ref().map_or(1, |run| lock(&run.document).id + 1),
+        estimated_keys: numbers.keys,
+        estimated_bytes: numbers.bytes,
         ..Verification::default()
     };
     let (began, document) = (Instant::now(), Mutex::new(document));
@@ -171,7 +171,7 @@ pub async fn verification(it: Call<'_>) -> Result<HttpResponse> {
     let index = it.index()?;
     let last = lock(&this_worker(it.context.node, Some(index))?.verification).clone();
     let none = || {
-        Error::new(Kind::NotFound, format!("worker {index} was not verified since it was started"))
+        Error::new(ErrorCode::NotFound, format!("worker {index} was not verified since it was started"))
             .hint(format!("catstore verify {index} begins it"))
     };
     Ok(respond::json(&last.ok_or_else(none)?.describe(), false))
@@ -180,7 +180,7 @@ pub async fn verification(it: Call<'_>) -> Result<HttpResponse> {
 impl VerifyRun {
     fn run(&self, node: &Node, replica: &KeyspaceHandle) {
         let outcome = replica.verify(&self.findings).and_then(|()| self.compare(node, replica));
-        let Findings { keys, mended, hurt, .. } = *lock(&self.findings);
+        let VerificationStats { keys, repaired: mended, unrecoverable: hurt, .. } = *lock(&self.findings);
         match &outcome {
             Ok(()) if hurt == 0 => log::info!("{keys} keys verified, {mended} values mended"),
             Ok(()) => log::error!("{keys} keys verified, {mended} values mended: {hurt} keys are hurt"),
@@ -188,14 +188,15 @@ impl VerifyRun {
         }
         {
             let (mut document, error) = (lock(&self.document), outcome.as_ref().err());
-            document.course = if error.is_some() { Course::Failed } else { Course::Done };
-            document.failure = error.map(|error| error.kind().word().to_owned());
+            document.state =
+                if error.is_some() { VerificationState::Failed } else { VerificationState::Done };
+            document.error_code = error.map(|error| error.code().as_str().to_owned());
             document.error = error.map(Error::to_string);
             // It ends once.
             let _ = self.ended.set(Instant::now());
         }
         if let Err(damage) = outcome
-            && damage.kind() == Kind::Damaged
+            && damage.code() == ErrorCode::Corrupt
         {
             std::thread::sleep(LAST_WORD);
             replica.fail(damage);
@@ -204,9 +205,9 @@ impl VerifyRun {
 
     /// Compares all rows with those of the leader, at one entry. What is hurt is known to differ.
     fn compare(&self, node: &Node, replica: &KeyspaceHandle) -> Result<()> {
-        if lock(&self.findings).hurt == 0 {
+        if lock(&self.findings).unrecoverable == 0 {
             let same = compare(node, replica)?;
-            lock(&self.findings).same_as = same.map(|(leader, _)| leader);
+            lock(&self.findings).matches_leader = same.map(|(leader, _)| leader);
         }
         Ok(())
     }
@@ -216,9 +217,9 @@ impl VerifyRun {
         let document = lock(&self.document);
         let end = self.ended.get().copied();
         Verification {
-            findings: lock(&self.findings).clone(),
-            milliseconds: (end.unwrap_or_else(Instant::now) - self.began).as_millis() as u64,
-            ended_ms: end.map(|end| end.elapsed().as_millis() as u64),
+            stats: lock(&self.findings).clone(),
+            elapsed_ms: (end.unwrap_or_else(Instant::now) - self.began).as_millis() as u64,
+            finished_ago_ms: end.map(|end| end.elapsed().as_millis() as u64),
             ..document.clone()
         }
     }

@@ -72,7 +72,7 @@ impl Running {
             index,
             address: address.clone(),
             voter: true,
-            fit: true,
+            vote_eligible: true,
             data: "/w".into(),
         });
         let group = GroupView::new(0, Some(0), members.collect());
@@ -80,7 +80,7 @@ impl Running {
             cluster: "c".into(),
             epoch: 1,
             groups: vec![group],
-            slots: SlotTable::whole(0),
+            slots: SlotTable::with_single_owner(0),
             ..ClusterView::default()
         });
     }

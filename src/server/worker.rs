@@ -12,16 +12,16 @@ use super::node::{Event, Node, NodeRole, Wakeup, lock};
 use super::options::{WorkerOptions, advertised, check_pair, is_loopback};
 use super::verify::{VerifyRun, wait_for_copy};
 use super::{random, spawn, status};
-use crate::cluster::membership::{raft_id, wanted};
-use crate::cluster::topology::{LEFT, Topology};
+use crate::cluster::membership::{desired_membership, raft_id};
+use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology};
 use crate::cluster::view::{ClusterView, HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::keyspace::Keyspace;
 use crate::replica::{
-    Folder, Identity, Role, bootstrap_worker, promote_worker, read_topology, save_topology,
+    DataDir, Identity, Role, bootstrap_worker, promote_worker, read_topology, save_topology,
 };
 use crate::stderr;
-use crate::system::at_once;
+use crate::system::parallel_map;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -109,7 +109,7 @@ impl Worker {
     pub fn follow(&self, node: &Node) {
         let (Some(registered), view) = (self.registered(), node.view()) else { return };
         let Some(group) = view.group(registered.group) else { return };
-        let known = || group.members.iter().chain(&group.former);
+        let known = || group.members.iter().chain(&group.drained);
         let addresses = known().map(|member| (raft_id(member.index), member.address.clone()));
         let gone = group.removed.iter().filter(|index| known().all(|member| member.index != **index));
         let gone = gone.map(|index| raft_id(*index)).collect();
@@ -118,7 +118,7 @@ impl Worker {
         if let Ok(replica) = self.store.replica()
             && replica.awaits().is_ok_and(|awaits| !awaits)
         {
-            replica.want(wanted(&view, registered.group));
+            replica.want(desired_membership(&view, registered.group));
         }
     }
 
@@ -146,7 +146,7 @@ impl Worker {
     /// The end of a worker that was removed for good.
     pub fn removed(&self, why: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
-        Error::new(Kind::Conflict, format!("worker {index} was removed: {why}"))
+        Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {why}"))
             .hint(format!("keep its folder if you miss something; a new worker takes its place with a new --data: catstore worker PORT --master {masters} --clone IDX"))
     }
 }
@@ -156,7 +156,7 @@ impl Worker {
 fn files(options: &WorkerOptions) -> Result<Option<PathBuf>> {
     if let Some(folder) = &options.files {
         let wrong = |error| {
-            Error::new(Kind::Usage, format!("--files {} is not a folder", folder.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("--files {} is not a folder", folder.display())).cause(error)
         };
         return folder.canonicalize().map(Some).map_err(wrong);
     }
@@ -170,7 +170,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let own = advertised(&options.node, port, options.masters.first().map(String::as_str));
     options.masters.iter().try_for_each(|master| check_pair(&own, master))?;
     node.check_certificate(&own, 0)?;
-    let mut folder = Folder::open(&options.node.data, Role::Worker)?;
+    let mut folder = DataDir::open(&options.node.data, Role::Worker)?;
     let fresh = random()?;
     node.settle(&own, &folder, fresh);
     let remembered = read_topology(folder.path());
@@ -194,19 +194,20 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         clone: options.clone,
         replace: options.replace,
         accept_data_loss: options.accept_data_loss,
-        known: node.known(),
+        topology_version: node.known(),
         ..registration(node, run, identity)
     };
     // Nor does one whose promotion was cut short serve before a master has said again that it is to.
-    let reply = if identity.index.is_none() || !folder.has_stores() || identity.promoting.is_some() {
-        const HINT: &str = "start one: catstore master PORT; or name one with --master ADDR";
-        Some(introduce(node, REGISTER, &options.masters, &request, HINT)?)
-    } else {
-        match register(node, REGISTER, &options.masters, &known.masters, &request, WAIT_KNOWN) {
-            Err(error) if refuses(&error) => return Err(error),
-            reply => reply.ok(),
-        }
-    };
+    let reply =
+        if identity.index.is_none() || !folder.is_bootstrapped() || identity.pending_promotion.is_some() {
+            const HINT: &str = "start one: catstore master PORT; or name one with --master ADDR";
+            Some(introduce(node, REGISTER, &options.masters, &request, HINT)?)
+        } else {
+            match register(node, REGISTER, &options.masters, &known.masters, &request, WAIT_KNOWN) {
+                Err(error) if refuses(&error) => return Err(error),
+                reply => reply.ok(),
+            }
+        };
     if let Some(reply) = &reply {
         if !repeats {
             folder.confirm_start()?;
@@ -222,7 +223,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let identity = folder.identity().clone();
     let (Some(index), Some(group), Some(cluster)) = (identity.index, identity.group, identity.cluster) else {
         let detail = format!("{} does not say which worker it is", folder.path().display());
-        return Err(Error::new(Kind::Damaged, detail));
+        return Err(Error::new(ErrorCode::Corrupt, detail));
     };
     (request.index, request.cluster) = (Some(index), Some(cluster.clone()));
     node.wire.speak_from(raft_id(index), &own);
@@ -230,7 +231,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let _ = worker.registered.set(Registered { cluster, index, group });
     worker.incarnation.store(identity.incarnation, Ordering::Relaxed);
     // Whatever it acknowledged from now on would be lost, and what it holds may be old.
-    if node.view().left_behind(group, index, identity.incarnation) {
+    if node.view().is_fenced(group, index, identity.incarnation) {
         return Err(worker.removed(&format!("group {group} went on without it")));
     }
     worker.follow(node);
@@ -249,8 +250,8 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
 pub fn registration(node: &Node, run: u64, identity: &Identity) -> RegisterRequest {
     RegisterRequest {
         uuid: identity.uuid.clone(),
-        run,
-        starts: identity.starts,
+        run_id: run,
+        start_count: identity.start_count,
         address: node.address().to_owned(),
         data: node.data(),
         index: identity.index,
@@ -268,7 +269,7 @@ pub fn introduce(
     request: &RegisterRequest,
     hint: &str,
 ) -> Result<RegisterReply> {
-    use Kind::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
+    use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
     let deadline = Instant::now() + WAIT_NEW;
     let mut said: Option<Instant> = None;
     loop {
@@ -280,17 +281,17 @@ pub fn introduce(
             Err(error) => error,
         };
         // These say no, and will say so again.
-        let ends = [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last.kind());
+        let ends = [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last.code());
         if refuses(&last) || ends {
             // The process ends with the same exit code, whatever word the master used.
-            return Err(Error::new(Kind::Conflict, last.to_string()));
+            return Err(Error::new(ErrorCode::Conflict, last.to_string()));
         }
         if Instant::now() > deadline {
             let (seconds, masters) = (WAIT_NEW.as_secs(), named.join(", "));
             let detail = format!("no master took this node for {seconds} s; asked were {masters} ({last})");
-            return Err(Error::new(Kind::Unreachable, detail).hint(hint));
+            return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));
         }
-        if last.kind() != Kind::Moved && said.is_none_or(|said| said.elapsed() > SAY) {
+        if last.code() != ErrorCode::Moved && said.is_none_or(|said| said.elapsed() > SAY) {
             log::warn!("waiting for a master: {last}");
             said = Some(Instant::now());
         }
@@ -309,7 +310,7 @@ pub fn register(
     patience: Duration,
 ) -> Result<RegisterReply> {
     let mut masters = union(named, remembered);
-    let mut last = Error::new(Kind::Unreachable, "no master is known");
+    let mut last = Error::new(ErrorCode::Unreachable, "no master is known");
     let mut next = 0;
     while let Some(master) = masters.get(next).cloned() {
         next += 1;
@@ -317,15 +318,15 @@ pub fn register(
             continue;
         }
         last = match node.wire.post::<_, RegisterReply>(&master, path, request, patience) {
-            Ok(reply) if reply.topology.rank().0 < request.known.0 => former_master(),
+            Ok(reply) if reply.topology.version().0 < request.topology_version.0 => former_master(),
             Ok(reply) => return Ok(reply),
-            Err(error) if error.kind() == Kind::Foreign && next > named.len() => {
-                Error::new(Kind::Unreachable, error.to_string())
+            Err(error) if error.code() == ErrorCode::IncompatibleDataDir && next > named.len() => {
+                Error::new(ErrorCode::Unreachable, error.to_string())
             }
-            Err(error) if refuses(&error) => return Err(Error::new(Kind::Conflict, error.to_string())),
+            Err(error) if refuses(&error) => return Err(Error::new(ErrorCode::Conflict, error.to_string())),
             Err(error) => error,
         };
-        if matches!(last.kind(), Kind::Moved | Kind::NotFound)
+        if matches!(last.code(), ErrorCode::Moved | ErrorCode::NotFound)
             && let Ok(view) = node.wire.get::<ClusterView>(&master, "/cluster", patience)
         {
             // It does not lead, or is a worker; the one that leads may be none that is known here.
@@ -337,7 +338,7 @@ pub fn register(
 
 /// The error for the word of a master that was lost when the others were recovered.
 pub fn former_master() -> Error {
-    Error::new(Kind::Moved, "this master was lost and the masters were recovered without it")
+    Error::new(ErrorCode::Moved, "this master was lost and the masters were recovered without it")
 }
 
 /// The masters to try: those of the command line, then those of the routes.
@@ -352,7 +353,7 @@ fn union(masters: &[String], more: &[String]) -> Vec<String> {
 
 /// True if the master said no, and will say so again.
 pub fn refuses(error: &Error) -> bool {
-    matches!(error.kind(), Kind::Conflict | Kind::Foreign)
+    matches!(error.code(), ErrorCode::Conflict | ErrorCode::IncompatibleDataDir)
 }
 
 /// The pause between two heartbeats, also after an error: a master that is back hears of us within seconds.
@@ -375,7 +376,7 @@ impl Heartbeat {
     /// Starts the thread. `request` is what this worker registers with; `registered` says that the master has heard of this
     /// start.
     pub fn spawn(&self, node: Arc<Node>, mut request: RegisterRequest, registered: bool) -> Result<()> {
-        *lock(&self.registered) = registered.then_some(request.starts);
+        *lock(&self.registered) = registered.then_some(request.start_count);
         let run = move || {
             let NodeRole::Worker(worker) = &node.member else { return };
             while !*node.stopping.borrow() {
@@ -441,8 +442,8 @@ impl Heartbeat {
     }
 
     fn register(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
-        request.starts = worker.store.starts.load(Ordering::Relaxed);
-        (request.group_incarnation, request.known) = (worker.incarnation(), node.known());
+        request.start_count = worker.store.starts.load(Ordering::Relaxed);
+        (request.group_incarnation, request.topology_version) = (worker.incarnation(), node.known());
         let masters = candidates(node, worker);
         let register = |request: &RegisterRequest| -> Result<()> {
             let reply = register(node, REGISTER, &[], &masters, request, TIMEOUT)?;
@@ -454,12 +455,12 @@ impl Heartbeat {
             // Who copied the folder before this moment has the same number as this one.
             if let Some(again) = replica.count_again()? {
                 worker.store.starts.store(again, Ordering::Relaxed);
-                request.starts = again;
+                request.start_count = again;
                 register(request)?;
             }
             replica.confirm_start()?;
         }
-        *lock(&self.registered) = Some(request.starts);
+        *lock(&self.registered) = Some(request.start_count);
         log::info!("registered with the master");
         worker.promote_if_told(node);
         Ok(())
@@ -469,12 +470,12 @@ impl Heartbeat {
 /// Sends a heartbeat to every master at once, so that each of them can take over; true if a registration is due.
 fn beat(node: &Node, worker: &Worker) -> Result<bool> {
     let (run, facts) = (worker.store.run.load(Ordering::Relaxed), status::worker_facts(node, worker));
-    let beat = HeartbeatRequest { run, facts, known: node.known() };
-    let answers: Vec<Result<HeartbeatReply>> = at_once(&candidates(node, worker), |master| {
+    let beat = HeartbeatRequest { run_id: run, report: facts, topology_version: node.known() };
+    let answers: Vec<Result<HeartbeatReply>> = parallel_map(&candidates(node, worker), |master| {
         node.wire.post(master, "/internal/heartbeat", &beat, TIMEOUT)
     });
     let mut leading = None;
-    let mut heard = Err(Error::new(Kind::Unreachable, "no master is known"));
+    let mut heard = Err(Error::new(ErrorCode::Unreachable, "no master is known"));
     for answer in answers {
         match answer {
             // A master that was lost when the others were recovered: nothing that it says is true any more.
@@ -486,14 +487,14 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
                 node.learn_leaders(&reply.leaders);
                 lock(&node.reported_down).clone_from(&reply.down);
                 heard = Ok(false);
-                leading = leading.or(Some(reply).filter(|reply| reply.leads));
+                leading = leading.or(Some(reply).filter(|reply| reply.is_leader));
             }
-            Err(error) => heard = heard.or(Err(Error::new(Kind::Unreachable, error.to_string()))),
+            Err(error) => heard = heard.or(Err(Error::new(ErrorCode::Unreachable, error.to_string()))),
         }
     }
     let Some(reply) = leading else { return heard };
-    match reply.refused {
-        Some(why) if why == LEFT => {
+    match reply.rejection {
+        Some(why) if why == REMOVAL_REASON_DRAINED => {
             let (index, data) = (worker.index().unwrap_or_default(), node.data());
             stderr::write(format!(
                 "worker {index} has left its group: nothing needs its folder any more, {data}\n"
@@ -503,10 +504,10 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
             return Ok(false);
         }
         Some(why) => return Err(worker.removed(&why)),
-        None if !reply.register => worker.promote_if_told(node),
+        None if !reply.must_register => worker.promote_if_told(node),
         None => {}
     }
-    Ok(reply.register)
+    Ok(reply.must_register)
 }
 
 /// Takes over a newer topology, and what it means for this worker's group. Blocks for a write to the disk.

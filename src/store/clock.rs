@@ -14,6 +14,6 @@ pub fn now_ms() -> u64 {
 }
 
 /// The time of day in milliseconds since 1970. It may be wrong, and it jumps when somebody sets it.
-pub fn wall_clock() -> u64 {
+pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -1,14 +1,14 @@
 //! What a crash or a loss of power leaves: of the state alone, and of state and log together.
 
-use super::doubles::{Disk, MemoryGenerations, Random};
-use super::folder::Folder;
-use super::generation::LevelGenerations;
+use super::data_dir::DataDir;
+use super::doubles::{MemoryGenerations, SeededRng, SimDisk};
+use super::generation::LevelDbGenerations;
 use super::identity::Role;
 use super::keys;
 use super::log::{LogWrite, RaftLog, SegmentLog};
 use super::state::{Batch, Generations, State};
 use super::suite_test::{append, create, entries, open, rows, scan, strings};
-use crate::error::Kind;
+use crate::error::ErrorCode;
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ fn rows_flushed_while_others_write_survive_the_loss_of_the_write_ahead_logs() {
 }
 
 /// Replays what a power loss leaves of a state whose batches are numbered, and says if it is a prefix.
-fn is_a_prefix(disk: &Disk, flushed: u64) -> bool {
+fn is_a_prefix(disk: &SimDisk, flushed: u64) -> bool {
     let state = disk.open().1.live();
     let found = scan(&*state, b"", b"\xff").len() as u64;
     assert!(found >= flushed, "flushed rows are kept");
@@ -80,8 +80,8 @@ fn the_double_shows_the_bug_of_trusting_write_ahead_logs_after_a_power_loss() {
     let mut holes = 0;
     for seed in 0..200 {
         for trust in [false, true] {
-            let disk = Disk::new(seed, ConfState::default(), &Batch::default());
-            disk.trust_logs(trust);
+            let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
+            disk.replay_wal_on_open(trust);
             let state = disk.open().1.live();
             let mut flushed = 0;
             for number in 0..30u64 {
@@ -102,7 +102,7 @@ fn the_double_shows_the_bug_of_trusting_write_ahead_logs_after_a_power_loss() {
 
 #[test]
 fn what_was_flushed_is_there_after_a_kill_and_what_was_open_is_dead() {
-    let disk = Disk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let generations = disk.open().1;
     generations.live().write(&rows(&[("a", Some("1"))])).unwrap();
     generations.live().flush().unwrap();
@@ -113,24 +113,24 @@ fn what_was_flushed_is_there_after_a_kill_and_what_was_open_is_dead() {
 
 #[test]
 fn faults_come_at_their_step_and_latch() {
-    let disk = Disk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let (mut log, generations) = disk.open();
     let state = generations.live();
     disk.fail_at(3);
     // A write and a sync.
     append(&mut log, entries(1..2, 1));
-    assert_eq!(state.write(&rows(&[("a", Some("1"))])).unwrap_err().kind(), Kind::Failed);
+    assert_eq!(state.write(&rows(&[("a", Some("1"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(state.failure().is_some());
     assert!(log.write(LogWrite { entries: entries(2..3, 1), ..LogWrite::default() }).is_err());
     assert!(state.flush().is_err());
     assert_eq!(state.get(b"a").unwrap(), None, "reads go on");
     let mut outcomes = BTreeMap::new();
     for seed in 0..50 {
-        let disk = Disk::new(seed, ConfState::default(), &Batch::default());
+        let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
         let (mut log, _) = disk.open();
         disk.crash_at(1);
         assert!(log.write(LogWrite { entries: entries(1..2, 1), ..LogWrite::default() }).is_err());
-        assert!(log.cut(1).is_err(), "everything after a crash is an error");
+        assert!(log.compact_to(1).is_err(), "everything after a crash is an error");
         disk.crash(seed);
         *outcomes.entry(disk.open().0.last_index()).or_insert(0) += 1;
     }
@@ -142,22 +142,22 @@ fn stores_may_be_used_by_any_thread() {
     fn shared<T: Send + Sync>(_: &T) {}
     fn sent<T: Send>() {}
     sent::<SegmentLog>();
-    sent::<LevelGenerations>();
+    sent::<LevelDbGenerations>();
     sent::<MemoryGenerations>();
-    let disk = Disk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let state: Arc<dyn State> = disk.open().1.live();
     shared(&state);
-    let _ = (Folder::open, Role::Worker);
+    let _ = (DataDir::open, Role::Worker);
 }
 
 /// One life after another of a lone member on a double: each entry is synced to the log, then applied unsynced; now
 /// and then the state is flushed and the log cut. Returns whether every acknowledged entry was there after each crash.
 fn survives_crashes(seed: u64, trust_logs: bool) -> bool {
-    let mut random = Random::new(seed);
+    let mut random = SeededRng::new(seed);
     let mut first = Batch::default();
     first.put(keys::COUNTERS_ROW.to_vec(), [0; 16].to_vec());
-    let disk = Disk::new(seed, ConfState::default(), &first);
-    disk.trust_logs(trust_logs);
+    let disk = SimDisk::new(seed, ConfState::default(), &first);
+    disk.replay_wal_on_open(trust_logs);
     let mut acknowledged = 0;
     for _ in 0..6 {
         let (mut log, generations) = disk.open();
@@ -170,7 +170,7 @@ fn survives_crashes(seed: u64, trust_logs: bool) -> bool {
             state.write(&effect)
         };
         let counters = state.get(&keys::COUNTERS_ROW).unwrap().unwrap();
-        let applied = keys::applied_of(&counters).unwrap().0;
+        let applied = keys::decode_applied(&counters).unwrap().0;
         let last = log.last_index();
         if last < acknowledged || applied > last || applied < log.truncated().0 {
             return false;
@@ -191,12 +191,12 @@ fn survives_crashes(seed: u64, trust_logs: bool) -> bool {
                 acknowledged = index;
                 if random.up_to(9) == 0 {
                     state.flush()?;
-                    log.cut(index)?;
+                    log.compact_to(index)?;
                 }
             }
         };
         live().unwrap_err();
-        if random.up_to(1) == 0 { disk.crash(random.draw()) } else { disk.kill() }
+        if random.up_to(1) == 0 { disk.crash(random.next_u64()) } else { disk.kill() }
     }
     true
 }

@@ -1,14 +1,14 @@
 //! Data folders as they are found again: closed, killed, without power, damaged, and not ours at all.
 
-use super::doubles::Random;
-use super::files;
-use super::folder::{Folder, Stores};
+use super::data_dir::{DataDir, Stores};
+use super::doubles::SeededRng;
+use super::fs_util;
 use super::identity::{self, Identity, Role};
 use super::keys;
 use super::log::{LogWrite, RaftLog};
 use super::state::{Batch, Generations};
 use super::suite_test::entry;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use raft::eraftpb::{ConfState, HardState};
 use std::fs;
 use std::ops::ControlFlow;
@@ -26,8 +26,8 @@ fn counters(index: u64) -> Vec<u8> {
 }
 
 fn value(index: u64) -> Vec<u8> {
-    let mut random = Random::new(index);
-    (0..500).map(|_| random.draw() as u8).collect()
+    let mut random = SeededRng::new(index);
+    (0..500).map(|_| random.next_u64() as u8).collect()
 }
 
 /// The rows that the entry at `index` makes.
@@ -38,8 +38,8 @@ fn effect(index: u64) -> Batch {
     batch
 }
 
-fn found(path: &Path) -> Folder {
-    let mut folder = Folder::open(path, Role::Worker).unwrap();
+fn found(path: &Path) -> DataDir {
+    let mut folder = DataDir::open(path, Role::Worker).unwrap();
     let mut rows = Batch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), counters(0));
     let membership = ConfState { voters: vec![1], ..ConfState::default() };
@@ -58,25 +58,25 @@ fn write(stores: &mut Stores, indices: std::ops::RangeInclusive<u64>) {
 }
 
 /// A folder with [`LAST`] entries, of which the first [`CUT`] are cut from the log.
-fn filled(path: &Path) -> (Folder, Stores) {
+fn filled(path: &Path) -> (DataDir, Stores) {
     let mut folder = found(path);
     let mut stores = folder.open_stores(CACHE).unwrap();
     write(&mut stores, 1..=FLUSHED);
     stores.state.live().flush().unwrap();
-    stores.log.cut(CUT).unwrap();
+    stores.log.compact_to(CUT).unwrap();
     write(&mut stores, FLUSHED + 1..=LAST);
     (folder, stores)
 }
 
 /// Opens a folder and does what a replica does: replays the log onto the state, then compares every row.
 fn verify(path: &Path) -> Result<()> {
-    let mut folder = Folder::open(path, Role::Worker)?;
-    if !folder.has_stores() {
-        return Err(Error::new(Kind::Damaged, format!("{} has forgotten its stores", path.display())));
+    let mut folder = DataDir::open(path, Role::Worker)?;
+    if !folder.is_bootstrapped() {
+        return Err(Error::new(ErrorCode::Corrupt, format!("{} has forgotten its stores", path.display())));
     }
     let stores = folder.open_stores(CACHE)?;
     let state = stores.state.live();
-    let (applied, _) = keys::applied_of(&state.get(&keys::COUNTERS_ROW)?.unwrap())?;
+    let (applied, _) = keys::decode_applied(&state.get(&keys::COUNTERS_ROW)?.unwrap())?;
     assert_eq!(stores.log.last_index(), LAST, "the log is whole");
     for index in applied + 1..=LAST {
         let entries = stores.log.entries(index, index + 1, u64::MAX)?;
@@ -100,13 +100,13 @@ fn verify(path: &Path) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), target).unwrap();
         }
@@ -133,15 +133,15 @@ fn a_closed_folder_can_be_copied_and_counts_its_starts() {
     let (one, two) = (folder.path().join("one"), folder.path().join("two"));
     let (mut data, stores) = filled(&one);
     data.close_stores(stores).unwrap();
-    assert_eq!(data.identity().starts, 1);
+    assert_eq!(data.identity().start_count, 1);
     // The folder is still locked, its stores are closed.
-    copy(&one, &two);
+    copy_dir(&one, &two);
     verify(&two).unwrap();
     let stores = data.open_stores(CACHE).unwrap();
-    assert_eq!(data.identity().starts, 2);
+    assert_eq!(data.identity().start_count, 2);
     assert_eq!(stores.log.membership(), (ConfState { voters: vec![1], ..ConfState::default() }, 0));
     drop((stores, data));
-    assert_eq!(identity::read(&one).unwrap().unwrap().starts, 2);
+    assert_eq!(identity::read(&one).unwrap().unwrap().start_count, 2);
     verify(&one).unwrap();
 }
 
@@ -157,10 +157,10 @@ fn write_ahead_logs_do_not_count_however_the_folder_was_left() {
             let (data, stores) = filled(&path);
             if closed {
                 data.close_stores(stores).unwrap();
-                copy(&path, &copied);
+                copy_dir(&path, &copied);
             } else {
                 // A copy of the open folder is what kill -9 leaves.
-                copy(&path, &copied);
+                copy_dir(&path, &copied);
             }
             // What a power cut leaves of them is anybody's guess, as nobody syncs them.
             let state = copied.join("state/000001");
@@ -171,10 +171,10 @@ fn write_ahead_logs_do_not_count_however_the_folder_was_left() {
             assert!(!logs.is_empty());
             logs.iter().for_each(|log| fs::write(log, content).unwrap());
             fs::write(state.join("000001.log"), content).unwrap();
-            let mut data = Folder::open(&copied, Role::Worker).unwrap();
+            let mut data = DataDir::open(&copied, Role::Worker).unwrap();
             let stores = data.open_stores(CACHE).unwrap();
             let counters = stores.state.live().get(&keys::COUNTERS_ROW).unwrap().unwrap();
-            assert_eq!(keys::applied_of(&counters).unwrap().0, if closed { LAST } else { FLUSHED });
+            assert_eq!(keys::decode_applied(&counters).unwrap().0, if closed { LAST } else { FLUSHED });
             drop((stores, data));
             verify(&copied).unwrap();
         }
@@ -193,7 +193,7 @@ fn a_log_that_is_shorter_than_the_state_after_a_crash_is_damage() {
     fs::write(&log, &bytes[..end - 10]).unwrap();
     for _ in 0..2 {
         let error = verify(folder.path()).unwrap_err();
-        assert_eq!(error.kind(), Kind::Damaged);
+        assert_eq!(error.code(), ErrorCode::Corrupt);
         assert!(error.detail().contains("the log is shorter than the state"), "{error}");
         assert!(error.detail().contains("/log"), "{error}");
     }
@@ -205,48 +205,48 @@ fn a_crash_in_the_middle_of_founding_is_repeated() {
     let data = found(folder.path());
     let identity = data.identity().clone();
     drop(data);
-    identity::write(folder.path(), &Identity { stores: false, ..identity }).unwrap();
-    let mut data = Folder::open(folder.path(), Role::Worker).unwrap();
-    assert!(!data.has_stores());
-    assert_eq!(data.open_stores(CACHE).err().unwrap().kind(), Kind::Conflict);
+    identity::write(folder.path(), &Identity { bootstrapped: false, ..identity }).unwrap();
+    let mut data = DataDir::open(folder.path(), Role::Worker).unwrap();
+    assert!(!data.is_bootstrapped());
+    assert_eq!(data.open_stores(CACHE).err().unwrap().code(), ErrorCode::Conflict);
     drop(data);
     let mut data = found(folder.path());
     let stores = data.open_stores(CACHE).unwrap();
     assert_eq!((stores.log.truncated(), stores.log.last_index()), ((0, 0), 0));
     drop(stores);
     let again = data.bootstrap(ConfState::default(), &Batch::default(), CACHE);
-    assert_eq!(again.unwrap_err().kind(), Kind::Conflict);
+    assert_eq!(again.unwrap_err().code(), ErrorCode::Conflict);
 }
 
 #[test]
 fn a_folder_that_is_not_ours_is_refused_and_left_alone() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("cat.jpg"), "meow").unwrap();
-    let error = Folder::open(folder.path(), Role::Worker).err().unwrap();
-    assert_eq!(error.kind(), Kind::Foreign);
+    let error = DataDir::open(folder.path(), Role::Worker).err().unwrap();
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("choose another --data"), "{error}");
     assert_eq!(all_files(folder.path()).len(), 1);
     let file = folder.path().join("cat.jpg");
-    assert_eq!(Folder::open(&file, Role::Worker).err().unwrap().kind(), Kind::System);
+    assert_eq!(DataDir::open(&file, Role::Worker).err().unwrap().code(), ErrorCode::Io);
 }
 
 #[test]
 fn a_folder_of_the_other_role_or_in_use_is_refused() {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("a/b");
-    let mut data = Folder::open(&path, Role::Master).unwrap();
-    data.save(Identity { index: Some(3), ..data.identity().clone() }).unwrap();
-    let error = Folder::open(&path, Role::Master).err().unwrap();
-    assert_eq!(error.kind(), Kind::Foreign);
+    let mut data = DataDir::open(&path, Role::Master).unwrap();
+    data.save_identity(Identity { index: Some(3), ..data.identity().clone() }).unwrap();
+    let error = DataDir::open(&path, Role::Master).err().unwrap();
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     let holder = format!("is in use by process {}", std::process::id());
     assert!(error.to_string().contains(&holder), "{error}");
-    assert!(super::folder::free(data.path()).unwrap().bytes > 0);
+    assert!(super::data_dir::available_space(data.path()).unwrap().bytes > 0);
     let uuid = data.identity().uuid.clone();
     drop(data);
-    let error = Folder::open(&path, Role::Worker).err().unwrap();
-    assert_eq!(error.kind(), Kind::Foreign);
+    let error = DataDir::open(&path, Role::Worker).err().unwrap();
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("belongs to a master"), "{error}");
-    assert_eq!(Folder::open(&path, Role::Master).unwrap().identity().uuid, uuid);
+    assert_eq!(DataDir::open(&path, Role::Master).unwrap().identity().uuid, uuid);
     use std::os::unix::fs::PermissionsExt;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
 }
@@ -259,8 +259,8 @@ fn an_interrupted_first_start_is_a_fresh_start_but_a_lost_identity_is_damage() {
     drop(found(folder.path()));
     fs::remove_file(folder.path().join("identity.json")).unwrap();
     for _ in 0..2 {
-        let error = Folder::open(folder.path(), Role::Worker).err().unwrap();
-        assert_eq!(error.kind(), Kind::Damaged);
+        let error = DataDir::open(folder.path(), Role::Worker).err().unwrap();
+        assert_eq!(error.code(), ErrorCode::Corrupt);
         assert!(error.detail().contains("identity.json"), "{error}");
         let _ = fs::remove_file(folder.path().join("LOCK"));
     }
@@ -278,7 +278,7 @@ fn missing_stores_are_damage() {
             fs::remove_file(&path).unwrap()
         }
         let error = verify(folder.path()).unwrap_err();
-        assert_eq!(error.kind(), Kind::Damaged, "{name}");
+        assert_eq!(error.code(), ErrorCode::Corrupt, "{name}");
         assert!(error.detail().contains(path.to_str().unwrap()), "{name}: {error}");
     }
 }
@@ -288,13 +288,13 @@ fn a_folder_that_cannot_be_made_names_itself_and_the_cause() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();
-    let error = Folder::open(&file.join("data"), Role::Worker).err().unwrap();
-    assert_eq!(error.kind(), Kind::System);
+    let error = DataDir::open(&file.join("data"), Role::Worker).err().unwrap();
+    assert_eq!(error.code(), ErrorCode::Io);
     assert!(error.to_string().contains("file/data"), "{error}");
     assert!(error.to_string().contains("Not a directory"), "{error}");
     use std::os::unix::ffi::OsStrExt;
     let strange = folder.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
-    assert_eq!(Folder::open(&strange, Role::Worker).err().unwrap().kind(), Kind::System);
+    assert_eq!(DataDir::open(&strange, Role::Worker).err().unwrap().code(), ErrorCode::Io);
 }
 
 /// What a flip, a cut or a lost file may lead to: the right values, or an error that names a file in the folder.
@@ -302,7 +302,10 @@ fn check_damage(path: &Path, what: &str) -> bool {
     match catch_unwind(AssertUnwindSafe(|| verify(path))) {
         Ok(Ok(())) => true,
         Ok(Err(error)) => {
-            assert!(matches!(error.kind(), Kind::Damaged | Kind::Foreign), "{what}: {error}");
+            assert!(
+                matches!(error.code(), ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir),
+                "{what}: {error}"
+            );
             assert!(error.detail().contains(path.to_str().unwrap()), "{what} names no file: {error}");
             false
         }
@@ -323,7 +326,7 @@ fn damage_anywhere_in_a_closed_folder_is_harmless_or_named() {
     data.close_stores(stores).unwrap();
     drop(data);
     let files = all_files(&good);
-    let mut random = Random::new(7);
+    let mut random = SeededRng::new(7);
     let mut harmless = Vec::new();
     for round in 0..240 {
         let file = &files[round % files.len()];
@@ -333,7 +336,7 @@ fn damage_anywhere_in_a_closed_folder_is_harmless_or_named() {
             continue;
         }
         let _ = fs::remove_dir_all(&bad);
-        copy(&good, &bad);
+        copy_dir(&good, &bad);
         let position = random.up_to(bytes.len() - 1);
         let what = if round / files.len() % 4 == 3 {
             bytes.truncate(position);
@@ -370,10 +373,10 @@ fn damage_anywhere_in_a_killed_folder_is_harmless_or_named() {
     let (data, stores) = filled(&folder.path().join("live"));
     // What is in no table, only the log has: there rot passes for a torn end.
     stores.state.live().flush().unwrap();
-    copy(&folder.path().join("live"), &good);
+    copy_dir(&folder.path().join("live"), &good);
     drop((stores, data));
     let files = all_files(&good);
-    let mut random = Random::new(11);
+    let mut random = SeededRng::new(11);
     for round in 0..200 {
         let file = &files[round % files.len()];
         let name = file.strip_prefix(&good).unwrap();
@@ -384,7 +387,7 @@ fn damage_anywhere_in_a_killed_folder_is_harmless_or_named() {
             continue;
         }
         let _ = fs::remove_dir_all(&bad);
-        copy(&good, &bad);
+        copy_dir(&good, &bad);
         let position = random.up_to(end);
         bytes[position] ^= 1 << random.up_to(7);
         fs::write(bad.join(name), &bytes).unwrap();
@@ -400,7 +403,7 @@ fn every_byte_of_the_small_files_counts() {
     data.close_stores(stores).unwrap();
     drop(data);
     for name in ["identity.json", "state/000001/CURRENT"] {
-        copy(&good, &bad);
+        copy_dir(&good, &bad);
         let bytes = fs::read(good.join(name)).unwrap();
         for position in 0..bytes.len() {
             let mut flipped = bytes.clone();
@@ -410,6 +413,6 @@ fn every_byte_of_the_small_files_counts() {
         }
         fs::write(bad.join(name), &bytes).unwrap();
     }
-    files::sync_folder(&bad).unwrap();
+    fs_util::sync_dir(&bad).unwrap();
     verify(&bad).unwrap();
 }

@@ -1,7 +1,7 @@
 //! The files of a folder, as the log uses them: the file system in production, in the simulation a disk that loses, tears and
 //! reorders what was not synced, and fails.
 
-use super::files;
+use super::fs_util;
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -31,11 +31,11 @@ pub trait Disk: Send + Sync {
 /// An open file.
 pub trait DiskFile: Send + Sync {
     /// Its length in bytes.
-    fn length(&self) -> io::Result<u64>;
+    fn size(&self) -> io::Result<u64>;
     /// Reads up to `bytes.len()` bytes from `offset` on; fewer only at the end of the file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Appends `length` bytes from `offset` on to `bytes`; fewer only at the end of the file.
-    fn append_to(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
+    fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
         let begin = bytes.len();
         bytes.resize(begin + length, 0);
         let read = self.read_at(&mut bytes[begin..], offset)?;
@@ -94,7 +94,7 @@ impl Disk for SystemDisk {
 }
 
 impl DiskFile for fs::File {
-    fn length(&self) -> io::Result<u64> {
+    fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
 
@@ -112,7 +112,7 @@ impl DiskFile for fs::File {
     }
 
     // To fill a large value with zeros first takes a third of the time of reading it.
-    fn append_to(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
+    fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
         let (begin, end) = (bytes.len(), bytes.len() + length);
         bytes.reserve_exact(length);
         while bytes.len() < end {
@@ -143,6 +143,6 @@ impl DiskFile for fs::File {
 }
 
 /// The error of a disk that could not `what` (a verb) this file.
-pub(super) fn failed(disk: &dyn Disk, what: &str, name: &str, cause: io::Error) -> crate::error::Error {
-    files::system(what, &disk.path(name), cause)
+pub(super) fn disk_error(disk: &dyn Disk, what: &str, name: &str, cause: io::Error) -> crate::error::Error {
+    fs_util::io_error(what, &disk.path(name), cause)
 }

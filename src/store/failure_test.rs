@@ -5,13 +5,13 @@
 //! refuses to be read.
 
 use super::disk::SystemDisk;
-use super::generation::{LevelBuilding, LevelGenerations};
+use super::generation::{LevelDbBuilder, LevelDbGenerations};
 use super::keys;
-use super::leveldb::{LevelContext, LevelState};
-use super::log::{LogWrite, RaftLog, SEGMENT, SegmentLog};
-use super::state::{Batch, Building, Generations, State};
-use super::suite_test::{create, entries, install, open, shared};
-use crate::error::Kind;
+use super::leveldb::{LevelDbContext, LevelDbState};
+use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
+use super::state::{Batch, GenerationBuilder, Generations, State};
+use super::suite_test::{create, entries, install, leveldb_context, open};
+use crate::error::ErrorCode;
 use raft::eraftpb::ConfState;
 use std::fs::{self, OpenOptions};
 use std::ops::ControlFlow;
@@ -56,17 +56,17 @@ fn a_log_on_a_full_or_failing_disk_latches_and_is_dropped_quietly() {
     for device in ["/dev/full", "/dev/null"] {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(SystemDisk::new(folder.path()));
-        let mut log = SegmentLog::create(disk, 7, SEGMENT, ConfState::default()).unwrap();
+        let mut log = SegmentLog::create(disk, 7, SEGMENT_SIZE, ConfState::default()).unwrap();
         append(&mut log, 1..4).unwrap();
         replace(folder.path(), "00000001.log", device);
         let error = append(&mut log, 4..5).unwrap_err();
-        assert_eq!(error.kind(), Kind::Failed);
+        assert_eq!(error.code(), ErrorCode::StorageFailure);
         assert!(error.detail().contains(folder.path().to_str().unwrap()), "{error}");
         let again = append(&mut log, 4..5).unwrap_err();
         assert!(again.to_string().contains("failed earlier"), "{again}");
-        assert_eq!((log.last_index(), log.syncs()), (3, 1), "what was not written is not there");
+        assert_eq!((log.last_index(), log.sync_count()), (3, 1), "what was not written is not there");
         assert_eq!(log.entries(1, 9, u64::MAX).unwrap(), entries(1..4, 1));
-        assert!(log.cut(2).is_err() && log.reset(9, 9, (ConfState::default(), 9), 2).is_err());
+        assert!(log.compact_to(2).is_err() && log.reset(9, 9, (ConfState::default(), 9), 2).is_err());
         assert_eq!(log.truncated(), (0, 0));
         drop(log);
     }
@@ -76,11 +76,11 @@ fn a_log_on_a_full_or_failing_disk_latches_and_is_dropped_quietly() {
 fn a_state_on_a_full_disk_latches_and_is_still_read() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("db");
-    let state = LevelState::open(&path, true, &shared()).unwrap();
+    let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
     state.write(&rows("a", "1")).unwrap();
     replace(&path, ".log", "/dev/full");
     let error = state.write(&rows("b", "2")).unwrap_err();
-    assert_eq!(error.kind(), Kind::Failed);
+    assert_eq!(error.code(), ErrorCode::StorageFailure);
     assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
     assert_eq!(state.failure().unwrap().detail(), error.detail());
     assert!(state.write(&rows("c", "3")).unwrap_err().to_string().contains("failed earlier"));
@@ -89,8 +89,9 @@ fn a_state_on_a_full_disk_latches_and_is_still_read() {
 }
 
 /// A state whose rows `00` to `99` are in tables, the row `00` having been read from there.
-fn in_tables(path: &Path) -> Arc<LevelState> {
-    let state = LevelState::open(path, true, &LevelContext { cache: 0, ..shared() }).unwrap();
+fn in_tables(path: &Path) -> Arc<LevelDbState> {
+    let state =
+        LevelDbState::open(path, true, &LevelDbContext { cache_size: 0, ..leveldb_context() }).unwrap();
     let mut batch = Batch::default();
     for number in 0..100 {
         batch.put(format!("{number:02}").into(), vec![7; 1000]);
@@ -108,11 +109,11 @@ fn a_sector_that_cannot_be_read_is_an_error_and_not_the_end_of_the_process() {
     let state = in_tables(&path);
     replace(&path, ".ldb", "/proc/self/mem");
     let error = state.get(b"99").unwrap_err();
-    assert_eq!(error.kind(), Kind::Damaged, "others may have what cannot be read here");
+    assert_eq!(error.code(), ErrorCode::Corrupt, "others may have what cannot be read here");
     assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
     assert!(error.detail().contains("Input/output error"), "{error}");
     let scanned = state.scan(b"00", b"99", &mut |_, _| ControlFlow::Continue(()));
-    assert_eq!(scanned.unwrap_err().kind(), Kind::Damaged);
+    assert_eq!(scanned.unwrap_err().code(), ErrorCode::Corrupt);
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn a_sector_that_a_compaction_cannot_read_is_damage_to_who_writes() {
     let flushed = state.flush();
     state.compact(b"00", b"99");
     let written = flushed.and_then(|()| state.write(&rows("51", "3")));
-    assert_eq!(written.unwrap_err().kind(), Kind::Damaged, "others may have what cannot be read here");
+    assert_eq!(written.unwrap_err().code(), ErrorCode::Corrupt, "others may have what cannot be read here");
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn a_table_that_is_cut_under_an_open_state_is_damage_and_not_the_end_of_the_proc
         }
     }
     let error = state.get(b"99").unwrap_err();
-    assert_eq!(error.kind(), Kind::Damaged);
+    assert_eq!(error.code(), ErrorCode::Corrupt);
     assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
     assert!(state.write(&rows("a", "1")).is_err(), "a damaged state is not written");
 }
@@ -154,10 +155,10 @@ fn a_table_that_is_cut_under_an_open_state_is_damage_and_not_the_end_of_the_proc
 fn a_flush_whose_manifest_is_not_synced_does_not_succeed() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("db");
-    let state = LevelState::open(&path, true, &shared()).unwrap();
+    let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
     state.write(&rows("a", "1")).unwrap();
     replace(&path, "MANIFEST", "/dev/null");
-    assert_eq!(state.flush().unwrap_err().kind(), Kind::Failed);
+    assert_eq!(state.flush().unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(state.failure().is_some());
 }
 
@@ -176,7 +177,7 @@ fn a_replace_that_fails_leaves_the_old_generation_to_the_next_start() {
 }
 
 /// A finished generation that has applied entry 7 of term 2.
-fn built(generations: &mut LevelGenerations) -> LevelBuilding {
+fn built(generations: &mut LevelDbGenerations) -> LevelDbBuilder {
     let mut built = generations.begin().unwrap();
     let mut counters = Batch::default();
     counters.put(keys::COUNTERS_ROW.to_vec(), [7u64.to_le_bytes(), 2u64.to_le_bytes()].concat());
@@ -210,7 +211,7 @@ fn a_generation_that_cannot_be_filled_does_not_harm_the_live_one() {
     let (mut log, mut generations) = create(folder.path(), &rows("a", "1"));
     let mut building = generations.begin().unwrap();
     replace(&folder.path().join("state/000002"), ".log", "/dev/full");
-    assert_eq!(building.write(&rows("b", "2")).unwrap_err().kind(), Kind::Failed);
+    assert_eq!(building.write(&rows("b", "2")).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(building.finish().is_err());
     drop(building);
     generations.live().write(&rows("c", "3")).unwrap();
@@ -225,8 +226,8 @@ fn a_generation_that_cannot_be_filled_does_not_harm_the_live_one() {
 #[test]
 fn a_missing_database_is_never_made_anew() {
     let folder = tempfile::tempdir().unwrap();
-    let open = |new| LevelState::open(folder.path(), new, &shared());
-    assert_eq!(open(false).err().unwrap().kind(), Kind::Damaged);
+    let open = |new| LevelDbState::open(folder.path(), new, &leveldb_context());
+    assert_eq!(open(false).err().unwrap().code(), ErrorCode::Corrupt);
     drop(open(true).unwrap());
     drop(open(false).unwrap());
     assert!(open(true).is_err(), "one is there already");

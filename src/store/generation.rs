@@ -4,11 +4,11 @@
 //! it, and for a snapshot resets the log to where it stands: a crash before that frame leaves the old log and the old state, one
 //! behind it the new ones. Folders that the log does not name are half-made or given up, and go.
 
-use super::files;
-use super::leveldb::{LevelContext, LevelState};
-use super::state::{Batch, Building, Generations, State};
-use super::values::ValueWriter;
-use crate::error::{Error, Kind, Result};
+use super::fs_util;
+use super::leveldb::{LevelDbContext, LevelDbState};
+use super::state::{Batch, GenerationBuilder, Generations, State};
+use super::value_log::ValueLogWriter;
+use crate::error::{Error, ErrorCode, Result};
 use crate::system::spawn;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,29 +19,29 @@ use std::time::{Duration, Instant};
 const LOOK: Duration = Duration::from_millis(20);
 
 /// The generations of one folder, on LevelDB.
-pub struct LevelGenerations {
+pub struct LevelDbGenerations {
     folder: PathBuf,
-    live: Arc<LevelState>,
+    live: Arc<LevelDbState>,
     /// The number of the next one.
     next: u32,
-    shared: LevelContext,
+    shared: LevelDbContext,
 }
 
 /// A generation that is being filled.
-pub struct LevelBuilding {
-    state: Arc<LevelState>,
+pub struct LevelDbBuilder {
+    state: Arc<LevelDbState>,
     number: u32,
-    values: ValueWriter,
+    values: ValueLogWriter,
     kept: bool,
 }
 
-impl Building for LevelBuilding {
+impl GenerationBuilder for LevelDbBuilder {
     fn write(&mut self, batch: &Batch) -> Result<()> {
         let mut placed = Batch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
-            placed.put(row.clone(), self.values.place(row, value)?.into_owned());
+            placed.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
-        self.state.fill(&placed)
+        self.state.write_uncached(&placed)
     }
 
     fn finish(&mut self) -> Result<()> {
@@ -49,14 +49,14 @@ impl Building for LevelBuilding {
         make_durable(&self.state)
     }
 
-    fn keep(&mut self) -> u32 {
-        self.values.install();
+    fn persist(&mut self) -> u32 {
+        self.values.commit_for_install();
         self.kept = true;
         self.number
     }
 }
 
-impl Drop for LevelBuilding {
+impl Drop for LevelDbBuilder {
     fn drop(&mut self) {
         if !self.kept {
             give_up(self.state.clone());
@@ -64,24 +64,24 @@ impl Drop for LevelBuilding {
     }
 }
 
-impl LevelGenerations {
+impl LevelDbGenerations {
     /// Makes `folder` with a first generation, number 1, that holds `rows`. Nothing may be there yet.
     ///
     /// Errors: [`Kind::System`] and as for [`State`].
-    pub fn create(folder: &Path, rows: &Batch, shared: LevelContext) -> Result<LevelGenerations> {
-        fs::create_dir(folder).map_err(|cause| files::system("create", folder, cause))?;
-        let live = LevelState::open(&path_of(folder, 1), true, &shared)?;
+    pub fn create(folder: &Path, rows: &Batch, shared: LevelDbContext) -> Result<LevelDbGenerations> {
+        fs::create_dir(folder).map_err(|cause| fs_util::io_error("create", folder, cause))?;
+        let live = LevelDbState::open(&generation_path(folder, 1), true, &shared)?;
         live.write(rows)?;
         make_durable(&live)?;
-        Ok(LevelGenerations { folder: folder.to_owned(), live, next: 2, shared })
+        Ok(LevelDbGenerations { folder: folder.to_owned(), live, next: 2, shared })
     }
 
     /// Opens the generation `live` of `folder` and removes the others.
     ///
     /// Errors: [`Kind::Damaged`], [`Kind::System`].
-    pub fn open(folder: &Path, live: u32, shared: LevelContext) -> Result<LevelGenerations> {
-        let state = LevelState::open(&path_of(folder, live), false, &shared)?;
-        let unreadable = |cause| files::system("read", folder, cause);
+    pub fn open(folder: &Path, live: u32, shared: LevelDbContext) -> Result<LevelDbGenerations> {
+        let state = LevelDbState::open(&generation_path(folder, live), false, &shared)?;
+        let unreadable = |cause| fs_util::io_error("read", folder, cause);
         let mut next = live + 1;
         for entry in fs::read_dir(folder).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
@@ -91,21 +91,21 @@ impl LevelGenerations {
                 remove(&entry.path());
             }
         }
-        Ok(LevelGenerations { folder: folder.to_owned(), live: state, next, shared })
+        Ok(LevelDbGenerations { folder: folder.to_owned(), live: state, next, shared })
     }
 
     /// Closes LevelDB: returns once no reader or view holds a generation any more and removals are done.
     ///
     /// Errors: [`Kind::Failed`] if a reader does not let go within `patience`.
     pub fn close(self, patience: Duration) -> Result<()> {
-        let LevelGenerations { folder, live, shared, .. } = self;
+        let LevelDbGenerations { folder, live, shared, .. } = self;
         drop(live);
         let began = Instant::now();
         // Each generation that is open has a share of the lock.
         while Arc::strong_count(&shared.lock) > 1 {
             if began.elapsed() > patience {
                 let detail = format!("{} is still being read after {patience:?}", folder.display());
-                return Err(Error::new(Kind::Failed, detail)
+                return Err(Error::new(ErrorCode::StorageFailure, detail)
                     .hint("stop this process before the folder is used elsewhere"));
             }
             std::thread::sleep(LOOK.min(patience));
@@ -114,45 +114,45 @@ impl LevelGenerations {
     }
 }
 
-impl Generations for LevelGenerations {
-    type Building = LevelBuilding;
+impl Generations for LevelDbGenerations {
+    type Builder = LevelDbBuilder;
 
     fn live(&self) -> Arc<dyn State> {
         self.live.clone()
     }
 
-    fn begin(&mut self) -> Result<LevelBuilding> {
+    fn begin(&mut self) -> Result<LevelDbBuilder> {
         let number = self.next;
         self.next += 1;
-        let state = LevelState::open(&path_of(&self.folder, number), true, &self.shared)?;
-        let values = self.shared.values.writer();
-        Ok(LevelBuilding { state, number, values, kept: false })
+        let state = LevelDbState::open(&generation_path(&self.folder, number), true, &self.shared)?;
+        let values = self.shared.value_log.writer();
+        Ok(LevelDbBuilder { state, number, values, kept: false })
     }
 
-    fn switch(&mut self, built: LevelBuilding) -> Arc<dyn State> {
+    fn activate(&mut self, built: LevelDbBuilder) -> Arc<dyn State> {
         give_up(std::mem::replace(&mut self.live, built.state.clone()));
         self.live()
     }
 }
 
 /// Where the generation with this number is.
-pub(super) fn path_of(folder: &Path, number: u32) -> PathBuf {
+pub(super) fn generation_path(folder: &Path, number: u32) -> PathBuf {
     folder.join(format!("{number:06}"))
 }
 
 /// Returns once all rows, and the name of the folder, survive a power loss.
-fn make_durable(state: &LevelState) -> Result<()> {
+fn make_durable(state: &LevelDbState) -> Result<()> {
     state.flush()?;
-    files::sync_folder(state.folder())?;
-    state.folder().parent().map_or(Ok(()), files::sync_folder)
+    fs_util::sync_dir(state.dir())?;
+    state.dir().parent().map_or(Ok(()), fs_util::sync_dir)
 }
 
 /// Closes a generation once nobody reads it any more, and removes it. What it has in memory goes now: a copy of it that is on its way
 /// may hold it for long. Closing waits for a compaction and removing takes time: neither belongs on a reader's thread.
-fn give_up(mut state: Arc<LevelState>) {
+fn give_up(mut state: Arc<LevelDbState>) {
     spawn("remove-generation", move || {
         state.clear_cache();
-        let (folder, _lock) = (state.folder().to_owned(), state.lock());
+        let (folder, _lock) = (state.dir().to_owned(), state.dir_lock());
         while let Err(held) = Arc::try_unwrap(state).map(drop) {
             state = held;
             std::thread::sleep(LOOK);

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 fn identity() -> Identity {
     Identity {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         role: Role::Worker,
         uuid: "00112233445566778899aabbccddeeff".into(),
         log_secret: 9,
@@ -13,13 +13,13 @@ fn identity() -> Identity {
         index: Some(0),
         group: Some(0),
         incarnation: 7,
-        promoting: None,
-        adopts: None,
-        stores: true,
-        starts: 3,
-        pending: None,
-        boot: "b1".into(),
-        booted: 5,
+        pending_promotion: None,
+        promoted_incarnation: None,
+        bootstrapped: true,
+        start_count: 3,
+        pending_run: None,
+        boot_id: "b1".into(),
+        boot_time_ms: 5,
     }
 }
 
@@ -47,7 +47,7 @@ crc32 dbc36a0e
 fn golden_identity() {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path(), &identity()).unwrap();
-    assert_eq!(std::fs::read_to_string(folder.path().join(NAME)).unwrap(), GOLDEN);
+    assert_eq!(std::fs::read_to_string(folder.path().join(FILE_NAME)).unwrap(), GOLDEN);
     assert_eq!(read(folder.path()).unwrap(), Some(identity()));
 }
 
@@ -55,7 +55,7 @@ fn golden_identity() {
 fn every_flip_and_every_cut_is_damage_that_names_the_file() {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path(), &identity()).unwrap();
-    let path = folder.path().join(NAME);
+    let path = folder.path().join(FILE_NAME);
     let bytes = std::fs::read(&path).unwrap();
     for position in 0..bytes.len() {
         let mut flipped = bytes.clone();
@@ -63,7 +63,7 @@ fn every_flip_and_every_cut_is_damage_that_names_the_file() {
         for broken in [&flipped[..], &bytes[..position]] {
             std::fs::write(&path, broken).unwrap();
             let error = read(folder.path()).unwrap_err();
-            assert_eq!(error.kind(), Kind::Damaged);
+            assert_eq!(error.code(), ErrorCode::Corrupt);
             assert!(error.detail().contains(path.to_str().unwrap()));
         }
     }
@@ -72,24 +72,24 @@ fn every_flip_and_every_cut_is_damage_that_names_the_file() {
 #[test]
 fn a_newer_format_is_foreign_even_if_its_fields_differ() {
     let folder = tempfile::tempdir().unwrap();
-    files::write_sealed(folder.path(), NAME, "{\"format\": 4, \"who\": []}\n").unwrap();
+    fs_util::write_checksummed(folder.path(), FILE_NAME, "{\"format\": 4, \"who\": []}\n").unwrap();
     let error = read(folder.path()).unwrap_err();
-    assert_eq!(error.kind(), Kind::Foreign);
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("use a newer catstore"), "{error}");
 }
 
 #[test]
 fn an_older_format_is_rejected_with_advice() {
     let directory = tempfile::tempdir().unwrap();
-    files::write_sealed(directory.path(), NAME, "{\"format\": 1}\n").unwrap();
+    fs_util::write_checksummed(directory.path(), FILE_NAME, "{\"format\": 1}\n").unwrap();
     let error = read(directory.path()).unwrap_err();
-    assert_eq!(error.kind(), Kind::Foreign);
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("catstore backup"), "{error}");
 }
 
 #[test]
 fn fresh_identities_differ() {
-    let (one, two) = (Identity::fresh(Role::Master).unwrap(), Identity::fresh(Role::Master).unwrap());
+    let (one, two) = (Identity::generate(Role::Master).unwrap(), Identity::generate(Role::Master).unwrap());
     assert_ne!(one.uuid, two.uuid);
     assert_eq!(one.uuid.len(), 32);
 }
@@ -98,7 +98,7 @@ proptest! {
     #[test]
     fn sealed_nonsense_never_panics(content: String) {
         let folder = tempfile::tempdir().unwrap();
-        files::write_sealed(folder.path(), NAME, &content).unwrap();
+        fs_util::write_checksummed(folder.path(), FILE_NAME, &content).unwrap();
         prop_assert!(read(folder.path()).is_err());
     }
 }

@@ -1,10 +1,10 @@
 //! Closed folders, crashed ones, and ones with a flipped byte: each is left as it is.
 
 use super::*;
-use crate::store::folder::{Folder, Stores};
+use crate::store::data_dir::{DataDir, Stores};
 use crate::store::identity::Role;
 use crate::store::log::{LogWrite, RaftLog as _};
-use crate::store::record::Parts;
+use crate::store::record::ChunkLayout;
 use crate::store::record::{Meta, checksum, encode};
 use crate::store::state::{Batch, Generations as _};
 use raft::eraftpb::{ConfState, Entry, HardState};
@@ -19,12 +19,12 @@ fn row(value: &[u8]) -> Vec<u8> {
 
 /// The row of part `number` of the large value.
 fn part(number: u32) -> Vec<u8> {
-    keys::part(slot(b"large"), 7, number)
+    keys::chunk(slot(b"large"), 7, number)
 }
 
 /// A folder with 100 small values and one of two parts, of which `parts` are there; it is open.
-fn filled(path: &Path, parts: u32) -> (Folder, Stores) {
-    let mut folder = Folder::open(path, Role::Worker).unwrap();
+fn filled(path: &Path, parts: u32) -> (DataDir, Stores) {
+    let mut folder = DataDir::open(path, Role::Worker).unwrap();
     let counters = |index: u64| [index.to_le_bytes(), u64::from(index > 0).to_le_bytes()].concat();
     let mut rows = Batch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), counters(0));
@@ -32,7 +32,8 @@ fn filled(path: &Path, parts: u32) -> (Folder, Stores) {
     let mut stores = folder.open_stores(CACHE).unwrap();
     let mut batch = Batch::default();
     batch.put(keys::COUNTERS_ROW.to_vec(), counters(1));
-    let large = Meta { size: 500, parts: Some(Parts { upload: 7, length: 300 }), ..Meta::default() };
+    let large =
+        Meta { size: 500, chunks: Some(ChunkLayout { upload: 7, chunk_size: 300 }), ..Meta::default() };
     batch.put(keys::record(b"large"), encode(&large, &[]));
     for number in 0..parts {
         batch.put(part(number), row(&[7; 250]));
@@ -70,7 +71,7 @@ fn picture(path: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
 }
 
 /// Inspects the folder, which stays as it is.
-fn look(path: &Path) -> Result<Inspection> {
+fn look(path: &Path) -> Result<InspectionReport> {
     let before = picture(path);
     let mut last = (0, 0);
     let inspection = inspect(path, &mut |done, total| {
@@ -96,14 +97,14 @@ fn a_closed_folder_is_read_and_left_as_it_is() {
     let folder = tempfile::tempdir().unwrap();
     closed(folder.path(), 2);
     let inspection = look(folder.path()).unwrap();
-    assert!(inspection.is_whole(), "{inspection:?}");
-    assert_eq!(inspection.remark, None);
-    let findings = inspection.findings.unwrap();
+    assert!(inspection.is_intact(), "{inspection:?}");
+    assert_eq!(inspection.note, None);
+    let findings = inspection.values.unwrap();
     assert_eq!(findings.keys, 101);
     assert!(findings.bytes > 30_500, "parts too: {findings:?}");
     // A copy without its lock file too.
-    fs::remove_file(folder.path().join(files::LOCK)).unwrap();
-    assert!(look(folder.path()).unwrap().is_whole());
+    fs::remove_file(folder.path().join(fs_util::LOCK_FILE)).unwrap();
+    assert!(look(folder.path()).unwrap().is_intact());
 }
 
 #[test]
@@ -111,7 +112,11 @@ fn a_folder_that_was_killed_is_read_and_left_as_it_is() {
     let (folder, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let path = folder.path().join("data");
     let (held, stores) = filled(&path, 2);
-    assert_eq!(inspect(&path, &mut |_, _| ()).unwrap_err().kind(), Kind::Foreign, "it is in use");
+    assert_eq!(
+        inspect(&path, &mut |_, _| ()).unwrap_err().code(),
+        ErrorCode::IncompatibleDataDir,
+        "it is in use"
+    );
     stores.state.live().flush().unwrap();
     let killed = copy.path().join("data");
     for (file, (bytes, _)) in picture(&path) {
@@ -121,8 +126,8 @@ fn a_folder_that_was_killed_is_read_and_left_as_it_is() {
     }
     drop((held, stores));
     let inspection = look(&killed).unwrap();
-    assert!(inspection.is_whole(), "{inspection:?}");
-    let findings = inspection.findings.as_ref().unwrap();
+    assert!(inspection.is_intact(), "{inspection:?}");
+    let findings = inspection.values.as_ref().unwrap();
     assert_eq!(findings.keys, 101, "from the tables");
 }
 
@@ -131,9 +136,9 @@ fn a_part_that_is_missing_hurts_its_key() {
     let folder = tempfile::tempdir().unwrap();
     closed(folder.path(), 1);
     let inspection = look(folder.path()).unwrap();
-    assert!(!inspection.is_whole() && inspection.damage.is_none());
-    let findings = inspection.findings.unwrap();
-    assert_eq!((findings.hurt, &findings.hurt_keys[0].0[..]), (1, &b"large"[..]));
+    assert!(!inspection.is_intact() && inspection.corruption.is_none());
+    let findings = inspection.values.unwrap();
+    assert_eq!((findings.unrecoverable, &findings.unrecoverable_keys[0].0[..]), (1, &b"large"[..]));
 }
 
 #[test]
@@ -144,18 +149,18 @@ fn every_kind_of_file_is_looked_at() {
         let file = file_below(folder.path(), extension).canonicalize().unwrap();
         flip(&file, at);
         let inspection = look(folder.path()).unwrap();
-        let damage = inspection.damage.unwrap();
+        let damage = inspection.corruption.unwrap();
         // LevelDB does not say which of its files it is.
         let named = if extension == "ldb" { file.parent().unwrap() } else { &file };
         assert!(damage.contains(named.to_str().unwrap()), "{extension}: {damage}");
-        assert!(inspection.findings.is_none());
+        assert!(inspection.values.is_none());
     }
     let folder = tempfile::tempdir().unwrap();
     closed(folder.path(), 2);
-    flip(&folder.path().join(identity::NAME), 30);
-    assert_eq!(look(folder.path()).unwrap_err().kind(), Kind::Damaged);
+    flip(&folder.path().join(identity::FILE_NAME), 30);
+    assert_eq!(look(folder.path()).unwrap_err().code(), ErrorCode::Corrupt);
     let empty = tempfile::tempdir().unwrap();
-    assert_eq!(look(empty.path()).unwrap_err().kind(), Kind::Foreign);
+    assert_eq!(look(empty.path()).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
 }
 
 #[test]
@@ -171,6 +176,6 @@ fn a_rotten_record_hurts_its_key() {
     stores.state.live().write(&batch).unwrap();
     held.close_stores(stores).unwrap();
     drop(held);
-    let hurt = look(folder.path()).unwrap().findings.unwrap().hurt_keys;
+    let hurt = look(folder.path()).unwrap().values.unwrap().unrecoverable_keys;
     assert_eq!(hurt.iter().map(|key| &key.0[..]).collect::<Vec<_>>(), [&b"key 7"[..], b"large"]);
 }

@@ -1,15 +1,15 @@
 //! A snapshot install that a crash interrupts at every step: the old state with the old log, or the new state with a
 //! log that the start resets. Never a refusal, never a loss of term or vote.
 
-use super::damage_test::copy;
-use super::doubles::{Disk, MemoryGenerations, Random};
-use super::folder::{Folder, Stores};
+use super::damage_test::copy_dir;
+use super::data_dir::{DataDir, Stores};
+use super::doubles::{MemoryGenerations, SeededRng, SimDisk};
 use super::identity::Role;
 use super::keys;
 use super::log::{LogWrite, RaftLog, SegmentLog};
-use super::state::{Batch, Building, Generations, State};
+use super::state::{Batch, GenerationBuilder, Generations, State};
 use super::suite_test::{append, entries};
-use crate::error::{Kind, Result};
+use crate::error::{ErrorCode, Result};
 use raft::eraftpb::{ConfState, HardState};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -36,8 +36,8 @@ fn hard_state() -> HardState {
 }
 
 /// A member that joined with an empty folder and then followed for a while.
-fn follower(path: &Path) -> (Folder, Stores) {
-    let mut folder = Folder::open(path, Role::Worker).unwrap();
+fn follower(path: &Path) -> (DataDir, Stores) {
+    let mut folder = DataDir::open(path, Role::Worker).unwrap();
     folder.bootstrap(ConfState::default(), &counters(0, 0), CACHE).unwrap();
     let mut stores = folder.open_stores(CACHE).unwrap();
     assert_eq!(stores.log.membership(), (ConfState::default(), 0));
@@ -50,7 +50,7 @@ fn follower(path: &Path) -> (Folder, Stores) {
 }
 
 /// Writes the rows of the snapshot.
-fn fill(building: &mut impl Building) {
+fn fill(building: &mut impl GenerationBuilder) {
     building.write(&counters(20, 2)).unwrap();
     for number in 0..50u8 {
         let mut batch = Batch::default();
@@ -64,18 +64,18 @@ fn install_snapshot(stores: &mut Stores) {
     let mut built = stores.state.begin().unwrap();
     fill(&mut built);
     built.finish().unwrap();
-    stores.log.reset(20, 2, membership(), built.keep()).unwrap();
-    stores.state.switch(built);
+    stores.log.reset(20, 2, membership(), built.persist()).unwrap();
+    stores.state.activate(built);
 }
 
 /// Opens a folder and checks that it is as before the install, or as after it, and ready to go on.
 fn check(path: &Path, new: bool) {
     for _ in 0..2 {
-        let mut folder = Folder::open(path, Role::Worker).unwrap();
+        let mut folder = DataDir::open(path, Role::Worker).unwrap();
         let mut stores = folder.open_stores(CACHE).unwrap();
         let log = &stores.log;
         let state = stores.state.live();
-        let applied = keys::applied_of(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap();
+        let applied = keys::decode_applied(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap();
         let (from, to) = keys::RECORDS;
         let mut count = 0;
         state
@@ -102,7 +102,7 @@ fn check(path: &Path, new: bool) {
 /// As [`check`], on a copy of `path` as a kill would leave it.
 fn check_copy(path: &Path, new: bool) {
     let copied = tempfile::tempdir().unwrap();
-    copy(path, copied.path());
+    copy_dir(path, copied.path());
     check(copied.path(), new);
 }
 
@@ -118,13 +118,13 @@ fn a_crash_at_any_step_of_an_install_leaves_the_old_or_the_new() {
     check_copy(&path, false);
     built.finish().unwrap();
     check_copy(&path, false);
-    let number = built.keep();
+    let number = built.persist();
     check_copy(&path, false);
     stores.log.reset(20, 2, membership(), number).unwrap();
     check_copy(&path, true);
     // A reader keeps the old generation from being removed while it is copied.
     let reader = stores.state.live();
-    stores.state.switch(built);
+    stores.state.activate(built);
     check_copy(&path, true);
     drop(reader);
     data.close_stores(stores).unwrap();
@@ -144,13 +144,13 @@ fn a_close_notes_the_end_of_the_new_log() {
 #[test]
 fn an_incarnation_only_grows_and_stays() {
     let folder = tempfile::tempdir().unwrap();
-    let mut data = Folder::open(folder.path(), Role::Worker).unwrap();
+    let mut data = DataDir::open(folder.path(), Role::Worker).unwrap();
     assert_eq!(data.identity().incarnation, 1);
     data.set_incarnation(1).unwrap();
     data.set_incarnation(4).unwrap();
-    assert_eq!(data.set_incarnation(3).unwrap_err().kind(), Kind::Conflict);
+    assert_eq!(data.set_incarnation(3).unwrap_err().code(), ErrorCode::Conflict);
     drop(data);
-    assert_eq!(Folder::open(folder.path(), Role::Worker).unwrap().identity().incarnation, 4);
+    assert_eq!(DataDir::open(folder.path(), Role::Worker).unwrap().identity().incarnation, 4);
 }
 
 #[test]
@@ -172,10 +172,10 @@ fn a_lone_voter_is_forced_on_folders_that_were_closed_killed_or_half_installed()
             _ => drop(stores),
         }
         data.promote(2, 7).unwrap();
-        assert_eq!((data.identity().incarnation, data.identity().promoting), (7, None));
-        assert_eq!(data.identity().adopts, Some(7));
+        assert_eq!((data.identity().incarnation, data.identity().pending_promotion), (7, None));
+        assert_eq!(data.identity().promoted_incarnation, Some(7));
         drop(data);
-        let mut data = Folder::open(folder.path(), Role::Worker).unwrap();
+        let mut data = DataDir::open(folder.path(), Role::Worker).unwrap();
         let stores = data.open_stores(CACHE).unwrap();
         let alone = ConfState { voters: vec![2], ..ConfState::default() };
         assert_eq!(stores.log.membership(), (alone, made_at), "{case}");
@@ -183,8 +183,8 @@ fn a_lone_voter_is_forced_on_folders_that_were_closed_killed_or_half_installed()
         assert_eq!((stores.log.hard_state().term, stores.log.hard_state().vote), (3, 2));
     }
     let folder = tempfile::tempdir().unwrap();
-    let mut data = Folder::open(folder.path(), Role::Worker).unwrap();
-    assert_eq!(data.force_lone_voter(2).unwrap_err().kind(), Kind::Conflict, "no stores yet");
+    let mut data = DataDir::open(folder.path(), Role::Worker).unwrap();
+    assert_eq!(data.force_single_voter(2).unwrap_err().code(), ErrorCode::Conflict, "no stores yet");
 }
 
 #[test]
@@ -193,12 +193,12 @@ fn a_folder_stays_locked_until_the_last_view_of_it_is_dropped() {
     let (data, stores) = follower(folder.path());
     let view = stores.state.live().view().unwrap();
     drop((data, stores));
-    let error = Folder::open(folder.path(), Role::Worker).err().unwrap();
-    assert_eq!(error.kind(), Kind::Foreign);
+    let error = DataDir::open(folder.path(), Role::Worker).err().unwrap();
+    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("is in use by process"), "{error}");
     drop(view);
     let deadline = Instant::now() + Duration::from_secs(10);
-    while Folder::open(folder.path(), Role::Worker).is_err() {
+    while DataDir::open(folder.path(), Role::Worker).is_err() {
         assert!(Instant::now() < deadline, "it stays locked");
         std::thread::yield_now();
     }
@@ -242,7 +242,12 @@ struct Promises {
 type Opened = (SegmentLog, MemoryGenerations);
 
 /// Appends an entry, votes, installs a snapshot, or flushes and cuts.
-fn do_something(stores: &mut Opened, promises: &mut Promises, random: &mut Random, bug: Bug) -> Result<()> {
+fn do_something(
+    stores: &mut Opened,
+    promises: &mut Promises,
+    random: &mut SeededRng,
+    bug: Bug,
+) -> Result<()> {
     let (log, generations) = stores;
     let last = log.last_index();
     match random.up_to(9) {
@@ -263,7 +268,7 @@ fn do_something(stores: &mut Opened, promises: &mut Promises, random: &mut Rando
         2 => {
             let applied = last;
             generations.live().flush()?;
-            log.cut(applied)?;
+            log.compact_to(applied)?;
         }
         _ => {
             let entries = entries(last + 1..last + 2, term_at(last + 1));
@@ -289,7 +294,7 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
         batch.put(row, value);
         built.write(&batch)?;
     }
-    let (membership, number) = (membership_at(index), built.keep());
+    let (membership, number) = (membership_at(index), built.persist());
     if bug == Bug::NamedFirst {
         log.reset(index, term_at(index), membership, number)?;
         built.finish()?;
@@ -297,22 +302,22 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
         built.finish()?;
         log.reset(index, term_at(index), membership, number)?;
     }
-    generations.switch(built);
+    generations.activate(built);
     Ok(())
 }
 
 /// One life after another of a follower on a double. Returns how many snapshots it installed, or what was wrong after
 /// a crash.
 fn survives_crashes(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
-    let mut random = Random::new(seed);
-    let disk = Disk::new(seed, ConfState::default(), &counters(0, 0));
+    let mut random = SeededRng::new(seed);
+    let disk = SimDisk::new(seed, ConfState::default(), &counters(0, 0));
     let mut promises = Promises::default();
     for _ in 0..8 {
         let mut stores = disk.try_open().map_err(|error| error.to_string())?;
         check_promises(&stores, &promises)?;
         let (log, generations) = &stores;
         let state = generations.live();
-        let applied = keys::applied_of(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap().0;
+        let applied = keys::decode_applied(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap().0;
         (applied + 1..=log.last_index()).for_each(|index| apply(&*state, index).unwrap());
         for (row, value) in rows_at(log.last_index()) {
             if state.get(&row).unwrap() != Some(value) {
@@ -332,14 +337,14 @@ fn survives_crashes(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
             disk.crash_at(steps)
         }
         while do_something(&mut stores, &mut promises, &mut random, bug).is_ok() {}
-        if random.up_to(2) > 0 { disk.crash(random.draw()) } else { disk.kill() }
+        if random.up_to(2) > 0 { disk.crash(random.next_u64()) } else { disk.kill() }
     }
     Ok(promises.installs)
 }
 
 fn check_promises((log, generations): &Opened, promises: &Promises) -> std::result::Result<(), String> {
     let counters = generations.live().get(&keys::COUNTERS_ROW).unwrap().ok_or("the counters are gone")?;
-    let applied = keys::applied_of(&counters).unwrap();
+    let applied = keys::decode_applied(&counters).unwrap();
     let hard_state = log.hard_state();
     let (first, last) = (log.truncated().0, log.last_index());
     let problems = [

@@ -47,28 +47,28 @@ pub const MIGRATIONS_ROW: [u8; 2] = [MACHINE, b'v'];
 pub const FLUSH_ROW: [u8; 2] = [MACHINE, b'm'];
 
 /// Some rows: the first one, and the first one after all of them.
-pub type Rows = (&'static [u8], &'static [u8]);
+pub type RowRange = (&'static [u8], &'static [u8]);
 
 /// The first row behind all rows.
 pub const END: &[u8] = &[0xff];
 /// All rows.
-pub const ALL: Rows = (&[], END);
+pub const ALL: RowRange = (&[], END);
 /// Key counts.
-pub const KEY_COUNTS: Rows = (&[MACHINE, KEY_COUNT], &[MACHINE, KEY_COUNT + 1]);
+pub const KEY_COUNTS: RowRange = (&[MACHINE, KEY_COUNT], &[MACHINE, KEY_COUNT + 1]);
 /// Records.
-pub const RECORDS: Rows = (&[RECORD], &[RECORD + 1]);
+pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
 /// What can hold a value.
-pub const VALUES: Rows = (&[RECORD], &[PART + 1]);
+pub const VALUES: RowRange = (&[RECORD], &[PART + 1]);
 /// Uploads under way.
-pub const UPLOADS: Rows = (&[UPLOAD], &[UPLOAD + 1]);
+pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
 /// What says that parts belong to no value any more.
-pub const GARBAGES: Rows = (&[GARBAGE], &[GARBAGE + 1]);
+pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
 /// What goes where its slot goes, sessions last.
-pub const MOVABLE: Rows = (&[RECORD], &[SESSION + 1]);
+pub const MIGRATED_ROWS: RowRange = (&[RECORD], &[SESSION + 1]);
 /// What goes where its slot goes, without sessions.
-pub const OF_SLOTS: Rows = (&[RECORD], &[GARBAGE + 1]);
+pub const SLOT_DATA: RowRange = (&[RECORD], &[GARBAGE + 1]);
 /// What the machine carries over a clear: sessions, their counts and their ages.
-pub const CARRIED_OVER: [Rows; 3] = [
+pub const KEPT_ON_CLEAR: [RowRange; 3] = [
     (&[MACHINE, SESSION_COUNT], &[MACHINE, SESSION_COUNT + 1]),
     (&[SESSION], &[SESSION + 1]),
     (&[SESSION_AGE], &[SESSION_AGE + 1]),
@@ -82,12 +82,12 @@ pub fn is_local(row: &[u8]) -> bool {
 
 /// (index, term) of the last applied entry: the first 16 bytes of [`COUNTERS_ROW`], two u64 little-endian. What
 /// follows is the machine's. Errors with [`crate::error::Kind::Damaged`].
-pub fn applied_of(counters: &[u8]) -> crate::error::Result<(u64, u64)> {
+pub fn decode_applied(counters: &[u8]) -> crate::error::Result<(u64, u64)> {
     let applied = counters.split_first_chunk::<8>().and_then(|(index, rest)| {
         Some((u64::from_le_bytes(*index), u64::from_le_bytes(*rest.first_chunk::<8>()?)))
     });
     applied.ok_or_else(|| {
-        crate::error::Error::new(crate::error::Kind::Damaged, "the counters of the state are too short")
+        crate::error::Error::new(crate::error::ErrorCode::Corrupt, "the counters of the state are too short")
     })
 }
 
@@ -107,12 +107,12 @@ pub fn holds_value(row: &[u8]) -> bool {
 }
 
 /// The row of part `number`, from 0, of the upload with this number, of a key of `slot`.
-pub fn part(slot: u16, upload: u64, number: u32) -> Vec<u8> {
+pub fn chunk(slot: u16, upload: u64, number: u32) -> Vec<u8> {
     with_prefix(PART, &[&slot.to_be_bytes(), &upload.to_be_bytes(), &number.to_be_bytes()])
 }
 
 /// (slot, upload) of the row of a part.
-pub fn part_of(row: &[u8]) -> Option<(u16, u64)> {
+pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
     let (slot, rest) = row.strip_prefix(&[PART])?.split_first_chunk::<2>()?;
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
 }
@@ -138,7 +138,7 @@ pub fn session_count(tenant: u64) -> Vec<u8> {
 }
 
 /// The row that stores where the next sweep of `rows` resumes.
-pub fn sweep_cursor(rows: Rows) -> Vec<u8> {
+pub fn sweep_cursor(rows: RowRange) -> Vec<u8> {
     with_prefix(MACHINE, &[b"w", rows.0])
 }
 
@@ -153,27 +153,27 @@ pub fn garbage(slot: u16, upload: u64) -> Vec<u8> {
 }
 
 /// (slot, upload) of a garbage row.
-pub fn garbage_parts(row: &[u8]) -> Option<(u16, u64)> {
+pub fn decode_garbage(row: &[u8]) -> Option<(u16, u64)> {
     let (slot, upload) = row.strip_prefix(&[GARBAGE])?.split_first_chunk::<2>()?;
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(upload.try_into().ok()?)))
 }
 
 /// The slot that stands in a row: in those that are about a key and do not hold it.
-pub fn slot_in(row: &[u8]) -> Option<u16> {
+pub fn decode_slot(row: &[u8]) -> Option<u16> {
     let (kind, rest) = row.split_first()?;
     (PART..=GARBAGE).contains(kind).then(|| rest.first_chunk().map(|slot| u16::from_be_bytes(*slot)))?
 }
 
 /// Keys that begin with these two bytes and a number from 1 to 15 are those of the databases 1 to 15 of the Redis protocol;
 /// all others are of database 0. No text begins like that.
-pub const DATABASES: [u8; 2] = [0xff, 0xdb];
+pub const DATABASE_MARKER: [u8; 2] = [0xff, 0xdb];
 
 /// The number of Redis databases.
 pub const DATABASE_COUNT: u8 = 16;
 
 /// The Redis database that a stored key belongs to.
 pub fn database_of(key: &[u8]) -> u8 {
-    match key.strip_prefix(&DATABASES) {
+    match key.strip_prefix(&DATABASE_MARKER) {
         Some([database, ..]) if *database < DATABASE_COUNT => *database,
         _ => 0,
     }
@@ -192,12 +192,12 @@ pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
 
 /// What the keys of a database of the Redis protocol begin with; nothing for database 0.
 pub fn database_prefix(database: u8) -> Vec<u8> {
-    if database == 0 { Vec::new() } else { [&DATABASES[..], &[database]].concat() }
+    if database == 0 { Vec::new() } else { [&DATABASE_MARKER[..], &[database]].concat() }
 }
 
 /// The rows of the keys of `database`, 0 to 15: for each range the first row, and the first row behind them.
-pub fn database(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let first = |database: u8| with_prefix(RECORD, &[&DATABASES, &[database]]);
+pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let first = |database: u8| with_prefix(RECORD, &[&DATABASE_MARKER, &[database]]);
     match database {
         0 => vec![(vec![RECORD], first(1)), (first(16), vec![RECORD + 1])],
         _ => vec![(first(database), first(database + 1))],
@@ -223,7 +223,7 @@ pub fn expiry(milliseconds: u64, key: &[u8]) -> Vec<u8> {
 }
 
 /// (milliseconds, user key) of an expiry row.
-pub fn expiry_parts(row: &[u8]) -> Option<(u64, &[u8])> {
+pub fn decode_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
     let (time, key) = row.strip_prefix(&[EXPIRY])?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*time), key))
 }
@@ -244,7 +244,7 @@ pub fn session_age(clock: u64, session: &[u8; 16]) -> Vec<u8> {
 }
 
 /// (clock, session) of a session-age row.
-pub fn session_age_parts(row: &[u8]) -> Option<(u64, [u8; 16])> {
+pub fn decode_session_age(row: &[u8]) -> Option<(u64, [u8; 16])> {
     let (clock, session) = row.strip_prefix(&[SESSION_AGE])?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*clock), session.try_into().ok()?))
 }
@@ -260,12 +260,12 @@ pub fn outbox(number: u64) -> Vec<u8> {
 }
 
 /// The number of a row of the outbox.
-pub fn outbox_number(row: &[u8]) -> Option<u64> {
+pub fn decode_outbox(row: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(row.strip_prefix(&[OUTBOX])?.try_into().ok()?))
 }
 
 /// The session of a session row.
-pub fn session_of(row: &[u8]) -> Option<[u8; 16]> {
+pub fn decode_session(row: &[u8]) -> Option<[u8; 16]> {
     row.strip_prefix(&[SESSION])?.try_into().ok()
 }
 
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(records_with_prefix(b"a"), (vec![0x02, 0x61], vec![0x02, 0x62]));
         assert_eq!(records_with_prefix(b""), (vec![0x02], vec![0x03]));
         assert_eq!(records_with_prefix(&[0xff, 0xff]), (vec![0x02, 0xff, 0xff], vec![0x03]));
-        assert_eq!(part(259, 258, 5), [0x03, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 5]);
+        assert_eq!(chunk(259, 258, 5), [0x03, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 5]);
         assert_eq!(upload(259, b"0123456789abcdef"), b"\x04\x01\x030123456789abcdef");
         assert_eq!(garbage(259, 258), [0x05, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
         let session_id = *b"0123456789abcdef";
@@ -319,23 +319,23 @@ mod tests {
         assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(sweep_cursor(UPLOADS), [0x01, 0x77, 0x04]);
         assert_eq!(
-            CARRIED_OVER,
+            KEPT_ON_CLEAR,
             [(&[0x01, 0x72][..], &[0x01, 0x73][..]), (&[0x07], &[0x08]), (&[0x0a], &[0x0b])]
         );
-        assert_eq!([MOVABLE, VALUES], [(&[0x02][..], &[0x08][..]), (&[0x02], &[0x04])]);
-        assert_eq!(applied_of(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
-        assert!(applied_of(&[0; 15]).is_err());
-        for row in [part(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7)] {
-            assert_eq!(slot_in(&row), Some(259));
+        assert_eq!([MIGRATED_ROWS, VALUES], [(&[0x02][..], &[0x08][..]), (&[0x02], &[0x04])]);
+        assert_eq!(decode_applied(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
+        assert!(decode_applied(&[0; 15]).is_err());
+        for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7)] {
+            assert_eq!(decode_slot(&row), Some(259));
         }
-        assert_eq!((slot_in(&record(b"AB")), slot_in(&session(&session_id))), (None, None));
+        assert_eq!((decode_slot(&record(b"AB")), decode_slot(&session(&session_id))), (None, None));
     }
 
     #[test]
     fn each_key_is_of_one_database() {
         let of = |key: &[u8]| -> Vec<u8> {
             let within = |(from, to): &(Vec<u8>, Vec<u8>)| *from <= record(key) && record(key) < *to;
-            (0..16).filter(|number| database(*number).iter().any(within)).collect()
+            (0..16).filter(|number| database_ranges(*number).iter().any(within)).collect()
         };
         for (key, number) in [
             (&b"A"[..], 0),
@@ -358,18 +358,18 @@ mod tests {
         fn rows_come_back(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
             let (record, expiry) = (record(&key), expiry(time, &key));
             prop_assert_eq!(record_key(&record), Some(&key[..]));
-            prop_assert_eq!(expiry_parts(&expiry), Some((time, &key[..])));
-            prop_assert_eq!(session_age_parts(&session_age(time, &session)), Some((time, session)));
-            prop_assert_eq!(session_of(&super::session(&session)), Some(session));
-            prop_assert_eq!(outbox_number(&outbox(time)), Some(time));
-            prop_assert_eq!(garbage_parts(&garbage(slot, time)), Some((slot, time)));
+            prop_assert_eq!(decode_expiry(&expiry), Some((time, &key[..])));
+            prop_assert_eq!(decode_session_age(&session_age(time, &session)), Some((time, session)));
+            prop_assert_eq!(decode_session(&super::session(&session)), Some(session));
+            prop_assert_eq!(decode_outbox(&outbox(time)), Some(time));
+            prop_assert_eq!(decode_garbage(&garbage(slot, time)), Some((slot, time)));
         }
 
         #[test]
         fn arbitrary_rows_never_panic(row: Vec<u8>) {
-            let _ = (record_key(&row), expiry_parts(&row), session_age_parts(&row));
-            let _ = (session_of(&row), outbox_number(&row));
-            let _ = (slot_in(&row), garbage_parts(&row));
+            let _ = (record_key(&row), decode_expiry(&row), decode_session_age(&row));
+            let _ = (decode_session(&row), decode_outbox(&row));
+            let _ = (decode_slot(&row), decode_garbage(&row));
         }
 
         #[test]

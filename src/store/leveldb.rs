@@ -4,13 +4,13 @@
 //! database is never written again. LevelDB itself latches only some errors, and what is synced behind a failed
 //! append may be unreadable later.
 
-use super::filter::Filter;
-use super::state::{Batch, DiskUsage, InlineKey, State, View, Visit};
-use super::values::{Pin, Values, lock};
-use super::{files, keys};
-use crate::error::{Error, Kind, Result};
+use super::bloom::BloomFilter;
+use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor};
+use super::value_log::{ValueLog, ValueLogPin, lock};
+use super::{fs_util, keys};
+use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
-use crate::system::{budget, spawn, yield_to_others};
+use crate::system::{lower_thread_priority, scale_to_memory, spawn};
 use ::leveldb::batch::{Batch as _, Writebatch};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 const WRITE_BUFFER: usize = 16 << 20;
 /// Each read that rows in memory do not spare reads a block and checks its checksum, so that small blocks are read faster;
 /// the price is a larger index, in memory for each open table. Measured: no slower than 1 KiB, with half of the index.
-pub(super) const BLOCK: usize = 2 << 10;
+pub(super) const BLOCK_SIZE: usize = 2 << 10;
 /// So many tables at most are open; their indices are in memory.
 const OPEN_FILES: usize = 1000;
 /// The least that LevelDB works with.
@@ -128,23 +128,23 @@ impl Weighter<InlineKey, Vec<u8>> for RowWeight {
 
 /// What all LevelDBs of a data folder share.
 #[derive(Clone)]
-pub struct LevelContext {
+pub struct LevelDbContext {
     /// Bytes of memory for rows that were read or written lately.
-    pub cache: usize,
+    pub cache_size: usize,
     /// The values that do not stand in their rows.
-    pub values: Arc<Values>,
+    pub value_log: Arc<ValueLog>,
     /// The lock of the data folder, which is held as long as a LevelDB of it is open.
     pub lock: Arc<File>,
 }
 
 /// One LevelDB. It is closed once neither it nor a view of it is held any more.
-pub struct LevelState {
+pub struct LevelDbState {
     database: Database<Row>,
     /// Rows that were read or written lately, as LevelDB has them: a read of one spares the search of a block and its checksum.
     cache: RowCache<InlineKey, Vec<u8>, RowWeight, RandomState>,
     /// Rows that LevelDB may have.
-    filter: Filter,
-    folder: PathBuf,
+    filter: BloomFilter,
+    dir: PathBuf,
     failure: OnceLock<Error>,
     /// [`LevelState::forget_deleted`] does nothing before, in milliseconds of [`now_ms`].
     rests_until: AtomicU64,
@@ -152,16 +152,16 @@ pub struct LevelState {
     changed_bytes: AtomicU64,
     /// For each open view, the value of `changed_bytes` when it was taken.
     views: Mutex<Vec<Weak<u64>>>,
-    itself: Weak<LevelState>,
-    shared: LevelContext,
+    itself: Weak<LevelDbState>,
+    shared: LevelDbContext,
 }
 
-impl LevelState {
+impl LevelDbState {
     /// Opens the LevelDB in `folder`, or makes a `new` one: whichever it is, nothing else may be there. It holds what was in
     /// tables: the Raft log replays the rest.
     ///
     /// Errors: [`Kind::Damaged`], [`Kind::System`] if the folder cannot be used.
-    pub fn open(folder: &Path, new: bool, shared: &LevelContext) -> Result<Arc<LevelState>> {
+    pub fn open(folder: &Path, new: bool, shared: &LevelDbContext) -> Result<Arc<LevelDbState>> {
         if !new {
             clean(folder)?;
         }
@@ -170,8 +170,8 @@ impl LevelState {
             create_if_missing: new,
             error_if_exists: new,
             paranoid_checks: true,
-            write_buffer_size: Some(budget(WRITE_BUFFER).max(LEAST_WRITE_BUFFER)),
-            block_size: Some(BLOCK),
+            write_buffer_size: Some(scale_to_memory(WRITE_BUFFER).max(LEAST_WRITE_BUFFER)),
+            block_size: Some(BLOCK_SIZE),
             max_open_files: Some(open_tables()),
             // Nothing goes into it: memory holds more rows than blocks of them.
             cache: Some(Cache::new(0)),
@@ -181,24 +181,24 @@ impl LevelState {
             if is_damage(&message) || message.starts_with("Invalid argument") {
                 return damaged(folder, &message);
             }
-            Error::new(Kind::System, format!("cannot open {}: LevelDB says: {message}", folder.display()))
+            Error::new(ErrorCode::Io, format!("cannot open {}: LevelDB says: {message}", folder.display()))
         })?;
         // LevelDB renames its CURRENT at every open, and does not sync the folder afterwards.
-        files::sync_folder(folder)?;
+        fs_util::sync_dir(folder)?;
 
         // LevelDB makes its thread when it has something to compact, and ends the process if there is none to be had.
         database.compact(&nowhere(), &nowhere());
-        let state = Arc::new_cyclic(|itself| LevelState {
+        let state = Arc::new_cyclic(|itself| LevelDbState {
             database,
             cache: RowCache::with(
-                shared.cache / USUAL_ROW,
-                shared.cache as u64,
+                shared.cache_size / USUAL_ROW,
+                shared.cache_size as u64,
                 RowWeight,
                 RandomState::default(),
                 Default::default(),
             ),
-            filter: Filter::new(budget(FILTER)),
-            folder: folder.to_owned(),
+            filter: BloomFilter::new(scale_to_memory(FILTER)),
+            dir: folder.to_owned(),
             failure: OnceLock::new(),
             rests_until: AtomicU64::new(0),
             changed_bytes: AtomicU64::new(0),
@@ -211,7 +211,7 @@ impl LevelState {
             // Step by step: it may be closed meanwhile.
             let state = Arc::downgrade(&state);
             spawn("filter", move || {
-                yield_to_others();
+                lower_thread_priority();
                 while state.upgrade().is_some_and(|state| !state.learn(&mut next)) {}
             });
         }
@@ -229,10 +229,10 @@ impl LevelState {
                 return true;
             }
             let Some((row, _)) = cursor.row() else {
-                self.filter.complete();
+                self.filter.mark_complete();
                 return true;
             };
-            self.filter.add(row);
+            self.filter.insert(row);
             next.clear();
             next.extend_from_slice(row);
             cursor.next();
@@ -241,12 +241,12 @@ impl LevelState {
     }
 
     /// Where it is.
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// A share of the lock of the data folder.
-    pub(super) fn lock(&self) -> Arc<File> {
+    pub(super) fn dir_lock(&self) -> Arc<File> {
         self.shared.lock.clone()
     }
 
@@ -257,7 +257,7 @@ impl LevelState {
 
     fn latch(&self, error: Error) {
         if self.failure.set(error.clone()).is_ok() {
-            log::error!("{} is not written any more: {error}", self.folder.display());
+            log::error!("{} is not written any more: {error}", self.dir.display());
         }
     }
 
@@ -265,8 +265,8 @@ impl LevelState {
         match self.failure.get() {
             None => Ok(()),
             Some(error) => {
-                let detail = format!("{} failed earlier and is not written any more", self.folder.display());
-                Err(Error::new(Kind::Failed, detail).cause(error.clone()))
+                let detail = format!("{} failed earlier and is not written any more", self.dir.display());
+                Err(Error::new(ErrorCode::StorageFailure, detail).cause(error.clone()))
             }
         }
     }
@@ -274,26 +274,26 @@ impl LevelState {
     /// The error for LevelDB's `message`; damage, and any error of a write, latches.
     fn fail(&self, what: &str, message: &str, write: bool) -> Error {
         if !write && is_shortage(message) {
-            return Error::new(Kind::Overloaded, "this node has too many files open")
+            return Error::new(ErrorCode::Overloaded, "this node has too many files open")
                 .hint("try again a little later; or raise its limit of open files (ulimit -n)");
         }
         // Who writes hears of what a compaction could not read, too.
         let is_rotten =
             message.contains(UNREADABLE) && (!write || TABLES.iter().any(|end| message.contains(end)));
         let error = if is_damage(message) || is_rotten {
-            damaged(&self.folder, message)
+            damaged(&self.dir, message)
         } else {
-            let detail = format!("cannot {what} {}: LevelDB says: {message}", self.folder.display());
-            Error::new(Kind::Failed, detail).hint("check the disk, then start again")
+            let detail = format!("cannot {what} {}: LevelDB says: {message}", self.dir.display());
+            Error::new(ErrorCode::StorageFailure, detail).hint("check the disk, then start again")
         };
-        if write || error.kind() == Kind::Damaged {
+        if write || error.code() == ErrorCode::Corrupt {
             self.latch(error.clone());
         }
         error
     }
 
     /// Writes rows that nobody reads before everything is there: memory keeps none of them.
-    pub(super) fn fill(&self, batch: &Batch) -> Result<()> {
+    pub(super) fn write_uncached(&self, batch: &Batch) -> Result<()> {
         self.put(batch, false)
     }
 
@@ -303,7 +303,7 @@ impl LevelState {
             bytes += row.len() + value.as_ref().map_or(USUAL_ROW, Vec::len);
             match value {
                 Some(value) => {
-                    self.filter.add(row);
+                    self.filter.insert(row);
                     changes.put(Row(row.clone()), value);
                 }
                 None => changes.delete(Row(row.clone())),
@@ -343,7 +343,7 @@ impl LevelState {
         from: &[u8],
         to: &[u8],
         moment: &Snapshot<'_, Row>,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<()> {
         let (began, mut next) = (Instant::now(), from.to_vec());
         loop {
@@ -361,7 +361,7 @@ impl LevelState {
         next: &mut Vec<u8>,
         to: &[u8],
         moment: &Snapshot<'_, Row>,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut since = Instant::now();
         let iterator = self.database.iter(read_options(Some(moment)));
@@ -414,9 +414,9 @@ impl LevelState {
     }
 }
 
-impl State for LevelState {
+impl State for LevelDbState {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        if self.filter.lacks(row) {
+        if self.filter.is_definitely_absent(row) {
             return Ok(None);
         }
         match self.cache.get_value_or_guard(&InlineKey::from_slice(row), None) {
@@ -433,16 +433,16 @@ impl State for LevelState {
         }
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        let _pin = self.shared.values.pin();
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        let _pin = self.shared.value_log.pin();
         self.scan_at(from, to, &self.database.snapshot(), visit)
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        self.apply(batch.clone())
+        self.write_owned(batch.clone())
     }
 
-    fn apply(&self, batch: Batch) -> Result<()> {
+    fn write_owned(&self, batch: Batch) -> Result<()> {
         self.put(&batch, false)?;
         for (row, value) in batch.changes {
             let row = InlineKey::from_slice(&row);
@@ -464,8 +464,8 @@ impl State for LevelState {
     fn flush(&self) -> Result<()> {
         self.check_latch()?;
         // What was written until now is in the memtable of this log, or in tables already.
-        let logs = files_with(&self.folder, &["log"]);
-        let log = logs.map_err(|cause| files::system("read", &self.folder, cause))?.pop();
+        let logs = files_with(&self.dir, &["log"]);
+        let log = logs.map_err(|cause| fs_util::io_error("read", &self.dir, cause))?.pop();
         let (began, mut pause) = (Instant::now(), FIRST_PAUSE);
         loop {
             // Compacting a range without rows turns the memtable into a table (synced, and named in a synced manifest)
@@ -481,8 +481,10 @@ impl State for LevelState {
                 return Ok(());
             }
             if began.elapsed() > PATIENCE {
-                let detail = format!("LevelDB does not write the memtable of {}", self.folder.display());
-                return Err(Error::new(Kind::Failed, detail).hint("check the disk, then start again"));
+                let detail = format!("LevelDB does not write the memtable of {}", self.dir.display());
+                return Err(
+                    Error::new(ErrorCode::StorageFailure, detail).hint("check the disk, then start again")
+                );
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -500,22 +502,22 @@ impl State for LevelState {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        let sizes = file_sizes(&self.folder).ok()?;
+        let sizes = file_sizes(&self.dir).ok()?;
         // LevelDB keeps every version that is newer than its oldest snapshot, even those that no snapshot sees.
         let now = self.changed_bytes.load(Ordering::Relaxed);
         let pinned = |then: Arc<u64>| now.saturating_sub(*then);
         let pinned = lock(&self.views).iter().filter_map(Weak::upgrade).map(pinned).max().unwrap_or(0);
         Some(DiskUsage {
             bytes: sizes.iter().sum(),
-            free: files::free(&self.folder).ok()?.bytes,
+            free: fs_util::free_space(&self.dir).ok()?.bytes,
             compaction_overhead: sizes.iter().rev().take(LEVEL_0_TABLES).sum::<u64>() + OVERLAPPING_BYTES,
             pinned,
         })
     }
 
     fn view(&self) -> Result<Arc<dyn View>> {
-        let gone = || Error::new(Kind::Failed, "this generation is being closed");
-        let (state, pin) = (self.itself.upgrade().ok_or_else(gone)?, self.shared.values.pin());
+        let gone = || Error::new(ErrorCode::StorageFailure, "this generation is being closed");
+        let (state, pin) = (self.itself.upgrade().ok_or_else(gone)?, self.shared.value_log.pin());
         // SAFETY: what the snapshot borrows is the database in `state`. It does not move, and `Moment` keeps it open
         // for longer than the snapshot.
         let snapshot = unsafe {
@@ -532,16 +534,16 @@ impl State for LevelState {
         self.failure.get().cloned()
     }
 
-    fn values(&self) -> &Arc<Values> {
-        &self.shared.values
+    fn value_log(&self) -> &Arc<ValueLog> {
+        &self.shared.value_log
     }
 }
 
 /// A LevelDB snapshot. It is released before what it borrows: fields are dropped in their order.
 struct Moment {
     snapshot: Snapshot<'static, Row>,
-    state: Arc<LevelState>,
-    _pin: Pin,
+    state: Arc<LevelDbState>,
+    _pin: ValueLogPin,
     _taken_at: Arc<u64>,
 }
 
@@ -552,12 +554,12 @@ unsafe impl Send for Moment {}
 unsafe impl Sync for Moment {}
 
 impl View for Moment {
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.state.scan_at(from, to, &self.snapshot, visit)
     }
 
-    fn values(&self) -> &Arc<Values> {
-        self.state.values()
+    fn value_log(&self) -> &Arc<ValueLog> {
+        self.state.value_log()
     }
 }
 
@@ -593,15 +595,15 @@ fn file_sizes(folder: &Path) -> io::Result<Vec<u64>> {
 fn clean(folder: &Path) -> Result<()> {
     // The bindings panic at a message of LevelDB that is no text, and it quotes what stands there.
     let current = folder.join("CURRENT");
-    fs::read_to_string(&current).map_err(|cause| files::damaged(&current, cause))?;
-    let unreadable = |cause| files::system("read", folder, cause);
+    fs::read_to_string(&current).map_err(|cause| fs_util::corruption_error(&current, cause))?;
+    let unreadable = |cause| fs_util::io_error("read", folder, cause);
     for log in files_with(folder, &["log"]).map_err(unreadable)? {
-        fs::remove_file(&log).map_err(|cause| files::system("remove", &log, cause))?;
+        fs::remove_file(&log).map_err(|cause| fs_util::io_error("remove", &log, cause))?;
     }
     let tables = files_with(folder, TABLES).map_err(unreadable)?;
     // What cannot be read LevelDB finds itself.
     match tables.iter().find(|table| !has_index(table).unwrap_or(true)) {
-        Some(table) => Err(files::damaged(table, "its last bytes name no index")),
+        Some(table) => Err(fs_util::corruption_error(table, "its last bytes name no index")),
         None => Ok(()),
     }
 }
@@ -641,7 +643,7 @@ fn is_damage(message: &str) -> bool {
 }
 
 fn damaged(folder: &Path, message: &str) -> Error {
-    files::damaged(folder, format_args!("LevelDB says: {message}"))
+    fs_util::corruption_error(folder, format_args!("LevelDB says: {message}"))
 }
 
 /// A sector that the disk cannot read is as good as one that holds something else. (`strerror` of EIO.)
@@ -666,7 +668,7 @@ fn waits(message: &str, began: Instant) -> bool {
 /// How many tables may be open: each takes a file and some memory.
 fn open_tables() -> i32 {
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-    let tables = budget(4 * OPEN_FILES).min(OPEN_FILES).min(files / 4).max(LEAST_OPEN_FILES);
+    let tables = scale_to_memory(4 * OPEN_FILES).min(OPEN_FILES).min(files / 4).max(LEAST_OPEN_FILES);
     tables as i32
 }
 
@@ -741,7 +743,7 @@ unsafe fn slice<'a>(start: *const c_char, length: usize) -> &'a [u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::suite_test::shared;
+    use crate::store::suite_test::leveldb_context;
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     /// How often LevelDB asked for a checksum.
@@ -760,15 +762,15 @@ mod tests {
             assert_eq!(extend(extend(0, one), other), sum);
         }
         let (folder, before) = (tempfile::tempdir().unwrap(), CHECKSUMS.load(Relaxed));
-        drop(LevelState::open(&folder.path().join("new"), true, &shared()).unwrap());
+        drop(LevelDbState::open(&folder.path().join("new"), true, &leveldb_context()).unwrap());
         assert!(CHECKSUMS.load(Relaxed) > before, "LevelDB computes its checksums itself");
     }
 
     #[test]
     fn a_read_that_began_before_a_write_leaves_nothing_old_in_memory() {
         let folder = tempfile::tempdir().unwrap();
-        let context = LevelContext { cache: 64 << 10, ..shared() };
-        let state = LevelState::open(&folder.path().join("db"), true, &context).unwrap();
+        let context = LevelDbContext { cache_size: 64 << 10, ..leveldb_context() };
+        let state = LevelDbState::open(&folder.path().join("db"), true, &context).unwrap();
         for length in [1, 1 << 20] {
             let GuardResult::Guard(place) =
                 state.cache.get_value_or_guard(&InlineKey::from_slice(&b"a"[..]), None)
@@ -786,14 +788,14 @@ mod tests {
     fn the_filter_of_a_database_that_was_there_knows_its_rows() {
         let (folder, rows) = (tempfile::tempdir().unwrap(), 0..3 * LEARNED);
         let (path, row) = (folder.path().join("db"), |number: usize| format!("{number}").into_bytes());
-        let state = LevelState::open(&path, true, &shared()).unwrap();
+        let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
         let all = rows.clone().map(|number| (row(number), Some(vec![1]))).collect();
         state.write(&Batch { changes: all }).unwrap();
         state.flush().unwrap();
         drop(state);
-        let state = LevelState::open(&path, false, &shared()).unwrap();
+        let state = LevelDbState::open(&path, false, &leveldb_context()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !state.filter.lacks(b"none") {
+        while !state.filter.is_definitely_absent(b"none") {
             assert!(Instant::now() < deadline, "the filter is never complete");
             std::thread::yield_now();
         }
@@ -804,7 +806,7 @@ mod tests {
     fn no_flipped_bit_in_the_last_bytes_of_a_table_has_leveldb_ask_for_much_memory() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("db");
-        let state = LevelState::open(&path, true, &shared()).unwrap();
+        let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
         state.write(&Batch { changes: vec![(b"a".to_vec(), Some(vec![1; 5000]))] }).unwrap();
         state.flush().unwrap();
         drop(state);
@@ -815,11 +817,11 @@ mod tests {
             let mut rotten = whole.clone();
             rotten[bit / 8] ^= 1 << (bit % 8);
             fs::write(&table, rotten).unwrap();
-            let read = LevelState::open(&path, false, &shared()).and_then(|state| state.get(b"a"));
+            let read = LevelDbState::open(&path, false, &leveldb_context()).and_then(|state| state.get(b"a"));
             match read {
                 Ok(value) => assert_eq!(value, Some(vec![1; 5000]), "bit {bit}"),
                 Err(error) => {
-                    assert_eq!((error.kind(), refused += 1), (Kind::Damaged, ()), "bit {bit}: {error}")
+                    assert_eq!((error.code(), refused += 1), (ErrorCode::Corrupt, ()), "bit {bit}: {error}")
                 }
             }
         }

@@ -2,15 +2,15 @@
 //! values of many rows at once, in order, on another thread; after a crash it is where one of these batches left it, and the log
 //! replays the rest.
 
-use super::state::{Batch, DiskUsage, InlineKey, RowValues, State, View, Visit, get_each};
-use super::values::Values;
+use super::state::{Batch, DiskUsage, InlineKey, RowValues, State, View, Visitor, get_each};
+use super::value_log::ValueLog;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 /// How work is done in the background.
-pub type Spawn = fn(Box<dyn FnOnce() + Send>);
+pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
 
 /// Rows by their keys. Values lie one behind the other, so that no thread frees thousands of small blocks of another one.
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub struct Memtable {
     draining: Mutex<()>,
     /// So many bytes wait before they are handed on.
     limit: usize,
-    spawn: Spawn,
+    spawn: SpawnFn,
     itself: Weak<Memtable>,
 }
 
@@ -60,7 +60,7 @@ struct Tables {
 
 impl Memtable {
     /// Keeps about `limit` bytes in memory before `state`, and as many again while it is written.
-    pub fn new(state: Arc<dyn State>, limit: usize, spawn: Spawn) -> Arc<Memtable> {
+    pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         Arc::new_cyclic(|itself| Memtable {
             state,
             rows: RwLock::default(),
@@ -102,7 +102,7 @@ impl Memtable {
         sorted.sort_unstable_by_key(|(row, _)| *row);
         let changes = sorted.into_iter().map(|(row, place)| (row.to_vec(), leaving.value(place))).collect();
         // After an error they stay where they are read.
-        self.state.apply(Batch { changes })?;
+        self.state.write_owned(Batch { changes })?;
         self.change().leaving = Arc::default();
         Ok(())
     }
@@ -153,7 +153,7 @@ impl State for Memtable {
         self.view()?.get_many(rows, max_bytes)
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         if self.has(from, to) {
             self.drain()?;
         }
@@ -204,16 +204,16 @@ impl State for Memtable {
         self.state.failure()
     }
 
-    fn values(&self) -> &Arc<Values> {
-        self.state.values()
+    fn value_log(&self) -> &Arc<ValueLog> {
+        self.state.value_log()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Kind;
-    use crate::store::doubles::{Disk, Random};
+    use crate::error::ErrorCode;
+    use crate::store::doubles::{SeededRng, SimDisk};
     use crate::store::state::Generations as _;
     use crate::store::suite_test::{rows, scan};
     use raft::eraftpb::ConfState;
@@ -221,15 +221,15 @@ mod tests {
     use std::ops::ControlFlow;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    fn disk() -> Disk {
-        Disk::new(1, ConfState::default(), &Batch::default())
+    fn disk() -> SimDisk {
+        SimDisk::new(1, ConfState::default(), &Batch::default())
     }
 
     #[test]
     fn it_reads_as_if_everything_were_in_the_state() {
-        let later: Spawn = |work| crate::system::spawn("index", work);
+        let later: SpawnFn = |work| crate::system::spawn("index", work);
         for (seed, spawn) in (0..30).zip([later, |work| work(), drop].into_iter().cycle()) {
-            let (mut random, live) = (Random::new(seed), disk().open().1.live());
+            let (mut random, live) = (SeededRng::new(seed), disk().open().1.live());
             let memtable = Memtable::new(live, 1 + random.up_to(2000), spawn);
             let mut model: BTreeMap<String, String> = BTreeMap::new();
             for step in 0..500 {
@@ -273,7 +273,7 @@ mod tests {
         let memtable = Memtable::new(disk.open().1.live(), 1, |work| work());
         disk.fail_at(1);
         memtable.write(&rows(&[("A", Some("1"))])).unwrap();
-        assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().kind(), Kind::Failed);
+        assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     }
 
     /// One writer counts a row up; a reader never sees it go back.

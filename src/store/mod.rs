@@ -79,11 +79,12 @@ pub mod disk;
 pub mod doubles;
 #[cfg(test)]
 mod failure_test;
-mod files;
-pub(crate) use files::KEEP;
-pub use files::{unseal, write_sealed};
-mod filter;
-pub mod folder;
+mod fs_util;
+pub(crate) use fs_util::CORRUPTION_HINT;
+pub use fs_util::{verify_checksummed, write_checksummed};
+mod bloom;
+pub mod data_dir;
+pub mod gc;
 pub mod generation;
 pub mod identity;
 pub mod inspect;
@@ -93,11 +94,10 @@ pub mod keys;
 pub mod leveldb;
 pub mod log;
 pub mod memtable;
-pub mod reclaim;
 pub mod record;
 pub mod state;
 #[cfg(test)]
 mod suite_test;
-pub mod values;
+pub mod value_log;
 #[cfg(test)]
 mod view_test;

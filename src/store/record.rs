@@ -8,8 +8,8 @@
 //! that. The top bit of `modified` is [`Meta::computed`].
 
 use super::keys;
-use super::values::{Place, Values};
-use crate::error::{Error, Kind, Result};
+use super::value_log::{ValueLog, ValuePointer};
+use crate::error::{Error, ErrorCode, Result};
 use bytes::Buf as _;
 
 const WHOLE: u8 = 1;
@@ -24,15 +24,15 @@ const HEADER: usize = 1 + 8 + 8 + 8 + 4 + 2;
 const COMPUTED: u64 = 1 << 63;
 
 /// The longest part of a value, in bytes. Longer values than this come in parts.
-pub const PART: usize = 1 << 20;
+pub const CHUNK_SIZE: usize = 1 << 20;
 
 /// The parts of which a value is made: all have the same length but the last, which may be shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Parts {
+pub struct ChunkLayout {
     /// The number of the upload that brought them; of a slot no two have the same.
     pub upload: u64,
     /// Bytes of a part, at least 1.
-    pub length: u32,
+    pub chunk_size: u32,
 }
 
 /// The facts of a record, without its value.
@@ -51,9 +51,9 @@ pub struct Meta {
     /// Length of the value in bytes.
     pub size: u64,
     /// The parts of which the value is made, if it is long.
-    pub parts: Option<Parts>,
+    pub chunks: Option<ChunkLayout>,
     /// True if the record says only where its value is.
-    pub placed: bool,
+    pub indirect: bool,
     /// Whether the state machine computed the value (`APPEND`, `SETRANGE`). Such a value is not in any log entry, so it may be
     /// stored inline whatever its size, and every access to the row then copies it. Unlike `placed`, this flag is the same on all
     /// replicas, so it can be used to charge deterministic budgets.
@@ -71,7 +71,7 @@ pub struct Record {
 
 impl Meta {
     /// The content type, and the content encoding.
-    pub fn types(&self) -> (&str, Option<&str>) {
+    pub fn content_type_and_encoding(&self) -> (&str, Option<&str>) {
         match self.content_type.split_once('\n') {
             Some((content_type, encoding)) => (content_type, Some(encoding)),
             None => (&self.content_type, None),
@@ -90,8 +90,8 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     let content_type = &meta.content_type.as_bytes()[..meta.content_type.len().min(usize::from(u16::MAX))];
     let mut row = Vec::with_capacity(HEADER + content_type.len() + 4 + value.len());
     row.push(match meta {
-        Meta { placed: true, .. } => PLACED,
-        Meta { parts: Some(_), .. } => IN_PARTS,
+        Meta { indirect: true, .. } => PLACED,
+        Meta { chunks: Some(_), .. } => IN_PARTS,
         _ => WHOLE,
     });
     row.extend_from_slice(&meta.version.to_le_bytes());
@@ -101,9 +101,9 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     row.extend_from_slice(&meta.checksum.to_le_bytes());
     row.extend_from_slice(&(content_type.len() as u16).to_le_bytes());
     row.extend_from_slice(content_type);
-    match meta.parts {
+    match meta.chunks {
         None => row.extend_from_slice(value),
-        Some(Parts { upload, length }) => {
+        Some(ChunkLayout { upload, chunk_size: length }) => {
             row.extend_from_slice(&meta.size.to_le_bytes());
             row.extend_from_slice(&upload.to_le_bytes());
             row.extend_from_slice(&length.to_le_bytes());
@@ -114,27 +114,27 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
 
 /// Where the value of a record is, if it does not stand in its row; how long the row is before that is said; and the length of the
 /// value.
-pub(super) fn place(row: &[u8]) -> Option<(Place, usize, usize)> {
+pub(super) fn decode_pointer(row: &[u8]) -> Option<(ValuePointer, usize, usize)> {
     if row.first() != Some(&PLACED) {
         return None;
     }
     let (head, place) = row.split_last_chunk::<PLACE>()?;
     let number = |at: usize| u32::from_le_bytes([place[at], place[at + 1], place[at + 2], place[at + 3]]);
-    Some((Place { file: number(4), offset: number(8) }, head.len(), number(0) as usize))
+    Some((ValuePointer { file: number(4), offset: number(8) }, head.len(), number(0) as usize))
 }
 
 /// As [`place`], of a row that may be another than that of a value.
-pub(super) fn place_of(row: &[u8], value: &[u8]) -> Option<(Place, usize, usize)> {
-    keys::holds_value(row).then(|| place(value))?
+pub(super) fn row_pointer(row: &[u8], value: &[u8]) -> Option<(ValuePointer, usize, usize)> {
+    keys::holds_value(row).then(|| decode_pointer(value))?
 }
 
 /// As [`split`], of a row that may be another than that of a value.
-pub(super) fn split_of<'a>(row: &[u8], value: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    keys::holds_value(row).then(|| split(value))?
+pub(super) fn split_row<'a>(row: &[u8], value: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    keys::holds_value(row).then(|| split_inline(value))?
 }
 
 /// What stands before the value in the row of a record, with room for `length` bytes of it; `head` is what its other row begins with.
-pub(super) fn with_room(head: &[u8], length: usize) -> Vec<u8> {
+pub(super) fn inline_buffer(head: &[u8], length: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(head.len() + length);
     row.extend_from_slice(head);
     row[0] = WHOLE;
@@ -142,23 +142,23 @@ pub(super) fn with_room(head: &[u8], length: usize) -> Vec<u8> {
 }
 
 /// True if the value of a row, from `offset` on, matches the checksum in it.
-pub(super) fn matches(row: &[u8], offset: usize) -> bool {
-    checksum_of(row) == Some(checksum(&row[offset..]))
+pub(super) fn checksum_matches(row: &[u8], offset: usize) -> bool {
+    stored_checksum(row) == Some(checksum(&row[offset..]))
 }
 
 /// The checksum of the value of a row, as the row says it.
-pub(super) fn checksum_of(row: &[u8]) -> Option<u32> {
+pub(super) fn stored_checksum(row: &[u8]) -> Option<u32> {
     row.get(HEADER - 6..HEADER - 2)?.try_into().map(u32::from_le_bytes).ok()
 }
 
 /// The row of a record and its value, if that stands in it.
-pub fn split(row: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn split_inline(row: &[u8]) -> Option<(&[u8], &[u8])> {
     let length = row.get(HEADER - 2..HEADER).filter(|_| row[0] == WHOLE)?;
     row.split_at_checked(HEADER + usize::from(u16::from_le_bytes([length[0], length[1]])))
 }
 
 /// The row of a record that begins with `head` and has its value of `length` bytes at `place`.
-pub fn placed(head: &[u8], place: Place, length: usize) -> Vec<u8> {
+pub fn encode_indirect(head: &[u8], place: ValuePointer, length: usize) -> Vec<u8> {
     let numbers = [length as u32, place.file, place.offset].map(u32::to_le_bytes);
     let mut row = [head, &numbers.concat()].concat();
     row[0] = PLACED;
@@ -166,26 +166,26 @@ pub fn placed(head: &[u8], place: Place, length: usize) -> Vec<u8> {
 }
 
 /// What is the same of a row on all members: that of a value says its checksum, and not where it is.
-pub fn lasting<'a>(row: &[u8], value: &'a [u8]) -> &'a [u8] {
+pub fn digest_bytes<'a>(row: &[u8], value: &'a [u8]) -> &'a [u8] {
     if keys::holds_value(row) { essence(value) } else { value }
 }
 
 /// What tells a record from others wherever its value is: the checksum of that is among it.
 fn essence(row: &[u8]) -> &[u8] {
-    let head = place(row).map(|(_, head, _)| &row[..head]).or_else(|| Some(split(row)?.0));
+    let head = decode_pointer(row).map(|(_, head, _)| &row[..head]).or_else(|| Some(split_inline(row)?.0));
     head.map_or(row, |head| &head[1..])
 }
 
 /// True if `given`, a row with its value, has the value that the row `own` says is elsewhere.
-pub fn is_same(own: &[u8], given: &[u8]) -> bool {
-    let whole = split(given).is_some_and(|(head, _)| matches(given, head.len()));
+pub fn is_same_record(own: &[u8], given: &[u8]) -> bool {
+    let whole = split_inline(given).is_some_and(|(head, _)| checksum_matches(given, head.len()));
     whole && essence(own) == essence(given)
 }
 
 /// Decodes the facts of a row and the offset of its value, or of what stands in its place. Errors with [`Kind::Damaged`].
 pub fn decode_meta(row: &[u8]) -> Result<(Meta, usize)> {
     parse(row)
-        .ok_or_else(|| Error::new(Kind::Damaged, "a stored record does not have the format of a record"))
+        .ok_or_else(|| Error::new(ErrorCode::Corrupt, "a stored record does not have the format of a record"))
 }
 
 fn parse(row: &[u8]) -> Option<(Meta, usize)> {
@@ -197,10 +197,10 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let offset = row.len() - value.len();
     let (size, parts) = match format {
         WHOLE => (value.len() as u64, None),
-        PLACED => (place(row).filter(|_| value.len() == PLACE)?.2 as u64, None),
+        PLACED => (decode_pointer(row).filter(|_| value.len() == PLACE)?.2 as u64, None),
         IN_PARTS if value.len() == PARTS => {
             let (size, upload, length) = (value.get_u64_le(), value.get_u64_le(), value.get_u32_le());
-            (size, Some(Parts { upload, length }).filter(|_| length > 0).map(Some)?)
+            (size, Some(ChunkLayout { upload, chunk_size: length }).filter(|_| length > 0).map(Some)?)
         }
         _ => return None,
     };
@@ -211,8 +211,8 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
         checksum,
         content_type: std::str::from_utf8(content_type).ok()?.to_owned(),
         size,
-        parts,
-        placed: format == PLACED,
+        chunks: parts,
+        indirect: format == PLACED,
         computed: modified & COMPUTED != 0,
     };
     Some((meta, offset))
@@ -220,36 +220,36 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
 
 /// Checks the value of a row against its checksum, if it stands there; what `offset` is see [`decode_meta`]. Errors with
 /// [`Kind::Damaged`].
-pub fn check(row: &[u8], meta: &Meta, offset: usize) -> Result<()> {
-    if meta.placed || meta.parts.is_some() || checksum(&row[offset..]) == meta.checksum {
+pub fn verify_checksum(row: &[u8], meta: &Meta, offset: usize) -> Result<()> {
+    if meta.indirect || meta.chunks.is_some() || checksum(&row[offset..]) == meta.checksum {
         Ok(())
     } else {
-        Err(Error::new(Kind::Damaged, "a stored value does not match its checksum"))
+        Err(Error::new(ErrorCode::Corrupt, "a stored value does not match its checksum"))
     }
 }
 
 impl Record {
     /// Decodes a row and checks the value against its checksum, if it stands there. Errors with [`Kind::Damaged`].
     pub fn decode(row: Vec<u8>) -> Result<Record> {
-        let record = Record::unchecked(row)?;
-        record.check()?;
+        let record = Record::decode_unverified(row)?;
+        record.verify_checksum()?;
         Ok(record)
     }
 
     /// Decodes a row for whoever does not need its value. Errors with [`Kind::Damaged`].
-    pub fn unchecked(row: Vec<u8>) -> Result<Record> {
+    pub fn decode_unverified(row: Vec<u8>) -> Result<Record> {
         let (meta, offset) = decode_meta(&row)?;
         Ok(Record { meta, row, offset })
     }
 
     /// The same record with its value, which is beside its row. Errors: as [`Values::whole`].
-    pub fn load(&self, key: &[u8], values: &Values) -> Result<Record> {
-        Record::unchecked(values.whole(&keys::record(key), &self.row)?.into_owned())
+    pub fn load_value(&self, key: &[u8], values: &ValueLog) -> Result<Record> {
+        Record::decode_unverified(values.resolve(&keys::record(key), &self.row)?.into_owned())
     }
 
     /// Checks the value against its checksum, if it stands there. Errors with [`Kind::Damaged`].
-    pub fn check(&self) -> Result<()> {
-        check(&self.row, &self.meta, self.offset)
+    pub fn verify_checksum(&self) -> Result<()> {
+        verify_checksum(&self.row, &self.meta, self.offset)
     }
 
     /// The row: its facts and its value.
@@ -281,8 +281,8 @@ mod tests {
             checksum: checksum(value),
             content_type: "a/b".into(),
             size: value.len() as u64,
-            parts: None,
-            placed: false,
+            chunks: None,
+            indirect: false,
             computed: false,
         }
     }
@@ -300,7 +300,8 @@ mod tests {
 
     #[test]
     fn golden_record_of_a_value_in_parts() {
-        let facts = Meta { size: 70_000, parts: Some(Parts { upload: 258, length: 5 }), ..meta(b"happy") };
+        let facts =
+            Meta { size: 70_000, chunks: Some(ChunkLayout { upload: 258, chunk_size: 5 }), ..meta(b"happy") };
         let row = encode(&facts, b"");
         let mut golden = encode(&meta(b"happy"), b"");
         golden[0] = 2;
@@ -315,13 +316,13 @@ mod tests {
         let mut row = encode(&meta(b"happy"), b"happy");
         let last = row.len() - 1;
         row[last] ^= 1;
-        assert_eq!(Record::decode(row).unwrap_err().kind(), Kind::Damaged);
+        assert_eq!(Record::decode(row).unwrap_err().code(), ErrorCode::Corrupt);
     }
 
     proptest! {
         #[test]
         fn records_come_back(version: u64, modified in 0..COMPUTED, computed: bool, expires in proptest::option::of(1u64..), content_type in ".{0,20}", value: Vec<u8>) {
-            let meta = Meta { version, modified, expires, checksum: checksum(&value), content_type, size: value.len() as u64, parts: None, placed: false, computed };
+            let meta = Meta { version, modified, expires, checksum: checksum(&value), content_type, size: value.len() as u64, chunks: None, indirect: false, computed };
             let record = Record::decode(encode(&meta, &value)).unwrap();
             prop_assert_eq!(record.value(), &value[..]);
             prop_assert_eq!(&record.meta, &meta);

@@ -3,7 +3,7 @@
 use super::keys;
 use super::log::{LogWrite, RaftLog};
 use super::record::Record;
-use super::values::Values;
+use super::value_log::ValueLog;
 use crate::error::Result;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -34,11 +34,11 @@ pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
 pub type RowValues = Vec<Option<Vec<u8>>>;
 
 /// What a scan calls for each row; `Break` ends the scan.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Has `scan` visit rows until `visit` ends that, or fails. Errors: those of both.
 pub fn try_scan(
-    scan: impl FnOnce(&mut Visit<'_>) -> Result<()>,
+    scan: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
 ) -> Result<()> {
     let mut visited = Ok(());
@@ -97,10 +97,10 @@ pub trait State: Send + Sync {
 
     /// Visits rows with `from <= row < to` in byte order, all as of one moment; meanwhile no value goes that they name. After an error every row that was
     /// visited is right, but rows are missing.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
     /// At most `limit` rows from `from` up to `to`, without their values.
-    fn first_rows(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
+    fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
         let mut rows = Vec::new();
         self.scan(from, to, &mut |row, _| {
             rows.push(row.to_vec());
@@ -113,7 +113,7 @@ pub trait State: Send + Sync {
     fn write(&self, batch: &Batch) -> Result<()>;
 
     /// As [`State::write`], of a batch that nobody needs any more.
-    fn apply(&self, batch: Batch) -> Result<()> {
+    fn write_owned(&self, batch: Batch) -> Result<()> {
         self.write(&batch)
     }
 
@@ -139,24 +139,24 @@ pub trait State: Send + Sync {
     fn failure(&self) -> Option<crate::error::Error>;
 
     /// The values that do not stand in their rows.
-    fn values(&self) -> &Arc<Values>;
+    fn value_log(&self) -> &Arc<ValueLog>;
 
     /// The record of `key`, with its value unless that is in parts. Errors: as [`State::get`] and [`Values::whole`].
     fn record(&self, key: &[u8]) -> Result<Option<Record>> {
-        self.value(&keys::record(key))
+        self.record_at(&keys::record(key))
     }
 
     /// The record, or the part of a value, in this row, with its value. Errors: as [`State::record`].
-    fn value(&self, row: &[u8]) -> Result<Option<Record>> {
+    fn record_at(&self, row: &[u8]) -> Result<Option<Record>> {
         let Some(found) = self.get(row)? else { return Ok(None) };
         let record = Record::decode(found)?;
-        if !record.meta.placed {
+        if !record.meta.indirect {
             return Ok(Some(record));
         }
         // Read again: from here on no file goes that it names.
-        let _pin = self.values().pin();
+        let _pin = self.value_log().pin();
         let Some(found) = self.get(row)? else { return Ok(None) };
-        Record::unchecked(self.values().whole(row, &found)?.into_owned()).map(Some)
+        Record::decode_unverified(self.value_log().resolve(row, &found)?.into_owned()).map(Some)
     }
 }
 
@@ -167,7 +167,7 @@ pub trait State: Send + Sync {
 /// close waits for it. Errors are as for [`State`].
 pub trait View: Send + Sync {
     /// Visits rows as [`State::scan`] does.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
     /// Reads `rows` like [`State::get_many`].
     fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
@@ -182,12 +182,12 @@ pub trait View: Send + Sync {
     }
 
     /// The values that do not stand in their rows. None goes that this view names.
-    fn values(&self) -> &Arc<Values>;
+    fn value_log(&self) -> &Arc<ValueLog>;
 }
 
 /// A generation that is filled, in any one thread, while another one is live. It goes if it is dropped, and its folder with it, unless
 /// it was kept.
-pub trait Building: Send {
+pub trait GenerationBuilder: Send {
     /// Adds rows, without a sync; none is removed. Needs memory for a few batches, however many there are. Errors: as for [`State`].
     fn write(&mut self, batch: &Batch) -> Result<()>;
 
@@ -197,23 +197,23 @@ pub trait Building: Send {
 
     /// The number by which the log names it, which makes it the live one. From here on it stays: nobody may know whether the log has
     /// its name before the next start.
-    fn keep(&mut self) -> u32;
+    fn persist(&mut self) -> u32;
 }
 
 /// The generations of a state. The log says which one is live ([`super::generation`]).
 pub trait Generations: Send {
     /// A generation that is not live yet.
-    type Building: Building + 'static;
+    type Builder: GenerationBuilder + 'static;
 
     /// The live generation.
     fn live(&self) -> Arc<dyn State>;
 
     /// Begins an empty generation beside the live one. Several may be under way.
-    fn begin(&mut self) -> Result<Self::Building>;
+    fn begin(&mut self) -> Result<Self::Builder>;
 
     /// Goes on with a finished generation that the log names by now. The old one goes in the background once its last reader is gone.
     /// Returns the new live generation.
-    fn switch(&mut self, built: Self::Building) -> Arc<dyn State>;
+    fn activate(&mut self, built: Self::Builder) -> Arc<dyn State>;
 
     /// Replaces everything by `rows`. Returns the new live generation. After an error the next start finds the old one or the new one,
     /// and nothing may be written before.
@@ -221,7 +221,7 @@ pub trait Generations: Send {
         let mut built = self.begin()?;
         built.write(rows)?;
         built.finish()?;
-        log.write(LogWrite { generation: Some(built.keep()), ..LogWrite::default() })?;
-        Ok(self.switch(built))
+        log.write(LogWrite { generation: Some(built.persist()), ..LogWrite::default() })?;
+        Ok(self.activate(built))
     }
 }

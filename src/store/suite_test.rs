@@ -1,12 +1,12 @@
 //! One suite for every state: what production runs and what the simulator runs behave alike.
 
 use super::disk::SystemDisk;
-use super::doubles::{Disk, MemoryGenerations, no_values};
-use super::generation::LevelGenerations;
-use super::leveldb::LevelContext;
-use super::log::{LogWrite, RaftLog, SEGMENT, SegmentLog};
-use super::state::{Batch, Building, Generations, State};
-use crate::error::{Kind, Result};
+use super::doubles::{MemoryGenerations, SimDisk, empty_value_log};
+use super::generation::LevelDbGenerations;
+use super::leveldb::LevelDbContext;
+use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
+use super::state::{Batch, GenerationBuilder, Generations, State};
+use crate::error::{ErrorCode, Result};
 use raft::eraftpb::{ConfState, Entry};
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -26,7 +26,7 @@ pub(super) fn append(log: &mut dyn RaftLog, entries: Vec<Entry>) {
     log.write(LogWrite { entries, ..LogWrite::default() }).unwrap();
 }
 
-pub(super) fn all(log: &dyn RaftLog) -> Vec<Entry> {
+pub(super) fn all_entries(log: &dyn RaftLog) -> Vec<Entry> {
     let mut all = Vec::new();
     let mut low = log.truncated().0 + 1;
     while low <= log.last_index() {
@@ -39,9 +39,9 @@ pub(super) fn all(log: &dyn RaftLog) -> Vec<Entry> {
 }
 
 /// For a LevelDB whose values all stand in their rows, in a folder that nobody locks.
-pub(super) fn shared() -> LevelContext {
+pub(super) fn leveldb_context() -> LevelDbContext {
     let lock = Arc::new(File::open("/dev/null").unwrap());
-    LevelContext { cache: 1 << 20, values: no_values().clone(), lock }
+    LevelDbContext { cache_size: 1 << 20, value_log: empty_value_log().clone(), lock }
 }
 
 pub(super) fn rows(pairs: &[(&str, Option<&str>)]) -> Batch {
@@ -69,56 +69,57 @@ pub(super) fn strings(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 /// Makes a log and a LevelDB with these rows in `folder`.
-pub(super) fn create(folder: &Path, rows: &Batch) -> (SegmentLog, LevelGenerations) {
+pub(super) fn create(folder: &Path, rows: &Batch) -> (SegmentLog, LevelDbGenerations) {
     fs::create_dir_all(folder.join("log")).unwrap();
     let disk = Arc::new(SystemDisk::new(&folder.join("log")));
-    let log = SegmentLog::create(disk, 7, SEGMENT, ConfState::default()).unwrap();
-    (log, LevelGenerations::create(&folder.join("state"), rows, shared()).unwrap())
+    let log = SegmentLog::create(disk, 7, SEGMENT_SIZE, ConfState::default()).unwrap();
+    (log, LevelDbGenerations::create(&folder.join("state"), rows, leveldb_context()).unwrap())
 }
 
 /// Opens what [`create`] made.
-pub(super) fn open(folder: &Path) -> (SegmentLog, LevelGenerations) {
-    let log = SegmentLog::open(Arc::new(SystemDisk::new(&folder.join("log"))), 7, SEGMENT).unwrap();
-    let generations = LevelGenerations::open(&folder.join("state"), log.generation(), shared()).unwrap();
+pub(super) fn open(folder: &Path) -> (SegmentLog, LevelDbGenerations) {
+    let log = SegmentLog::open(Arc::new(SystemDisk::new(&folder.join("log"))), 7, SEGMENT_SIZE).unwrap();
+    let generations =
+        LevelDbGenerations::open(&folder.join("state"), log.generation(), leveldb_context()).unwrap();
     (log, generations)
 }
 
 /// Installs a snapshot of entry `index` of term 2, as a member does.
 pub(super) fn install<G: Generations>(
     (log, generations): (&mut dyn RaftLog, &mut G),
-    mut built: G::Building,
+    mut built: G::Builder,
     index: u64,
 ) -> Result<Arc<dyn State>> {
     let membership = (ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, index - 1);
-    log.reset(index, 2, membership, built.keep())?;
-    Ok(generations.switch(built))
+    log.reset(index, 2, membership, built.persist())?;
+    Ok(generations.activate(built))
 }
 
 /// Runs `suite` on a LevelDB; `open` closes and opens.
-pub(super) fn on_leveldb(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, LevelGenerations))) {
+pub(super) fn on_leveldb(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, LevelDbGenerations))) {
     let folder = tempfile::tempdir().unwrap();
     create(folder.path(), &rows(&[("a", Some("1"))])).1.close(Duration::from_secs(10)).unwrap();
     suite(&mut || open(folder.path()));
 }
 
 /// As [`on_leveldb`], on a double.
-pub(super) fn on_double(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, MemoryGenerations))) {
-    let disk = Disk::new(1, ConfState::default(), &rows(&[("a", Some("1"))]));
+pub(super) fn on_sim_disk(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, MemoryGenerations))) {
+    let disk = SimDisk::new(1, ConfState::default(), &rows(&[("a", Some("1"))]));
     suite(&mut || disk.open());
 }
 
 /// Runs a suite on a LevelDB and on a double.
-macro_rules! both_states {
+macro_rules! on_both_backends {
     ($suite:expr) => {
         $crate::store::suite_test::on_leveldb($suite);
-        $crate::store::suite_test::on_double($suite);
+        $crate::store::suite_test::on_sim_disk($suite);
     };
 }
-pub(super) use both_states;
+pub(super) use on_both_backends;
 
 #[test]
 fn rows_are_read_scanned_changed_and_kept() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (_, generations) = open();
         let state = generations.live();
         assert_eq!(state.get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
@@ -145,7 +146,7 @@ fn rows_are_read_scanned_changed_and_kept() {
 
 #[test]
 fn a_scan_ends_at_a_break_and_sees_one_moment() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (_, generations) = open();
         let state = generations.live();
         state.write(&rows(&[("b", Some("2")), ("c", Some("3"))])).unwrap();
@@ -164,7 +165,7 @@ fn a_scan_ends_at_a_break_and_sees_one_moment() {
 
 #[test]
 fn a_replaced_generation_serves_its_readers_and_then_goes() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let old = generations.live();
         let new = generations.replace(&rows(&[("n", Some("new"))]), &mut log).unwrap();
@@ -210,7 +211,7 @@ fn generations_leave_one_folder() {
     generations.replace(&rows(&[]), &mut log).unwrap();
     let reader = generations.live();
     let error = generations.close(Duration::from_millis(20)).unwrap_err();
-    assert_eq!(error.kind(), Kind::Failed, "a reader holds it");
+    assert_eq!(error.code(), ErrorCode::StorageFailure, "a reader holds it");
     drop(reader);
     // The close that failed did not wait for the thread that removes the one before.
     eventually(|| names() == ["000004"]);

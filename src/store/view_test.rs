@@ -1,11 +1,11 @@
 //! Views, and generations that a snapshot fills: one suite for LevelDB and the double.
 
-use super::doubles::{Disk, Random};
+use super::doubles::{SeededRng, SimDisk};
 use super::keys;
 use super::log::RaftLog;
-use super::state::{Batch, Building, Generations, View};
-use super::suite_test::{both_states, create, eventually, install, open, rows, scan, strings};
-use crate::error::{Kind, Result};
+use super::state::{Batch, GenerationBuilder, Generations, View};
+use super::suite_test::{create, eventually, install, on_both_backends, open, rows, scan, strings};
+use crate::error::{ErrorCode, Result};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -36,7 +36,7 @@ fn counters(index: u64) -> Batch {
 }
 
 /// Fills a generation with `n` = `value`, as of entry `index`, on another thread.
-fn fill<B: Building>(mut building: B, index: u64, value: &str) -> B {
+fn fill<B: GenerationBuilder>(mut building: B, index: u64, value: &str) -> B {
     std::thread::scope(|scope| {
         let filled = scope.spawn(move || -> Result<B> {
             building.write(&counters(index))?;
@@ -50,7 +50,7 @@ fn fill<B: Building>(mut building: B, index: u64, value: &str) -> B {
 
 #[test]
 fn a_view_shows_one_moment_whatever_is_written_flushed_and_replaced() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let state = generations.live();
         state.write(&rows(&[("b", Some("2")), ("c", Some("3"))])).unwrap();
@@ -81,7 +81,7 @@ fn a_view_shows_one_moment_whatever_is_written_flushed_and_replaced() {
 
 #[test]
 fn a_filled_generation_is_live_once_the_log_names_it() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let old = generations.live();
         let built = fill(generations.begin().unwrap(), 7, "new");
@@ -95,7 +95,7 @@ fn a_filled_generation_is_live_once_the_log_names_it() {
         // Another one begins, and is whole, and goes.
         let (log, mut generations) = open();
         assert_eq!(log.truncated(), (7, 2));
-        fill(generations.begin().unwrap(), 9, "newer").keep();
+        fill(generations.begin().unwrap(), 9, "newer").persist();
         drop((log, generations));
         let (_, generations) = open();
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "new")]));
@@ -104,7 +104,7 @@ fn a_filled_generation_is_live_once_the_log_names_it() {
 
 #[test]
 fn of_two_generations_the_later_one_wins() {
-    both_states!(|open| {
+    on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let (one, two) = (generations.begin().unwrap(), generations.begin().unwrap());
         let (one, two) = (fill(one, 7, "one"), fill(two, 9, "two"));
@@ -136,14 +136,14 @@ fn a_generation_that_is_not_installed_goes() {
     assert_eq!(names(&path), ["000001", "000002"]);
     // The process dies while it is filled.
     std::mem::forget(built);
-    super::damage_test::copy(&path, &copied);
+    super::damage_test::copy_dir(&path, &copied);
     let (mut log, mut generations) = open(&copied);
     assert_eq!(names(&copied), ["000001"]);
     let built = fill(generations.begin().unwrap(), 7, "new");
     let view = generations.live().view().unwrap();
     install((&mut log, &mut generations), built, 7).unwrap();
     assert_eq!(names(&copied), ["000001", "000003"], "a view keeps the old one");
-    assert_eq!(generations.close(Duration::from_millis(20)).unwrap_err().kind(), Kind::Failed);
+    assert_eq!(generations.close(Duration::from_millis(20)).unwrap_err().code(), ErrorCode::StorageFailure);
     assert_eq!(seen(&*view, b"", b"\xff"), strings(&[("a", "1")]));
     drop((view, log));
     // A close that failed waits for nobody: the old one is removed by a thread of its own.
@@ -176,7 +176,7 @@ fn a_view_of_a_damaged_table_names_its_folder_and_no_row_is_taken_for_the_last()
             ControlFlow::Continue(())
         };
         let error = view.scan(b"", b"z", visit).unwrap_err();
-        assert_eq!(error.kind(), Kind::Damaged);
+        assert_eq!(error.code(), ErrorCode::Corrupt);
         assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
         assert!((1..2000).contains(&count));
     }
@@ -186,7 +186,7 @@ fn a_view_of_a_damaged_table_names_its_folder_and_no_row_is_taken_for_the_last()
 #[test]
 fn a_generation_that_a_crash_hits_while_it_is_filled_is_gone() {
     for seed in 0..50 {
-        let disk = Disk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
+        let disk = SimDisk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
         let (mut log, mut generations) = disk.open();
         let mut built = generations.begin().unwrap();
         built.write(&counters(7)).unwrap();
@@ -210,7 +210,7 @@ fn a_generation_that_a_crash_hits_while_it_is_filled_is_gone() {
 fn an_install_that_a_fault_hits_happened_or_not() {
     let mut outcomes = BTreeMap::new();
     for seed in 0..200 {
-        let disk = Disk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
+        let disk = SimDisk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
         let (mut log, mut generations) = disk.open();
         let built = fill(generations.begin().unwrap(), 7, "new");
         let step = 1 + seed / 4 % 4;
@@ -236,10 +236,10 @@ fn an_install_that_a_fault_hits_happened_or_not() {
 
 #[test]
 fn equal_rows_have_equal_digests_on_every_way_to_them() {
-    let disk = |seed| Disk::new(seed, ConfState::default(), &Batch::default());
+    let disk = |seed| SimDisk::new(seed, ConfState::default(), &Batch::default());
     let (one, two) = (disk(1), disk(2));
     assert_eq!((one.digest(), one.open().0.membership() == (ConfState::default(), 0)), (two.digest(), true));
-    let mut random = Random::new(5);
+    let mut random = SeededRng::new(5);
     let mut digests = BTreeMap::new();
     let mut model = BTreeMap::new();
     for step in 0..300 {

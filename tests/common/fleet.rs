@@ -1,8 +1,8 @@
 //! A fleet: masters and the workers of one group, as processes that can be killed, stopped and cut off.
 
-use super::http::{Reply, Session};
-use super::net::{Flow, Net};
-use super::{Home, Node, until};
+use super::http_client::{Reply, Session};
+use super::net::{LinkState, Net};
+use super::{Node, TestEnv, wait_until};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ const SILENCE: Duration = Duration::from_secs(2);
 
 /// How a group begins.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
+pub struct FleetConfig {
     /// How many masters.
     pub masters: usize,
     /// How many workers.
     pub workers: usize,
     /// Links between nodes can be cut.
-    pub links: bool,
+    pub proxied: bool,
     /// More words for each worker.
-    pub words: &'static [&'static str],
+    pub worker_args: &'static [&'static str],
 }
 
 /// Masters, and the workers of group 0; worker *i* has the index *i*.
@@ -28,33 +28,38 @@ pub struct Fleet {
     pub workers: Vec<Node>,
     pub masters: Vec<Node>,
     pub net: Option<Net>,
-    pub home: Home,
+    pub env: TestEnv,
     words: &'static [&'static str],
 }
 
 impl Fleet {
     /// A group whose members all serve and vote as they should.
-    pub fn of(masters: usize, workers: usize) -> Fleet {
-        Fleet::start(Plan { masters, workers, links: false, words: &[] })
+    pub fn new(masters: usize, workers: usize) -> Fleet {
+        Fleet::start(FleetConfig { masters, workers, proxied: false, worker_args: &[] })
     }
 
     /// The same, with links that can be cut.
-    pub fn with_links(masters: usize, workers: usize) -> Fleet {
-        Fleet::start(Plan { masters, workers, links: true, words: &[] })
+    pub fn with_proxies(masters: usize, workers: usize) -> Fleet {
+        Fleet::start(FleetConfig { masters, workers, proxied: true, worker_args: &[] })
     }
 
     /// Starts what `plan` says, and waits until it is complete.
-    pub fn start(plan: Plan) -> Fleet {
-        let net = plan.links.then(Net::new);
-        let mut fleet =
-            Fleet { workers: Vec::new(), masters: Vec::new(), net, home: Home::new(), words: plan.words };
+    pub fn start(plan: FleetConfig) -> Fleet {
+        let net = plan.proxied.then(Net::new);
+        let mut fleet = Fleet {
+            workers: Vec::new(),
+            masters: Vec::new(),
+            net,
+            env: TestEnv::new(),
+            words: plan.worker_args,
+        };
         for _ in 0..plan.masters {
             fleet.add_master();
         }
         for _ in 0..plan.workers {
             fleet.add_worker();
         }
-        fleet.await_voters(odd(plan.workers));
+        fleet.wait_for_voters(voter_count(plan.workers));
         fleet
     }
 
@@ -76,7 +81,7 @@ impl Fleet {
     pub fn add_clone_of(&mut self, source: usize) -> &mut Node {
         let index = self.workers.len();
         let node = self.worker(source);
-        assert!(node.ready.starts_with(&format!("ready worker {index} ")), "{}", node.ready);
+        assert!(node.ready_line.starts_with(&format!("ready worker {index} ")), "{}", node.ready_line);
         self.workers.push(node);
         self.workers.last_mut().expect("the new worker")
     }
@@ -97,17 +102,17 @@ impl Fleet {
     }
 
     fn launch(&self, role: &str, words: &[&str]) -> Node {
-        let Some(net) = &self.net else { return self.home.start(role, words) };
+        let Some(net) = &self.net else { return self.env.start(role, words) };
         let port = super::free_port();
-        let address = net.address_for(port);
+        let address = net.add_proxy(port);
         let words: Vec<&str> = words.iter().copied().chain(["--advertise", &address]).collect();
-        self.home.launch(role, port, &words).serve()
+        self.env.node_spec(role, port, &words).spawn()
     }
 
     /// Where the other nodes reach the one that listens on `port`.
     fn address(&self, port: u16) -> String {
         let nodes = self.masters.iter().chain(&self.workers);
-        let words = nodes.filter(|node| node.port == port).flat_map(|node| &node.launch.words);
+        let words = nodes.filter(|node| node.port == port).flat_map(|node| &node.spec.args);
         let advertised = words.skip_while(|word| *word != "--advertise").nth(1).cloned();
         advertised.unwrap_or_else(|| format!("127.0.0.1:{port}"))
     }
@@ -123,24 +128,25 @@ impl Fleet {
     }
 
     /// All links are whole again.
-    pub fn mend(&self) {
-        self.net.as_ref().expect("links that can be cut").mend();
+    pub fn heal(&self) {
+        self.net.as_ref().expect("links that can be cut").heal();
     }
 
     /// What worker `index` says of itself, if it says anything.
-    pub fn facts(&self, index: usize) -> Option<Value> {
-        let reply = ask(self.workers[index].port, "/worker")?;
+    pub fn worker_status(&self, index: usize) -> Option<Value> {
+        let reply = try_get(self.workers[index].port, "/worker")?;
         (reply.status == 200).then(|| reply.json())
     }
 
     /// The worker that leads, of those that answer: the others that answer follow it.
     pub fn leader(&self) -> usize {
-        until("one worker leads", || self.leader_now())
+        wait_until("one worker leads", || self.try_leader())
     }
 
     /// The same, if there is one at this moment.
-    pub fn leader_now(&self) -> Option<usize> {
-        let facts: Vec<Value> = (0..self.workers.len()).filter_map(|index| self.facts(index)).collect();
+    pub fn try_leader(&self) -> Option<usize> {
+        let facts: Vec<Value> =
+            (0..self.workers.len()).filter_map(|index| self.worker_status(index)).collect();
         let leads = |facts: &&Value| facts["role"] == "leader";
         let leader = facts.iter().filter(leads).max_by_key(|facts| facts["term"].as_u64())?;
         let agreed = facts.iter().all(|facts| facts["leader"] == leader["index"]);
@@ -148,36 +154,36 @@ impl Fleet {
     }
 
     /// The members that do not lead, by ascending index.
-    pub fn others(&self, leader: usize) -> Vec<usize> {
+    pub fn followers(&self, leader: usize) -> Vec<usize> {
         (0..self.workers.len()).filter(|index| *index != leader).collect()
     }
 
     /// Waits until the leader counts `count` voters and no change is under way.
-    pub fn await_voters(&self, count: usize) {
-        until(&format!("{count} workers vote"), || {
-            let facts = self.facts(self.leader_now()?)?;
+    pub fn wait_for_voters(&self, count: usize) {
+        wait_until(&format!("{count} workers vote"), || {
+            let facts = self.worker_status(self.try_leader()?)?;
             let length = |name: &str| facts[name].as_array().map_or(0, Vec::len);
             (length("voters") == count && length("outgoing") == 0).then_some(())
         });
     }
 
     /// Waits until every worker that runs has applied what the leader has applied now.
-    pub fn await_equal(&self) {
+    pub fn wait_for_catch_up(&self) {
         let applied = |facts: &Value| facts["applied"].as_u64().expect("an index");
-        let goal = applied(&self.facts(self.leader()).expect("the facts of the leader"));
+        let goal = applied(&self.worker_status(self.leader()).expect("the facts of the leader"));
         for index in 0..self.workers.len() {
-            until(&format!("worker {index} has entry {goal}"), || {
-                (applied(&self.facts(index)?) >= goal).then_some(())
+            wait_until(&format!("worker {index} has entry {goal}"), || {
+                (applied(&self.worker_status(index)?) >= goal).then_some(())
             });
         }
     }
 
     /// Waits until a write through each of `ports` succeeds.
-    pub fn await_writes(&self, ports: &[u16]) {
+    pub fn wait_for_writes(&self, ports: &[u16]) {
         for port in ports {
-            until(&format!("a write through port {port} succeeds"), || {
-                let mut session = Session::patient(*port, super::PATIENCE);
-                let reply = session.send("PUT", &super::node::kv("await"), &[], Some(b"x")).ok()?;
+            wait_until(&format!("a write through port {port} succeeds"), || {
+                let mut session = Session::with_timeout(*port, super::WAIT_TIMEOUT);
+                let reply = session.send("PUT", &super::node_process::kv("await"), &[], Some(b"x")).ok()?;
                 matches!(reply.status, 200 | 201).then_some(())
             });
         }
@@ -190,20 +196,20 @@ impl Fleet {
 
     /// Asserts that nobody has ended.
     #[track_caller]
-    pub fn all_run(&mut self) {
+    pub fn assert_running(&mut self) {
         for node in self.nodes() {
             let code = node.exit_code();
-            assert_eq!(code, None, "{:?} ended by itself:\n{}", node.launch.words, node.log());
+            assert_eq!(code, None, "{:?} ended by itself:\n{}", node.spec.args, node.log());
         }
     }
 }
 
 /// The largest odd number up to `members`: so many of them vote.
-pub fn odd(members: usize) -> usize {
+pub fn voter_count(members: usize) -> usize {
     members - (members + 1) % 2
 }
 
 /// `GET path` of a node that may be dead or silent.
-pub fn ask(port: u16, path: &str) -> Option<Reply> {
-    Session::patient(port, SILENCE).send("GET", path, &[], None).ok()
+pub fn try_get(port: u16, path: &str) -> Option<Reply> {
+    Session::with_timeout(port, SILENCE).send("GET", path, &[], None).ok()
 }

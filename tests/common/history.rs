@@ -1,8 +1,8 @@
 //! What clients asked for and what they were told, and whether there is any order of events that explains it.
 
-use super::linear::{self, Effect, Need, Op, Verdict};
-use super::node::kv;
-use super::{Session, until};
+use super::linearizability::{self, Effect, Op, Precondition, Verdict};
+use super::node_process::kv;
+use super::{Session, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -11,29 +11,29 @@ use std::time::Instant;
 
 /// What was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum Request {
     /// The value.
     Get,
     /// To store the value with this stamp.
-    Put(u64, If),
+    Put(u64, Condition),
     /// To remove the value.
-    Delete(If),
+    Delete(Condition),
 }
 
 /// A condition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum If {
+pub enum Condition {
     /// None.
     Always,
     /// The key holds nothing.
     Absent,
     /// The key holds the value with this stamp.
-    Holds(u64),
+    Equals(u64),
 }
 
 /// What the answer said.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum Response {
     /// The value with this stamp and version; or none.
     Found(Option<(u64, u64)>),
     /// Stored where nothing was, in this version.
@@ -45,7 +45,7 @@ pub enum Told {
     /// There was nothing to remove.
     Missing,
     /// The condition did not hold.
-    Failed,
+    ConditionFailed,
     /// Nothing: it may have been done, or be done at any time from now on.
     Unknown,
 }
@@ -55,12 +55,12 @@ pub enum Told {
 pub struct Event {
     pub key: String,
     pub client: usize,
-    pub ask: Ask,
-    pub told: Told,
+    pub request: Request,
+    pub response: Response,
     pub invoked: u64,
     pub returned: u64,
     /// The port of the node that answered last, and how many attempts there were.
-    pub through: u16,
+    pub port: u16,
     pub attempts: u32,
 }
 
@@ -104,18 +104,27 @@ impl History {
     }
 
     fn read(&self, key: &str, session: &mut Session, port: u16) -> Event {
-        until(&format!("{key} is read through port {port}"), || {
+        wait_until(&format!("{key} is read through port {port}"), || {
             let invoked = self.now();
             let reply = session.send("GET", &kv(key), &[], None).ok()?;
             let found = match reply.status {
-                200 => Some((stamp_of(&reply.body), reply.version())),
+                200 => Some((parse_stamp(&reply.body), reply.version())),
                 404 => None,
                 503 => return None,
                 status => panic!("{status} for {key}: {}", reply.text()),
             };
-            let (ask, told, returned) = (Ask::Get, Told::Found(found), self.now());
+            let (ask, told, returned) = (Request::Get, Response::Found(found), self.now());
             let (client, through, attempts) = (usize::MAX, port, 1);
-            Some(Event { key: key.to_owned(), client, ask, told, invoked, returned, through, attempts })
+            Some(Event {
+                key: key.to_owned(),
+                client,
+                request: ask,
+                response: told,
+                invoked,
+                returned,
+                port: through,
+                attempts,
+            })
         })
     }
 
@@ -130,10 +139,10 @@ impl History {
         let mut given_up = 0;
         for (key, events) in &keys {
             check_versions(key, events, &mut wrong);
-            match linear::check(&ops(events, u64::MAX)) {
+            match linearizability::check(&ops(events, u64::MAX)) {
                 Verdict::Linearizable => {}
-                Verdict::Not => wrong.push(explain(key, events)),
-                Verdict::GivenUp => given_up += 1,
+                Verdict::NotLinearizable => wrong.push(explain(key, events)),
+                Verdict::Inconclusive => given_up += 1,
             }
         }
         println!("checked {} operations on {} keys; gave up on {given_up}", events.len(), keys.len());
@@ -155,7 +164,7 @@ impl History {
 }
 
 /// The stamp at the beginning of a value.
-pub fn stamp_of(value: &[u8]) -> u64 {
+pub fn parse_stamp(value: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(value);
     let word = text.split(' ').next().unwrap_or_default();
     word.parse().unwrap_or_else(|_| panic!("a value that nobody wrote: {:?}", &text[..text.len().min(60)]))
@@ -168,30 +177,30 @@ fn ops(events: &[&Event], until: u64) -> Vec<Op> {
 }
 
 fn op(event: &Event, in_time: bool) -> Option<Op> {
-    let told = if in_time { event.told } else { Told::Unknown };
-    let condition = match event.ask {
-        Ask::Get => None,
-        Ask::Put(_, condition) | Ask::Delete(condition) => Some(condition),
+    let told = if in_time { event.response } else { Response::Unknown };
+    let condition = match event.request {
+        Request::Get => None,
+        Request::Put(_, condition) | Request::Delete(condition) => Some(condition),
     };
     let need = match (condition, told) {
-        (_, Told::Found(None) | Told::Created(_) | Told::Missing) => Need::Absent,
-        (_, Told::Found(Some((stamp, _)))) => Need::Is(stamp),
+        (_, Response::Found(None) | Response::Created(_) | Response::Missing) => Precondition::Absent,
+        (_, Response::Found(Some((stamp, _)))) => Precondition::Equals(stamp),
         // It cannot tell anything: it need not be explained.
         (None, _) => return None,
-        (Some(If::Holds(stamp)), Told::Failed) => Need::Not(stamp),
-        (Some(If::Holds(stamp)), _) => Need::Is(stamp),
-        (Some(If::Absent), Told::Failed) => Need::Present,
-        (Some(If::Absent), _) => Need::Absent,
-        (Some(If::Always), Told::Replaced(_) | Told::Removed) => Need::Present,
-        (Some(If::Always), _) => Need::Nothing,
+        (Some(Condition::Equals(stamp)), Response::ConditionFailed) => Precondition::NotEquals(stamp),
+        (Some(Condition::Equals(stamp)), _) => Precondition::Equals(stamp),
+        (Some(Condition::Absent), Response::ConditionFailed) => Precondition::Present,
+        (Some(Condition::Absent), _) => Precondition::Absent,
+        (Some(Condition::Always), Response::Replaced(_) | Response::Removed) => Precondition::Present,
+        (Some(Condition::Always), _) => Precondition::Any,
     };
-    let effect = match (event.ask, told) {
-        (Ask::Get, _) | (_, Told::Failed | Told::Missing) => Effect::Keep,
-        (Ask::Put(stamp, _), _) => Effect::Set(stamp),
-        (Ask::Delete(_), _) => Effect::Remove,
+    let effect = match (event.request, told) {
+        (Request::Get, _) | (_, Response::ConditionFailed | Response::Missing) => Effect::Keep,
+        (Request::Put(stamp, _), _) => Effect::Set(stamp),
+        (Request::Delete(_), _) => Effect::Remove,
     };
-    let returned = (told != Told::Unknown).then_some(event.returned);
-    Some(Op { invoked: event.invoked, returned, need, effect })
+    let returned = (told != Response::Unknown).then_some(event.returned);
+    Some(Op { invoked: event.invoked, returned, precondition: need, effect })
 }
 
 /// A version belongs to one value, and a value that was stored later has a higher one.
@@ -199,9 +208,9 @@ fn check_versions(key: &str, events: &[&Event], wrong: &mut Vec<String>) {
     let mut stamps: BTreeMap<u64, u64> = BTreeMap::new();
     let mut stored: Vec<(u64, u64, u64)> = Vec::new();
     for event in events {
-        let pair = match (event.ask, event.told) {
-            (_, Told::Found(Some(pair))) => pair,
-            (Ask::Put(stamp, _), Told::Created(version) | Told::Replaced(version)) => {
+        let pair = match (event.request, event.response) {
+            (_, Response::Found(Some(pair))) => pair,
+            (Request::Put(stamp, _), Response::Created(version) | Response::Replaced(version)) => {
                 stored.push((event.invoked, event.returned, version));
                 (stamp, version)
             }
@@ -227,7 +236,7 @@ fn check_versions(key: &str, events: &[&Event], wrong: &mut Vec<String>) {
 fn explain(key: &str, events: &[&Event]) -> String {
     let mut ends: Vec<u64> = events.iter().map(|event| event.returned).collect();
     ends.sort_unstable();
-    let good = |end: &u64| linear::check(&ops(events, *end)) == Verdict::Linearizable;
+    let good = |end: &u64| linearizability::check(&ops(events, *end)) == Verdict::Linearizable;
     let first = ends.partition_point(good);
     let end = ends.get(first).copied().unwrap_or(u64::MAX);
     let mut shown: Vec<&&Event> = events.iter().filter(|event| event.invoked <= end).collect();
@@ -237,7 +246,8 @@ fn explain(key: &str, events: &[&Event]) -> String {
 }
 
 fn line(event: &Event) -> String {
-    let Event { key, client, ask, told, invoked, returned, through, attempts } = event;
+    let Event { key, client, request: ask, response: told, invoked, returned, port: through, attempts } =
+        event;
     format!(
         "{key} {invoked}..{returned} client {client} {ask:?} -> {told:?} (port {through}, attempt {attempts})"
     )

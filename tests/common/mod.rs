@@ -9,30 +9,30 @@
 // Each program that has this module uses its own part of it.
 #![allow(dead_code, unused_imports)]
 
-pub mod clients;
-pub mod control_group;
-pub mod day;
-pub mod disk;
+pub mod cgroup;
+pub mod fake_clock;
 pub mod fleet;
-pub mod four;
 pub mod group;
 pub mod history;
-pub mod home;
-pub mod http;
-pub mod library;
-pub mod linear;
-pub mod load;
+pub mod http_client;
+pub mod library_load;
+pub mod linearizability;
+pub mod mixed_cluster;
 pub mod net;
-pub mod node;
-pub mod redis;
-pub mod six;
+pub mod node_process;
+pub mod redis_client;
+pub mod sharded_cluster;
 pub mod tenants;
+pub mod test_env;
+pub mod tmpfs;
+pub mod workload;
+pub mod writers;
 
 pub use fleet::Fleet;
 pub use group::Group;
-pub use home::{Guarded, Home, Outcome, PROGRAM, finish, free_port};
-pub use http::{Reply, Session, encode};
-pub use node::{Launch, Node};
+pub use http_client::{Reply, Session, percent_encode};
+pub use node_process::{Node, NodeSpec};
+pub use test_env::{BINARY, ChildGuard, CmdOutput, TestEnv, free_port, run_command};
 
 use serde_json::Value;
 use std::fs;
@@ -41,27 +41,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a thing may take on a loaded machine before a test gives up on it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks `probe` again and again until it gives a value, at most [`PATIENCE`] long.
-pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, probe)
+pub fn wait_until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
+    wait_up_to(WAIT_TIMEOUT, what, probe)
 }
 
 /// Asks `probe` again and again until it gives a value, at most `limit` long.
-pub fn within<T>(limit: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+pub fn wait_up_to<T>(limit: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
         assert!(start.elapsed() < limit, "waited {limit:?} in vain until {what}");
-        pause(10);
+        sleep_ms(10);
     }
 }
 
 /// The step of a poll.
-pub fn pause(milliseconds: u64) {
+pub fn sleep_ms(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
 }
 
@@ -70,26 +70,26 @@ pub struct Cluster {
     // Dropped in this order: the processes first, then their folders.
     pub worker: Node,
     pub master: Node,
-    pub home: Home,
+    pub env: TestEnv,
 }
 
 impl Cluster {
     /// A master and the worker that holds every slot; other founders get none.
     pub fn start() -> Cluster {
-        Cluster::with(&[])
+        Cluster::start_with(&[])
     }
 
     /// The same; the worker gets `arguments` too.
-    pub fn with(arguments: &[&str]) -> Cluster {
-        let home = Home::new();
+    pub fn start_with(arguments: &[&str]) -> Cluster {
+        let home = TestEnv::new();
         let master = home.start("master", &["--no-rebalance"]);
         let worker = home.worker_with(&master, arguments);
-        Cluster { worker, master, home }
+        Cluster { worker, master, env: home }
     }
 
     /// Runs a client subcommand against the master.
-    pub fn run(&self, arguments: &[&str]) -> Outcome {
-        self.home.run_at(&self.master, arguments)
+    pub fn run(&self, arguments: &[&str]) -> CmdOutput {
+        self.env.run_at(&self.master, arguments)
     }
 }
 
@@ -99,32 +99,32 @@ pub fn fill(node: &Node, tags: usize, size: usize) {
     for tag in 0..tags {
         let key = |part: usize| format!("{{tag{tag}}}still/{tag:05}{part:02}");
         let put = |part: usize| serde_json::json!({"op": "put", "key": key(part), "value": value});
-        session.batch(&(0..100).map(put).collect::<Vec<_>>()).must_be(200);
+        session.batch(&(0..100).map(put).collect::<Vec<_>>()).assert_status(200);
     }
 }
 
 /// A source of seeded randomness (xorshift64*), so that a failing run can be repeated.
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// A generator that always throws the same for the same `seed`.
-    pub fn new(seed: u64) -> Dice {
-        Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    pub fn new(seed: u64) -> Rng {
+        Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
     /// A generator whose seed is `CATSTORE_TEST_SEED`, else the clock; the seed is printed.
-    pub fn fresh() -> Dice {
+    pub fn from_env() -> Rng {
         let seed = std::env::var("CATSTORE_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
         let seed = seed.unwrap_or_else(|| {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
             now.map_or(1, |since| since.subsec_nanos().into())
         });
         println!("CATSTORE_TEST_SEED={seed} repeats this run's choices");
-        Dice::new(seed)
+        Rng::new(seed)
     }
 
     /// Any number.
-    pub fn throw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -133,14 +133,14 @@ impl Dice {
 
     /// A number in `0..limit`.
     pub fn below(&mut self, limit: u64) -> u64 {
-        (self.throw() >> 11) % limit
+        (self.next_u64() >> 11) % limit
     }
 
     /// `length` random bytes.
     pub fn bytes(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(length + 8);
         while bytes.len() < length {
-            bytes.extend_from_slice(&self.throw().to_le_bytes());
+            bytes.extend_from_slice(&self.next_u64().to_le_bytes());
         }
         bytes.truncate(length);
         bytes
@@ -148,7 +148,7 @@ impl Dice {
 }
 
 /// Every regular file below `folder`, in a stable order.
-pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+pub fn list_files(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     let mut open = vec![folder.to_path_buf()];
     while let Some(folder) = open.pop() {
@@ -168,10 +168,10 @@ pub fn files_below(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Flips a bit in the middle of these bytes wherever a file below `folder` has them, and says in how many places.
-pub fn rot(folder: &Path, bytes: &[u8]) -> usize {
+pub fn corrupt_bytes(folder: &Path, bytes: &[u8]) -> usize {
     let start = &bytes[..bytes.len().min(32)];
     let mut places = 0;
-    for path in files_below(folder) {
+    for path in list_files(folder) {
         let content = fs::read(&path).unwrap_or_default();
         let found = content.windows(start.len()).enumerate().filter(|(_, window)| *window == start);
         for (place, _) in found.filter(|(place, _)| content[*place..].starts_with(bytes)) {
@@ -185,13 +185,13 @@ pub fn rot(folder: &Path, bytes: &[u8]) -> usize {
 }
 
 /// Copies a folder with everything in it.
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("the copy's folder");
     for entry in fs::read_dir(from).expect("the folder to copy") {
         let entry = entry.expect("an entry of the folder to copy");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("its type").is_dir() {
-            copy_folder(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), &target).expect("a copied file");
         }
@@ -199,7 +199,7 @@ pub fn copy_folder(from: &Path, to: &Path) {
 }
 
 /// Resident memory of the process `pid` in bytes.
-pub fn resident(pid: u32) -> u64 {
+pub fn rss_bytes(pid: u32) -> u64 {
     memory(pid, "VmRSS:")
 }
 
@@ -210,7 +210,7 @@ pub fn peak_resident(pid: u32) -> u64 {
 
 /// The memory of a process' own at this moment, in bytes. Files that are mapped are the system's, which takes them
 /// back.
-pub fn private_memory(pid: u32) -> u64 {
+pub fn anon_rss_bytes(pid: u32) -> u64 {
     memory(pid, "RssAnon:")
 }
 
@@ -222,14 +222,14 @@ fn memory(pid: u32, name: &str) -> u64 {
 }
 
 /// True if `master` hears of all its workers.
-pub fn hears_of_all(master: &Node) -> bool {
-    let status = master.get("/master").must_be(200).json();
+pub fn all_workers_alive(master: &Node) -> bool {
+    let status = master.get("/master").assert_status(200).json();
     status["workers"].as_array().expect("workers").iter().all(|worker| worker["alive"] == true)
 }
 
 /// How many slots each group owns, as the node on `port` knows, and how many migrations are under way.
-pub fn shares(port: u16) -> (Vec<(u64, u64)>, usize) {
-    let view = Session::new(port).ask("GET", "/cluster", &[], None).must_be(200).json();
+pub fn slot_counts(port: u16) -> (Vec<(u64, u64)>, usize) {
+    let view = Session::new(port).request("GET", "/cluster", &[], None).assert_status(200).json();
     let mut shares = std::collections::BTreeMap::new();
     for range in view["slots"].as_array().expect("slots") {
         let number = |name: &str| range[name].as_u64().expect("a number");
@@ -250,7 +250,7 @@ pub fn counter(page: &str, name: &str) -> f64 {
 }
 
 /// The keys of one list page, which must all be text.
-pub fn listed(page: &Value) -> Vec<String> {
+pub fn listed_keys(page: &Value) -> Vec<String> {
     let keys = page["keys"].as_array().unwrap_or_else(|| panic!("a page without keys: {page}"));
     keys.iter()
         .map(|key| key["key"].as_str().unwrap_or_else(|| panic!("not a text key: {key}")).to_owned())

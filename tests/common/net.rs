@@ -5,8 +5,8 @@
 //! is mended, late, unless the one who waited has closed the connection; then it arrives all the same if it was on its
 //! way. A direction that is broken loses its connections.
 
-use super::node::started_on;
-use super::pause;
+use super::node_process::pid_for_port;
+use super::sleep_ms;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -23,14 +23,14 @@ const PIECE: usize = 32 << 10;
 
 /// What a direction does with bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Flow {
+pub enum LinkState {
     /// It carries them.
     #[default]
     Open,
     /// It carries them at about 1 MB/s.
     Slow,
     /// It keeps them until it is mended.
-    Held,
+    Stalled,
     /// It closes the connection.
     Broken,
 }
@@ -45,7 +45,7 @@ pub struct Net {
 struct Shared {
     ports: RwLock<Vec<u16>>,
     /// From, to.
-    flows: RwLock<HashMap<(u16, u16), Flow>>,
+    flows: RwLock<HashMap<(u16, u16), LinkState>>,
     over: AtomicBool,
     listeners: Mutex<Vec<SocketAddr>>,
 }
@@ -57,7 +57,7 @@ impl Net {
     }
 
     /// A proxy for the node on `port`; returns the address that this node must advertise.
-    pub fn address_for(&self, port: u16) -> String {
+    pub fn add_proxy(&self, port: u16) -> String {
         // A port of the range from which nodes take theirs: it stays free of outgoing connections.
         let listener =
             TcpListener::bind((Ipv4Addr::LOCALHOST, super::free_port())).expect("a port for a proxy");
@@ -70,12 +70,12 @@ impl Net {
     }
 
     /// What the direction `from` → `to` does from now on.
-    pub fn set(&self, from: u16, to: u16, flow: Flow) {
+    pub fn set(&self, from: u16, to: u16, flow: LinkState) {
         self.shared.flows.write().expect("the flows").insert((from, to), flow);
     }
 
     /// Everything flows again.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.shared.flows.write().expect("the flows").clear();
     }
 }
@@ -133,7 +133,7 @@ impl Shared {
             let read = match source.read(&mut buffer) {
                 Ok(count) => count,
                 Err(error) if is_timeout(&error) => {
-                    if self.flow(from, to) == Flow::Broken || self.over.load(Ordering::Relaxed) {
+                    if self.flow(from, to) == LinkState::Broken || self.over.load(Ordering::Relaxed) {
                         break;
                     }
                     continue;
@@ -161,26 +161,26 @@ impl Shared {
     fn may_pass(&self, from: u16, to: u16) -> bool {
         loop {
             match self.flow(from, to) {
-                Flow::Open => return true,
-                Flow::Slow => {
-                    pause(PIECE as u64 / 1024);
+                LinkState::Open => return true,
+                LinkState::Slow => {
+                    sleep_ms(PIECE as u64 / 1024);
                     return true;
                 }
-                Flow::Broken => return false,
-                Flow::Held if self.over.load(Ordering::Relaxed) => return false,
-                Flow::Held => pause(LOOK.as_millis() as u64),
+                LinkState::Broken => return false,
+                LinkState::Stalled if self.over.load(Ordering::Relaxed) => return false,
+                LinkState::Stalled => sleep_ms(LOOK.as_millis() as u64),
             }
         }
     }
 
-    fn flow(&self, from: u16, to: u16) -> Flow {
+    fn flow(&self, from: u16, to: u16) -> LinkState {
         self.flows.read().expect("the flows").get(&(from, to)).copied().unwrap_or_default()
     }
 
     /// The port of the node whose process has the other end of `stream`; 0 if it is none of them, none if the
     /// connection is gone: who is taken for a stranger passes every cut.
     fn who_calls(&self, stream: &TcpStream) -> io::Result<Option<u16>> {
-        let Some(inode) = inode_of(stream.peer_addr()?.port(), stream.local_addr()?.port()) else {
+        let Some(inode) = socket_inode(stream.peer_addr()?.port(), stream.local_addr()?.port()) else {
             return Ok(None);
         };
         let socket = PathBuf::from(format!("socket:[{inode}]"));
@@ -189,13 +189,13 @@ impl Shared {
             let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
             files.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|link| link == socket))
         };
-        Ok(Some(ports.into_iter().find(|port| started_on(*port).is_some_and(has)).unwrap_or(0)))
+        Ok(Some(ports.into_iter().find(|port| pid_for_port(*port).is_some_and(has)).unwrap_or(0)))
     }
 }
 
 /// The inode of the socket on this machine that is connected from `local` to `remote`, ports of loopback. Connections
 /// to different ports may have the same local one.
-pub fn inode_of(local: u16, remote: u16) -> Option<u64> {
+pub fn socket_inode(local: u16, remote: u16) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     // The state 01 is "connected". The table may be long, and is read for every connection: it is searched, not taken apart.
     let row = format!("0100007F:{local:04X} 0100007F:{remote:04X} 01 ");

@@ -1,6 +1,6 @@
 //! A cluster with tokens for several tenants.
 
-use super::{Home, Launch, Node, Reply, Session, free_port, until};
+use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
 use serde_json::Value;
 
 /// A token of [`TenantCluster`].
@@ -39,7 +39,7 @@ impl Token {
         body: Option<&[u8]>,
     ) -> Reply {
         let bearer = self.bearer();
-        session.ask(method, path, &[headers, &[("Authorization", &bearer)]].concat(), body)
+        session.request(method, path, &[headers, &[("Authorization", &bearer)]].concat(), body)
     }
 
     /// `GET path` on a new connection.
@@ -60,7 +60,7 @@ pub struct TenantCluster {
     // Dropped in this order: the processes first, then their directories.
     pub workers: Vec<Node>,
     pub master: Node,
-    pub home: Home,
+    pub home: TestEnv,
 }
 
 impl TenantCluster {
@@ -70,8 +70,8 @@ impl TenantCluster {
     }
 
     /// The same; `adjust` may change how each worker is launched.
-    pub fn start_with(size: usize, adjust: impl Fn(usize, Launch) -> Launch) -> TenantCluster {
-        let home = Home::new();
+    pub fn start_with(size: usize, adjust: impl Fn(usize, NodeSpec) -> NodeSpec) -> TenantCluster {
+        let home = TestEnv::new();
         let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
         let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
         std::fs::write(home.path("here/tokens"), lines.concat()).expect("the token file");
@@ -79,10 +79,10 @@ impl TenantCluster {
         let port = master.port.to_string();
         let start = |index| {
             let arguments = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
-            adjust(index, home.launch("worker", free_port(), &arguments)).serve()
+            adjust(index, home.node_spec("worker", free_port(), &arguments)).spawn()
         };
         let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, home };
-        until("all workers vote and follow one leader", || {
+        wait_until("all workers vote and follow one leader", || {
             let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
             let count = |status: &Value, what: &str| status[what].as_array().map(Vec::len);
             let is_settled = |status: &Value| {
@@ -92,7 +92,7 @@ impl TenantCluster {
             };
             statuses.iter().all(is_settled).then_some(())
         });
-        until("the master routes requests", || {
+        wait_until("the master routes requests", || {
             (ADMIN.get(&cluster.master, "/kv/absent").status == 404).then_some(())
         });
         cluster
@@ -106,5 +106,5 @@ impl TenantCluster {
 
 /// The reply to `GET /worker`.
 pub fn worker_status(worker: &Node) -> Value {
-    READER.get(worker, "/worker").must_be(200).json()
+    READER.get(worker, "/worker").assert_status(200).json()
 }

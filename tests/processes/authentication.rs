@@ -1,14 +1,14 @@
 //! Mistakes in the token file grant nothing, and failed logins are visible to the operator.
 
-use crate::common::redis::Redis;
-use crate::common::{Home, free_port};
+use crate::common::redis_client::Redis;
+use crate::common::{TestEnv, free_port};
 use std::fs;
 
 const ADMIN: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
 fn a_stray_word_in_the_token_file_is_not_a_token() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let path = home.path("here/tokens");
     let arguments = ["--token-file", "tokens"];
     for stray in [
@@ -24,33 +24,38 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
         "admin #todo",
     ] {
         fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();
-        let error = home.launch("master", free_port(), &arguments).refuse().err;
+        let error = home.node_spec("master", free_port(), &arguments).expect_failure().stderr;
         assert!(error.contains(&format!("line {}", 1 + stray.lines().count())), "{stray}: {error}");
     }
 
     fs::write(&path, format!("{ADMIN}\n")).unwrap();
     let master = home.start("master", &arguments);
     fs::write(&path, format!("{ADMIN}\noops\n")).unwrap();
-    master.logs("line 2");
-    master.ask("GET", "/cluster", &[("Authorization", "Bearer oops")], None).must_be(401);
-    master.ask("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None).must_be(200);
+    master.wait_for_log("line 2");
+    master.request("GET", "/cluster", &[("Authorization", "Bearer oops")], None).assert_status(401);
+    master
+        .request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None)
+        .assert_status(200);
     assert!(!master.log().contains("oops"), "a rejected line may be a secret");
 }
 
 #[test]
 fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
-    let home = Home::new();
+    let home = TestEnv::new();
     fs::write(home.path("here/tokens"), ADMIN).unwrap();
     let master = home.start("master", &["--token-file", "tokens"]);
     for command in ["AUTH hunter2", "HELLO 3 AUTH hunter2 hunter2"] {
         let mut redis = Redis::connect(master.port).unwrap();
-        redis.ask("RESET").and_then(|_| redis.ask(command)).unwrap();
-        master.logs(&format!("failed login from {} over Redis", redis.0.get_ref().local_addr().unwrap()));
+        redis.query("RESET").and_then(|_| redis.query(command)).unwrap();
+        master.wait_for_log(&format!(
+            "failed login from {} over Redis",
+            redis.0.get_ref().local_addr().unwrap()
+        ));
     }
     for _ in 0..200 {
-        master.ask("GET", "/cluster", &[("Authorization", "Bearer hunter2")], None).must_be(401);
+        master.request("GET", "/cluster", &[("Authorization", "Bearer hunter2")], None).assert_status(401);
     }
-    master.logs("more failed logins");
+    master.wait_for_log("more failed logins");
     let log = master.log();
     let lines = log.lines().filter(|line| line.contains("from 127.0.0.1:") && line.contains("over HTTP"));
     assert!((1..30).contains(&lines.count()), "{log}");

@@ -1,13 +1,13 @@
 //! A node does not use a certificate that others would reject, and explains what is wrong with it.
 
-use crate::common::{Home, Outcome, PROGRAM, finish, free_port, until};
+use crate::common::{BINARY, CmdOutput, TestEnv, free_port, run_command, wait_until};
 
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
-fn shell(home: &Home, script: &str) -> Outcome {
+fn shell(home: &TestEnv, script: &str) -> CmdOutput {
     let mut command = home.command("sh");
-    command.args(["-ec", script]).env("CATSTORE", PROGRAM);
-    finish(command, &[])
+    command.args(["-ec", script]).env("CATSTORE", BINARY);
+    run_command(command, &[])
 }
 
 /// A command that replaces `cat.pem` with a certificate for the same key, signed by the cluster's authority.
@@ -18,11 +18,11 @@ fn sign(name: &str) -> String {
     )
 }
 
-fn home_with_certificate() -> Home {
-    let home = Home::new();
+fn home_with_certificate() -> TestEnv {
+    let home = TestEnv::new();
     let script = "$CATSTORE token --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
         echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
-    shell(&home, script).exits(0);
+    shell(&home, script).assert_exit(0);
     home
 }
 
@@ -41,16 +41,16 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
         (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "will have expired"),
         (other_authority.to_owned(), "another authority"),
     ] {
-        shell(&home, &script).exits(0);
-        until(reason, || {
+        shell(&home, &script).assert_exit(0);
+        wait_until(reason, || {
             assert!(connects("catstore-ca.pem"), "{reason}: {}", master.log());
             master.log().contains(reason).then_some(())
         });
         assert!(connects("catstore-ca.pem"), "{reason}");
     }
     // The last certificate becomes valid without changing.
-    shell(&home, "cat new/catstore-ca.pem >> catstore-ca.pem").exits(0);
-    until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
+    shell(&home, "cat new/catstore-ca.pem >> catstore-ca.pem").assert_exit(0);
+    wait_until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
 }
 
 #[test]
@@ -72,11 +72,11 @@ fn an_unusable_certificate_is_explained() {
         (self_signed(p256, "-passout pass:secret"), "encrypted"),
         (self_signed("ec -pkeyopt ec_paramgen_curve:P-521", leaf), "unsupported type"),
     ] {
-        shell(&home, &script).exits(0);
-        let error = home.launch("master", free_port(), &TLS).refuse().err;
+        shell(&home, &script).assert_exit(0);
+        let error = home.node_spec("master", free_port(), &TLS).expect_failure().stderr;
         assert!(error.contains(reason), "{reason}: {error}");
     }
     // Following the advice works.
-    shell(&home, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).exits(0);
+    shell(&home, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).assert_exit(0);
     home.start("master", &TLS);
 }

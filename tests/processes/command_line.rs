@@ -1,8 +1,10 @@
 //! "The script broke because the command said something else." Every subcommand: what it prints where, and the exit
 //! codes that scripts rely on.
 
-use crate::common::home::Gathered;
-use crate::common::{Cluster, Guarded, Home, Outcome, PROGRAM, finish, free_port, listed, until};
+use crate::common::test_env::CapturedPipe;
+use crate::common::{
+    BINARY, ChildGuard, Cluster, CmdOutput, TestEnv, free_port, listed_keys, run_command, wait_until,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::io::Write;
@@ -11,11 +13,11 @@ use std::time::Duration;
 
 /// Asserts a failure that a person can use: nothing on standard output, one line on standard error.
 #[track_caller]
-fn fails(outcome: Outcome, code: i32) -> String {
-    let outcome = outcome.exits(code);
-    assert!(outcome.out.is_empty(), "a failure printed: {}", outcome.text());
-    assert_eq!(outcome.err.trim_end().lines().count(), 1, "one line, please: {}", outcome.err);
-    outcome.err
+fn fails(outcome: CmdOutput, code: i32) -> String {
+    let outcome = outcome.assert_exit(code);
+    assert!(outcome.stdout.is_empty(), "a failure printed: {}", outcome.text());
+    assert_eq!(outcome.stderr.trim_end().lines().count(), 1, "one line, please: {}", outcome.stderr);
+    outcome.stderr
 }
 
 #[test]
@@ -25,7 +27,7 @@ fn every_command_does_what_scripts_rely_on() {
     files(&cluster);
     lists_and_clears(&cluster);
     on_a_terminal(&cluster);
-    assert_eq!(fs::read_dir(cluster.home.path("here")).unwrap().count(), 0, "nothing is left there");
+    assert_eq!(fs::read_dir(cluster.env.path("here")).unwrap().count(), 0, "nothing is left there");
     for node in [&cluster.worker, &cluster.master] {
         assert!(!node.log().contains("a secret"), "values do not belong in logs");
     }
@@ -33,35 +35,35 @@ fn every_command_does_what_scripts_rely_on() {
 
 fn keys_and_values(cluster: &Cluster) {
     let run = |words: &[&str]| cluster.run(words);
-    assert!(run(&["put", "A", "a secret"]).exits(0).out.is_empty(), "put has nothing to print");
-    assert_eq!(run(&["get", "A"]).exits(0).out, b"a secret", "raw bytes, nothing added");
-    assert_eq!(run(&["get", "A", "--stale"]).exits(0).out, b"a secret");
+    assert!(run(&["put", "A", "a secret"]).assert_exit(0).stdout.is_empty(), "put has nothing to print");
+    assert_eq!(run(&["get", "A"]).assert_exit(0).stdout, b"a secret", "raw bytes, nothing added");
+    assert_eq!(run(&["get", "A", "--stale"]).assert_exit(0).stdout, b"a secret");
     fails(run(&["get", "B"]), 1);
     fails(run(&["delete", "B"]), 1);
     let version = cluster.worker.get("/kv/A").version().to_string();
     fails(run(&["put", "A", "2", "--if-absent"]), 1);
     fails(run(&["put", "A", "2", "--if-version", "999999"]), 1);
-    run(&["put", "A", "-5", "--if-version", &version]).exits(0);
-    assert_eq!(run(&["get", "A"]).exits(0).out, b"-5");
+    run(&["put", "A", "-5", "--if-version", &version]).assert_exit(0);
+    assert_eq!(run(&["get", "A"]).assert_exit(0).stdout, b"-5");
     fails(run(&["delete", "A", "--if-version", &version]), 1);
-    run(&["delete", "A"]).exits(0);
-    run(&["put", "T", "soon gone", "--ttl", "1s"]).exits(0);
-    until("it expires", || (run(&["get", "T"]).code == 1).then_some(()));
+    run(&["delete", "A"]).assert_exit(0);
+    run(&["put", "T", "soon gone", "--ttl", "1s"]).assert_exit(0);
+    wait_until("it expires", || (run(&["get", "T"]).code == 1).then_some(()));
     for key in ["with space", "a/b", "😀", "-", "--"] {
-        run(&["put", "--", key, "value"]).exits(0);
-        assert_eq!(run(&["get", "--", key]).exits(0).out, b"value", "{key}");
+        run(&["put", "--", key, "value"]).assert_exit(0);
+        assert_eq!(run(&["get", "--", key]).assert_exit(0).stdout, b"value", "{key}");
     }
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
-    cluster.home.run_with_input(&cluster.master, &["put", "A", "-"], &bytes).exits(0);
-    assert_eq!(run(&["get", "A"]).exits(0).out, bytes);
+    cluster.env.run_with_input(&cluster.master, &["put", "A", "-"], &bytes).assert_exit(0);
+    assert_eq!(run(&["get", "A"]).assert_exit(0).stdout, bytes);
 }
 
 fn files(cluster: &Cluster) {
-    let here = cluster.home.path("here");
+    let here = cluster.env.path("here");
     let (film, copy, part) = (here.join("film"), here.join("copy"), here.join(".copy.catstore-part"));
     let bytes: Vec<u8> = (0..3_000_000u32).flat_map(u32::to_le_bytes).collect();
     fs::write(&film, &bytes).unwrap();
-    cluster.run(&["put-file", "film", "film"]).exits(0);
+    cluster.run(&["put-file", "film", "film"]).assert_exit(0);
     fails(cluster.run(&["put-file", "film", "absent"]), 2);
     // A failed get leaves the file that was there.
     fails(cluster.run(&["get", "absent", "-o", "film"]), 1);
@@ -69,20 +71,20 @@ fn files(cluster: &Cluster) {
     // One that was interrupted goes on from what came, unless that is something else.
     for came in [&bytes[..bytes.len() / 2], b"something else"] {
         fs::write(&part, came).unwrap();
-        cluster.run(&["get", "film", "-o", "copy", "--resume"]).exits(0);
+        cluster.run(&["get", "film", "-o", "copy", "--resume"]).assert_exit(0);
         assert!(fs::read(&copy).unwrap() == bytes, "{} bytes were there", came.len());
     }
     fs::remove_file(film).and_then(|()| fs::remove_file(copy)).unwrap();
     // A pipe that is closed is no crash.
-    let mut command = cluster.home.command("sh");
-    let line = format!("{PROGRAM} get film | head -c 10 | wc -c");
+    let mut command = cluster.env.command("sh");
+    let line = format!("{BINARY} get film | head -c 10 | wc -c");
     command.args(["-c", &line]).env("CATSTORE_MASTER", cluster.master.port.to_string());
-    let outcome = finish(command, &[]);
-    assert_eq!((outcome.text().trim(), outcome.err.as_str()), ("10", ""));
+    let outcome = run_command(command, &[]);
+    assert_eq!((outcome.text().trim(), outcome.stderr.as_str()), ("10", ""));
 }
 
 fn lists_and_clears(cluster: &Cluster) {
-    let run = |words: &[&str]| cluster.run(words).exits(0);
+    let run = |words: &[&str]| cluster.run(words).assert_exit(0);
     run(&["clear", "0", "--yes"]);
     let cats: Vec<String> = (0..30).map(|number| format!("cat/{number:02}")).collect();
     cats.iter().for_each(|cat| drop(cluster.worker.put(cat, "12345")));
@@ -91,28 +93,28 @@ fn lists_and_clears(cluster: &Cluster) {
     assert_eq!(lines(&["list", "cat/", "--keys-only"]), cats);
     assert_eq!(lines(&["list", "cat/", "--keys-only", "--limit", "5", "--after", "cat/09"]), cats[10..15]);
     let page = run(&["list", "cat/", "--json"]).json();
-    assert_eq!((listed(&page), &page["keys"][0]["size"]), (cats, &5.into()), "{page}");
-    assert!(!run(&["list"]).out.contains(&0xff), "raw bytes could drive a terminal");
-    until("the master knows of the keys", || {
-        (cluster.home.status(&cluster.worker)["groups"][0]["keys"] == 31).then_some(())
+    assert_eq!((listed_keys(&page), &page["keys"][0]["size"]), (cats, &5.into()), "{page}");
+    assert!(!run(&["list"]).stdout.contains(&0xff), "raw bytes could drive a terminal");
+    wait_until("the master knows of the keys", || {
+        (cluster.env.status(&cluster.worker)["groups"][0]["keys"] == 31).then_some(())
     });
     run(&["clear", "--all", "--yes"]);
-    assert!(run(&["list"]).out.is_empty());
-    cluster.run(&["clear"]).exits(2);
+    assert!(run(&["list"]).stdout.is_empty());
+    cluster.run(&["clear"]).assert_exit(2);
     assert_ne!(cluster.run(&["clear", "7", "--yes"]).code, 0);
 }
 
 /// There it talks to a person, and nothing that is stored can drive the terminal.
 fn on_a_terminal(cluster: &Cluster) {
     let say = |line: &str| {
-        let mut command = cluster.home.command("script");
-        command.args(["-qec", &format!("{PROGRAM} {line}"), "/dev/null"]);
+        let mut command = cluster.env.command("script");
+        command.args(["-qec", &format!("{BINARY} {line}"), "/dev/null"]);
         command.env("CATSTORE_MASTER", cluster.master.port.to_string());
-        finish(command, &[])
+        run_command(command, &[])
     };
-    let said = say("put A happy").exits(0).text();
+    let said = say("put A happy").assert_exit(0).text();
     assert!(said.contains("A: 5 bytes, version ") && said.contains("synced on 1 of 1"), "{said}");
-    assert!(say("get A").exits(0).text().contains("happy\r\n"), "a newline after text");
+    assert!(say("get A").assert_exit(0).text().contains("happy\r\n"), "a newline after text");
     cluster.worker.put("\x1b[2J", b"\x1b[2J\0\xff");
     for line in ["list", "get \"$(printf '\\033[2J')\""] {
         let said = say(line).text();
@@ -122,7 +124,7 @@ fn on_a_terminal(cluster: &Cluster) {
 
 #[test]
 fn failures_have_codes() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let port = free_port().to_string();
     for words in [&["get", "A"][..], &["put", "A", "b"], &["list"], &["status"], &["close", "0"]] {
         let said = fails(home.run(&[words, &["--master", &port]].concat()), 3);
@@ -139,28 +141,29 @@ fn failures_have_codes() {
         &["master", "--recover", "3001", "--join", "3000"],
         &["bench", "--reads", "101"],
     ] {
-        assert!(!home.run(words).exits(2).err.is_empty(), "{words:?}");
+        assert!(!home.run(words).assert_exit(2).stderr.is_empty(), "{words:?}");
     }
     for shell in ["bash", "zsh", "fish"] {
-        assert!(home.run(&["completions", shell]).exits(0).text().contains("put-file"), "{shell}");
+        assert!(home.run(&["completions", shell]).assert_exit(0).text().contains("put-file"), "{shell}");
     }
-    assert!(home.run(&["--version"]).exits(0).text().contains(env!("CARGO_PKG_VERSION")));
+    assert!(home.run(&["--version"]).assert_exit(0).text().contains(env!("CARGO_PKG_VERSION")));
     // Before the first worker nobody holds keys, and that is said. Of a list of addresses one that answers is enough.
     let master = home.master();
-    master.ask("PUT", "/kv/A", &[], Some(b"x")).must_be_problem(503, "no_worker");
+    master.request("PUT", "/kv/A", &[], Some(b"x")).assert_problem(503, "no_worker");
     assert!(fails(home.run_at(&master, &["put", "A", "x"]), 3).contains("catstore worker"));
     let _worker = home.worker(&master);
-    home.run(&["put", "A", "x", "--master", &format!("{port},http://localhost:{}", master.port)]).exits(0);
+    home.run(&["put", "A", "x", "--master", &format!("{port},http://localhost:{}", master.port)])
+        .assert_exit(0);
 }
 
 #[test]
 fn what_the_demo_prints_works_as_typed_and_it_leaves_nothing() {
-    let home = Home::new();
-    let mut command = home.command(PROGRAM);
+    let home = TestEnv::new();
+    let mut command = home.command(BINARY);
     command.args(["demo", "--workers", "3"]).stdout(Stdio::piped());
-    let mut demo = Guarded(command.spawn().expect("the demo"));
-    let said = Gathered::from(demo.0.stdout.take().expect("its output"));
-    let lines = until("it says what to try", || {
+    let mut demo = ChildGuard(command.spawn().expect("the demo"));
+    let said = CapturedPipe::from(demo.0.stdout.take().expect("its output"));
+    let lines = wait_until("it says what to try", || {
         let text = said.text();
         let (_, lines) = text.split_once("In another terminal, try:\n")?;
         let lines = lines.lines().map_while(|line| line.strip_prefix("  ")).map(str::to_owned);
@@ -170,7 +173,7 @@ fn what_the_demo_prints_works_as_typed_and_it_leaves_nothing() {
     for line in lines.iter().filter(|line| !line.contains("--watch")) {
         let mut shell = home.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin").current_dir(home.path("home"));
-        let outcome = finish(shell, &[]).exits(0);
+        let outcome = run_command(shell, &[]).assert_exit(0);
         assert!(!line.contains("get A") || outcome.text().starts_with("happy"), "{line}: {outcome:?}");
     }
     kill_process(Pid::from_child(&demo.0), Signal::INT).expect("a signal");
@@ -185,7 +188,7 @@ fn bench_measures_and_leaves_nothing() {
     let cluster = Cluster::start();
     cluster.worker.put("A", "happy");
     let few = ["bench", "--json", "--seconds", "1", "--keys", "500", "--connections", "8"];
-    let report = cluster.run(&few).exits(0).json();
+    let report = cluster.run(&few).assert_exit(0).json();
     for part in ["reads", "writes"] {
         let count = |name: &str| report[part][name].as_f64().unwrap();
         assert!(count("requests") > 0.0 && count("p50_ms") <= count("p99_ms"), "{report}");
@@ -193,7 +196,7 @@ fn bench_measures_and_leaves_nothing() {
     // Ctrl-C ends it early.
     let version = || cluster.worker.get("/worker").json()["version"].as_u64();
     let before = version();
-    let mut command = cluster.home.command(PROGRAM);
+    let mut command = cluster.env.command(BINARY);
     command.args([
         "bench",
         "--seconds",
@@ -203,21 +206,21 @@ fn bench_measures_and_leaves_nothing() {
         "--master",
         &cluster.master.port.to_string(),
     ]);
-    let mut bench = Guarded(command.stdout(Stdio::null()).spawn().unwrap());
-    until("it measures", || (version()? > before? + 1000).then_some(()));
+    let mut bench = ChildGuard(command.stdout(Stdio::null()).spawn().unwrap());
+    wait_until("it measures", || (version()? > before? + 1000).then_some(()));
     kill_process(Pid::from_child(&bench.0), Signal::INT).unwrap();
     assert!(bench.0.wait().unwrap().success());
-    assert_eq!(cluster.run(&["list", "--keys-only"]).exits(0).text(), "A\n");
+    assert_eq!(cluster.run(&["list", "--keys-only"]).assert_exit(0).text(), "A\n");
 }
 
 /// As a dump does before its next table.
 #[test]
 fn a_pipe_may_pause_for_longer_than_a_node_waits() {
     let cluster = Cluster::start();
-    let dump = crate::common::Dice::new(7).bytes(3_000_000);
-    let mut command = cluster.home.command(PROGRAM);
+    let dump = crate::common::Rng::new(7).bytes(3_000_000);
+    let mut command = cluster.env.command(BINARY);
     command.args(["put", "dump", "-"]).env("CATSTORE_MASTER", cluster.master.port.to_string());
-    let mut put = Guarded(command.stdin(Stdio::piped()).spawn().expect("put"));
+    let mut put = ChildGuard(command.stdin(Stdio::piped()).spawn().expect("put"));
     let mut pipe = put.0.stdin.take().expect("its input");
     pipe.write_all(&dump[..2_500_000]).expect("the beginning");
     // A node cuts a body off that pauses for 10 seconds.
@@ -225,5 +228,5 @@ fn a_pipe_may_pause_for_longer_than_a_node_waits() {
     pipe.write_all(&dump[2_500_000..]).expect("the end");
     drop(pipe);
     assert!(put.0.wait().expect("its end").success());
-    cluster.worker.holds("dump", dump);
+    cluster.worker.assert_value("dump", dump);
 }

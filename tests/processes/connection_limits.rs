@@ -1,8 +1,8 @@
 //! No client can take all of a node's connections or memory, with or without a token.
 
-use crate::common::http::{connect, request};
-use crate::common::redis::{self, Redis, Value};
-use crate::common::{Cluster, Home, Node, Reply, counter, free_port, until};
+use crate::common::http_client::{connect, encode_request};
+use crate::common::redis_client::{self, Redis, Value};
+use crate::common::{Cluster, Node, Reply, TestEnv, counter, free_port, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,25 +15,25 @@ const CLIENT_SLOTS: usize = 80;
 
 /// Starts a master, and a worker that may open 240 files.
 fn start(arguments: &[&str]) -> Cluster {
-    let home = Home::new();
+    let home = TestEnv::new();
     std::fs::write(home.path("here/tokens"), TOKENS).unwrap();
     std::fs::set_permissions(home.path("here/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
     let master = home.start("master", arguments);
     let mut launch =
-        home.launch("worker", free_port(), &[&["--master", &master.address()], arguments].concat());
+        home.node_spec("worker", free_port(), &[&["--master", &master.address()], arguments].concat());
     let program = std::mem::replace(&mut launch.program, "prlimit".into());
-    launch.words.splice(..0, ["--nofile=240".to_owned(), program]);
-    Cluster { worker: launch.serve(), master, home }
+    launch.args.splice(..0, ["--nofile=240".to_owned(), program]);
+    Cluster { worker: launch.spawn(), master, env: home }
 }
 
 fn ask(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
-    node.ask(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body))
+    node.request(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body))
 }
 
 /// Opens an authenticated Redis connection, or returns the node's error.
 fn log_in(node: &Node, token: &str) -> Result<Redis, String> {
     let mut redis = Redis::connect(node.port).unwrap();
-    match redis.ask(&format!("AUTH default {token}")).unwrap() {
+    match redis.query(&format!("AUTH default {token}")).unwrap() {
         Value::Error(error) => Err(error),
         _ => Ok(redis),
     }
@@ -68,7 +68,7 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
     let Cluster { worker, .. } = &start(&WITH_TOKENS);
     let mut idle = log_in(worker, "modest-token").unwrap();
     let mut reset = log_in(worker, "modest-token").unwrap();
-    reset.ask("RESET").unwrap();
+    reset.query("RESET").unwrap();
     let slow_body = "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nha";
     let openings = ["", "PING\r\n", "*2\r\n$4\r\nAUTH", "GET /kv/a HT", slow_body];
     let mut waiting = vec![reset.0.into_inner()];
@@ -77,7 +77,7 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
         stream.write_all(opening.as_bytes()).unwrap();
         waiting.push(stream);
     }
-    let http = |path| request(worker.port, "GET", path, &[], None);
+    let http = |path| encode_request(worker.port, "GET", path, &[], None);
     for flood in [b"a\n".to_vec(), b"HELLO\n".to_vec(), http("/kv/a"), http("/livez")] {
         let mut stream = connect(worker.port).unwrap();
         // The node may close the connection before everything is sent.
@@ -87,7 +87,7 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
     for stream in waiting {
         read_until_closed(stream);
     }
-    assert_eq!(idle.ask("PING").unwrap(), Value::Simple("PONG".into()));
+    assert_eq!(idle.query("PING").unwrap(), Value::Simple("PONG".into()));
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
             scope.spawn(move || attack(opening));
         }
         let client = scope.spawn(|| {
-            until("the attack is in full swing", || (evictions.load(Relaxed) > ATTACKERS).then_some(()));
+            wait_until("the attack is in full swing", || (evictions.load(Relaxed) > ATTACKERS).then_some(()));
             for round in 0..10 {
-                worker.get("/livez").must_be(200);
-                ask(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").must_be(201);
+                worker.get("/livez").assert_status(200);
+                ask(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").assert_status(201);
                 log_in(worker, "modest-token").unwrap();
             }
-            assert_eq!(idle.ask("PING").unwrap(), Value::Simple("PONG".into()));
+            assert_eq!(idle.query("PING").unwrap(), Value::Simple("PONG".into()));
         });
         let outcome = client.join();
         done.store(true, Relaxed);
@@ -126,7 +126,7 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
 #[test]
 fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
     for arguments in [&WITH_TOKENS[..], &[]] {
-        let Cluster { worker, master, home } = &start(arguments);
+        let Cluster { worker, master, env: home } = &start(arguments);
         let mut held = Vec::new();
         if !arguments.is_empty() {
             held = take_all_slots(worker, "greedy-token");
@@ -136,38 +136,38 @@ fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
         held.extend(take_all_slots(worker, "admin-token"));
         assert!(held.len() > CLIENT_SLOTS - 10, "{} clients", held.len());
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
-            ask(worker, "admin-token", "GET", path, b"").must_be(200);
+            ask(worker, "admin-token", "GET", path, b"").assert_status(200);
         }
         // Forwarding, a snapshot and Raft messages all need new connections to the full worker.
-        ask(master, "admin-token", "PUT", "/kv/a", b"happy").must_be(201);
+        ask(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
         let clone = home.worker_with(master, &[arguments, &["--clone", "0"]].concat());
-        assert_eq!(ask(&clone, "admin-token", "GET", "/kv/a", b"").must_be(200).text(), "happy");
-        ask(worker, "admin-token", "GET", "/kv/a", b"").must_be_problem(503, "overloaded");
+        assert_eq!(ask(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");
+        ask(worker, "admin-token", "GET", "/kv/a", b"").assert_problem(503, "overloaded");
         for redis in &mut held {
-            assert_eq!(redis.ask("GET a").unwrap(), Value::Bulk("happy".into()));
+            assert_eq!(redis.query("GET a").unwrap(), Value::Bulk("happy".into()));
         }
         drop(held);
-        until("the slots are free again", || log_in(worker, "admin-token").ok());
+        wait_until("the slots are free again", || log_in(worker, "admin-token").ok());
     }
 }
 
 #[test]
 fn unread_replies_of_one_token_leave_memory_for_others() {
     let Cluster { worker, .. } = &start(&WITH_TOKENS);
-    ask(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).must_be(201);
+    ask(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);
     let metrics = || ask(worker, "admin-token", "GET", "/metrics", b"").text();
     // Each connection asks for 15 MB; together that is well over the budget of 256 MiB.
     let mut greedy = Vec::new();
     for _ in 0..40 {
         let mut redis = log_in(worker, "greedy-token").unwrap();
-        redis.send(&redis::request(&["GET", "big"]).repeat(250)).unwrap();
+        redis.send(&redis_client::encode_command(&["GET", "big"]).repeat(250)).unwrap();
         // Replies have started to arrive, or the connection was closed.
         let _ = redis.0.get_ref().peek(&mut [0]);
         greedy.push(redis);
         let held = counter(&metrics(), "catstore_body_bytes_held");
         assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
     }
-    ask(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).must_be(201);
+    ask(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn accepted_connections_have_a_keepalive_timer() {
     let redis = log_in(worker, "any").unwrap();
     let client_port = redis.0.get_ref().local_addr().unwrap().port();
     let ends = [worker.port, client_port].map(|port| format!("0100007F:{port:04X}"));
-    until("the node's end of the connection has a keepalive timer", || {
+    wait_until("the node's end of the connection has a keepalive timer", || {
         let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         // The sixth column names the pending timer; 2 is keepalive.

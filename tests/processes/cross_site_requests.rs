@@ -1,7 +1,7 @@
 //! No request that another site can make a browser send changes anything.
 
-use crate::common::redis::{Redis, Value};
-use crate::common::{Cluster, Home, pause};
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, TestEnv, sleep_ms};
 use std::fs;
 use std::io::Read as _;
 
@@ -46,24 +46,24 @@ const REQUESTS: [(&str, &str); 14] = [
 #[test]
 fn forged_requests_are_rejected_with_and_without_a_token() {
     for arguments in [&[][..], &["--token-file", "tokens"]] {
-        let home = Home::new();
+        let home = TestEnv::new();
         fs::write(home.path("here/tokens"), "admin secret").unwrap();
         let master = home.start("master", arguments);
         let worker = home.worker_with(&master, arguments);
-        worker.ask("GET", "/put/A/happy", &[BASIC], None).must_be(200);
+        worker.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);
         for node in [&master, &worker] {
             for forged in FORGED {
                 for (method, path) in REQUESTS {
-                    let reply = node.ask(method, path, &[forged, &[BASIC]].concat(), None);
+                    let reply = node.request(method, path, &[forged, &[BASIC]].concat(), None);
                     assert_eq!(reply.status, 403, "{method} {path} {forged:?}: {}", reply.text());
                 }
             }
         }
-        assert_eq!(worker.ask("GET", "/get/A", &[BASIC, BROWSER], None).text(), "happy");
+        assert_eq!(worker.request("GET", "/get/A", &[BASIC, BROWSER], None).text(), "happy");
 
-        worker.ask("GET", "/close/0", &[BASIC], None).must_be(200);
-        assert_eq!(worker.ask("GET", "/worker", &[BASIC, BROWSER], None).json()["state"], "closed");
-        assert_eq!(worker.ask("GET", "/worker", &[BASIC], None).json()["state"], "open");
+        worker.request("GET", "/close/0", &[BASIC], None).assert_status(200);
+        assert_eq!(worker.request("GET", "/worker", &[BASIC, BROWSER], None).json()["state"], "closed");
+        assert_eq!(worker.request("GET", "/worker", &[BASIC], None).json()["state"], "open");
     }
 }
 
@@ -80,8 +80,8 @@ fn other_clients_and_the_nodes_own_page_can_write() {
         &[BROWSER, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "empty")],
     ];
     for headers in clients {
-        cluster.worker.ask("GET", "/put/A/happy", headers, None).must_be(200);
-        cluster.worker.ask("DELETE", "/kv/A", headers, None).must_be(204);
+        cluster.worker.request("GET", "/put/A/happy", headers, None).assert_status(200);
+        cluster.worker.request("DELETE", "/kv/A", headers, None).assert_status(204);
     }
 }
 
@@ -89,7 +89,7 @@ fn other_clients_and_the_nodes_own_page_can_write() {
 fn a_rebound_name_cannot_read_internal_endpoints() {
     let cluster = Cluster::start();
     for path in ["/internal/facts", "/internal/snapshot/1/1", "/verify/0"] {
-        cluster.worker.ask("GET", path, &[("Host", "evil.example")], None).must_be(403);
+        cluster.worker.request("GET", path, &[("Host", "evil.example")], None).assert_status(403);
     }
 }
 
@@ -116,10 +116,10 @@ fn http_requests_are_never_executed_as_redis_commands() {
                 let (first, second) = request.as_bytes().split_at(split);
                 // The node may close the connection before it has read everything.
                 let _ = connection.send(first);
-                pause(10);
+                sleep_ms(10);
                 let _ = connection.send(second);
                 let _ = connection.0.read_to_end(&mut Vec::new());
-                cluster.worker.holds("/key", "happy");
+                cluster.worker.assert_value("/key", "happy");
             }
         }
     }
@@ -136,7 +136,7 @@ fn other_sites_cannot_embed_values() {
     for node in [&cluster.master, &cluster.worker] {
         for path in ["/kv/small", "/get/small", "/kv/large", "/kv/absent", "/kv?values=true"] {
             for headers in [&[][..], &[("Range", "bytes=0-1")], &[("If-None-Match", "*")]] {
-                let reply = node.ask("GET", path, headers, None);
+                let reply = node.request("GET", path, headers, None);
                 assert_eq!(reply.header("cross-origin-resource-policy"), Some("same-origin"), "{path}");
             }
         }

@@ -1,27 +1,27 @@
 //! The target of a migration must not expire its copy of a key: the source may have changed the TTL since.
 
-use crate::common::group::facts;
-use crate::common::redis::{Redis, Value, request};
-use crate::common::{Dice, Home, shares, until};
-use catstore::cluster::slots::{SLOTS, slot};
+use crate::common::group::worker_status;
+use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::{Rng, TestEnv, slot_counts, wait_until};
+use catstore::cluster::slots::{SLOT_COUNT, slot};
 
 /// Whichever half of the slots moves, it includes the slot of exactly one of these tags.
 const TAGS: [&str; 2] = ["b", "a"];
 
 #[test]
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
-    assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOTS / 2), [true, false]);
-    let home = Home::new();
+    assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOT_COUNT / 2), [true, false]);
+    let home = TestEnv::new();
     let master = home.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
     let (source, target) = (home.worker(&master), home.worker(&master));
     let mut redis = Redis::connect(source.port).unwrap();
-    let mut dice = Dice::new(1);
+    let mut dice = Rng::new(1);
     let (chunked, filler) = (dice.bytes((1 << 20) + 1000), dice.bytes(512 << 10));
     let keys = |name: &str| TAGS.map(|tag| format!("{{{tag}}}{name}"));
     let mut each = |command: &str, name: &str, argument: &[u8]| {
         keys(name).map(|key| {
             let words = [command.as_bytes(), key.as_bytes(), argument];
-            redis.send(&request(&words[..if argument.is_empty() { 2 } else { 3 }])).unwrap();
+            redis.send(&encode_command(&words[..if argument.is_empty() { 2 } else { 3 }])).unwrap();
             redis.read().unwrap()
         })
     };
@@ -36,33 +36,33 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     for name in names {
         assert_eq!(each("SET", name, &chunked), ok);
     }
-    until("the second group can take slots", || {
+    wait_until("the second group can take slots", || {
         let plan = home.run_at(&master, &["rebalance", "--dry-run"]);
         plan.text().contains("8192 slots").then_some(())
     });
     for name in names {
         assert_eq!(each("EXPIRE", name, b"8"), changed);
     }
-    home.run_at(&master, &["rebalance", "--no-wait"]).exits(0);
-    until("the target has the keys with their TTLs", || {
-        (facts(&target)["bytes"].as_u64()? > 4 << 20).then_some(())
+    home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    wait_until("the target has the keys with their TTLs", || {
+        (worker_status(&target)["bytes"].as_u64()? > 4 << 20).then_some(())
     });
     assert_eq!(each("PERSIST", "persisted", b""), changed);
     assert_eq!(each("EXPIRE", "extended", b"3600"), changed);
     assert_eq!(each("SET", "overwritten", b"short"), ok);
-    until("the migration is finished", || {
-        (shares(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    wait_until("the migration is finished", || {
+        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
 
     // The imported key that did expire is removed, and so are all unreferenced chunks.
-    until("the target has collected its garbage", || {
-        let facts = facts(&target);
+    wait_until("the target has collected its garbage", || {
+        let facts = worker_status(&target);
         (facts["keys"] == 18 + 3 && facts["loose_bytes"] == 0).then_some(())
     });
     for key in keys("persisted").into_iter().chain(keys("extended")) {
-        master.holds(key, &chunked);
+        master.assert_value(key, &chunked);
     }
     for key in keys("overwritten") {
-        master.holds(key, "short");
+        master.assert_value(key, "short");
     }
 }

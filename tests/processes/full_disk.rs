@@ -2,18 +2,18 @@
 //! say so; everything acknowledged stays readable, deletes work, and with room again so do writes.
 
 use crate::common;
-use crate::common::disk::{SmallDisk, free_bytes};
-use crate::common::node::kv;
-use crate::common::{Home, Launch, Node, Session, within};
+use crate::common::node_process::kv;
+use crate::common::tmpfs::{Tmpfs, free_bytes};
+use crate::common::{Node, NodeSpec, Session, TestEnv, wait_up_to};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// A worker that keeps `reserve` free.
-fn launch(home: &Home, master: &Node, reserve: &str) -> Launch {
+fn launch(home: &TestEnv, master: &Node, reserve: &str) -> NodeSpec {
     let words = ["--master", &master.port.to_string(), "--reserve", reserve];
-    home.launch("worker", common::free_port(), &words)
+    home.node_spec("worker", common::free_port(), &words)
 }
 
 /// Puts a ballast file on the disk that leaves less and less until small writes are refused; gives the refusal's
@@ -25,12 +25,12 @@ fn fill(ballast: &Path, worker: &Node) -> String {
         file.write_all(&vec![0; more]).expect("ballast that fits");
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(5) {
-            let reply = worker.ask("PUT", &kv("probe"), &[], Some(b"a small value"));
+            let reply = worker.request("PUT", &kv("probe"), &[], Some(b"a small value"));
             if reply.status == 507 {
-                return reply.must_be_problem(507, "disk_full").text();
+                return reply.assert_problem(507, "disk_full").text();
             }
             assert!(matches!(reply.status, 200 | 201), "{} {}", reply.status, reply.text());
-            common::pause(20);
+            common::sleep_ms(20);
         }
     }
     panic!("20 MiB are left on the disk and nothing is refused");
@@ -38,11 +38,11 @@ fn fill(ballast: &Path, worker: &Node) -> String {
 
 #[test]
 fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
-    let home = Home::new();
-    let Some(disk) = SmallDisk::mount(home.path("disk"), "size=120m") else { return };
+    let home = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=120m") else { return };
     let master = home.master();
     let launch = launch(&home, &master, "64MiB");
-    let mut worker = launch.data(&disk.place.join("worker")).serve();
+    let mut worker = launch.data(&disk.path.join("worker")).spawn();
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 100_000];
     for number in 0..50 {
         worker.put(format!("early {number}"), value(number));
@@ -50,24 +50,24 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
     let all_there = |worker: &Node| {
         let mut session = Session::new(worker.port);
         for number in 0..50 {
-            let reply = session.ask("GET", &kv(format!("early {number}")), &[], None).must_be(200);
+            let reply = session.request("GET", &kv(format!("early {number}")), &[], None).assert_status(200);
             assert!(reply.body == value(number), "early {number} came back changed");
         }
     };
 
     worker.put("probe", "a small value");
-    let ballast = disk.place.join("ballast");
+    let ballast = disk.path.join("ballast");
     let said = fill(&ballast, &worker);
     println!("refused with: {said}");
     all_there(&worker);
-    master.ask("PUT", &kv("A"), &[], Some(b"x")).must_be_problem(507, "disk_full");
-    worker.get("/put/A/x").must_be_problem(507, "disk_full");
+    master.request("PUT", &kv("A"), &[], Some(b"x")).assert_problem(507, "disk_full");
+    worker.get("/put/A/x").assert_problem(507, "disk_full");
     let refused = home.run_at(&master, &["put", "A", "x"]);
-    assert!(matches!(refused.code, 1 | 4), "exit {}: {}", refused.code, refused.err);
-    assert!(refused.err.contains("disk"), "{}", refused.err);
+    assert!(matches!(refused.code, 1 | 4), "exit {}: {}", refused.code, refused.stderr);
+    assert!(refused.stderr.contains("disk"), "{}", refused.stderr);
     assert_eq!(worker.value("A"), None);
     // Deletes are what makes room: they work.
-    worker.ask("DELETE", &kv("probe"), &[], None).must_be(204);
+    worker.request("DELETE", &kv("probe"), &[], None).assert_status(204);
     assert_eq!(worker.value("probe"), None);
     // A restart on the full disk finds everything.
     worker.stop();
@@ -75,8 +75,8 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
     all_there(&worker);
 
     std::fs::remove_file(&ballast).unwrap();
-    within(Duration::from_secs(15), "writes work again", || {
-        let reply = worker.ask("PUT", &kv("A"), &[], Some(b"room again"));
+    wait_up_to(Duration::from_secs(15), "writes work again", || {
+        let reply = worker.request("PUT", &kv("A"), &[], Some(b"room again"));
         (reply.status == 201).then_some(())
     });
     all_there(&worker);
@@ -91,7 +91,7 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
     };
     let mut stored = 0;
     loop {
-        let reply = session.ask("PUT", &kv(format!("late {stored}")), &[], Some(&large(stored)));
+        let reply = session.request("PUT", &kv(format!("late {stored}")), &[], Some(&large(stored)));
         if reply.status == 507 {
             break;
         }
@@ -103,10 +103,10 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
     let check = |worker: &Node| {
         let mut session = Session::new(worker.port);
         for number in 0..stored {
-            let reply = session.ask("GET", &kv(format!("late {number}")), &[], None).must_be(200);
+            let reply = session.request("GET", &kv(format!("late {number}")), &[], None).assert_status(200);
             assert!(reply.body == large(number), "late {number} came back changed");
         }
-        session.ask("GET", &kv(format!("late {stored}")), &[], None).must_be(404);
+        session.request("GET", &kv(format!("late {stored}")), &[], None).assert_status(404);
         all_there(worker);
     };
     check(&worker);
@@ -114,9 +114,9 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
     worker.restart();
     check(&worker);
     // And it digs itself out: clear works on a full disk, and gives the room back.
-    worker.get("/clear/0").must_be(200);
-    within(Duration::from_secs(30), "clear made room", || {
-        let reply = worker.ask("PUT", &kv("A"), &[], Some(b"room again"));
+    worker.get("/clear/0").assert_status(200);
+    wait_up_to(Duration::from_secs(30), "clear made room", || {
+        let reply = worker.request("PUT", &kv("A"), &[], Some(b"room again"));
         matches!(reply.status, 200 | 201).then_some(())
     });
 }
@@ -125,17 +125,17 @@ fn a_full_disk_refuses_writes_and_keeps_what_it_has() {
 /// even where deletes were taken until the last of it.
 #[test]
 fn a_node_that_deleted_down_to_the_last_of_its_disk_starts_again() {
-    let home = Home::new();
-    let Some(disk) = SmallDisk::mount(home.path("disk"), "size=480m") else { return };
+    let home = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=480m") else { return };
     let master = home.master();
     let launch = launch(&home, &master, "256MiB");
-    let mut worker = launch.data(&disk.place.join("worker")).serve();
+    let mut worker = launch.data(&disk.path.join("worker")).spawn();
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 60_000];
     // Nearly a memtable full.
     for number in 0..272 {
         worker.put(format!("key {number}"), value(number));
     }
-    let path = disk.place.join("ballast");
+    let path = disk.path.join("ballast");
     let mut ballast = File::create(&path).expect("a ballast file");
     let refused = [80, 56, 44, 28, 20, 15, 12].into_iter().find(|left| {
         let more = free_bytes(&path).saturating_sub(left << 20);
@@ -143,12 +143,12 @@ fn a_node_that_deleted_down_to_the_last_of_its_disk_starts_again() {
         // Between two steps the node has time to look at its disk.
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
-            let reply = worker.ask("DELETE", &kv("absent"), &[], None);
+            let reply = worker.request("DELETE", &kv("absent"), &[], None);
             if reply.status == 507 {
                 return true;
             }
             assert_eq!(reply.status, 404, "{}", reply.text());
-            common::pause(20);
+            common::sleep_ms(20);
         }
         false
     });
@@ -167,25 +167,25 @@ fn a_node_that_deleted_down_to_the_last_of_its_disk_starts_again() {
 /// Many small files of others are as good as a large one: bytes are free, and no file can be made.
 #[test]
 fn a_disk_without_inodes_is_a_full_disk() {
-    let home = Home::new();
-    let Some(disk) = SmallDisk::mount(home.path("disk"), "size=1g,nr_inodes=500") else { return };
+    let home = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=1g,nr_inodes=500") else { return };
     let master = home.master();
-    let mut worker = launch(&home, &master, "64MiB").data(&disk.place.join("worker")).serve();
+    let mut worker = launch(&home, &master, "64MiB").data(&disk.path.join("worker")).spawn();
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 60_000];
     worker.put("0", value(0));
     worker.put("gone", "x");
-    let others = disk.place.join("others");
+    let others = disk.path.join("others");
     std::fs::create_dir(&others).expect("a folder");
     let files = (0..).take_while(|number| File::create(others.join(number.to_string())).is_ok()).count();
     assert!(files < 500);
     let mut session = Session::new(worker.port);
     let stored = (1..3000)
         .find(|number| {
-            let reply = session.ask("PUT", &kv(number.to_string()), &[], Some(&value(*number)));
+            let reply = session.request("PUT", &kv(number.to_string()), &[], Some(&value(*number)));
             if reply.status == 201 {
                 return false;
             }
-            let said = reply.must_be_problem(507, "disk_full").text();
+            let said = reply.assert_problem(507, "disk_full").text();
             assert!(said.contains("files"), "{said}");
             true
         })
@@ -196,7 +196,7 @@ fn a_disk_without_inodes_is_a_full_disk() {
             (0..stored).for_each(|number| assert!(worker.value(number.to_string()) == Some(value(number))))
         };
         kept(&worker);
-        worker.ask("DELETE", &kv("gone"), &[], None);
+        worker.request("DELETE", &kv("gone"), &[], None);
         assert_eq!(worker.value("gone"), None);
         if how == "stopped" {
             worker.stop()
@@ -207,7 +207,7 @@ fn a_disk_without_inodes_is_a_full_disk() {
         kept(&worker);
     }
     std::fs::remove_dir_all(&others).expect("room");
-    within(Duration::from_secs(15), "writes work again", || {
-        (worker.ask("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
+    wait_up_to(Duration::from_secs(15), "writes work again", || {
+        (worker.request("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
     });
 }

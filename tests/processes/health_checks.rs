@@ -1,14 +1,14 @@
 //! `/health`, `/readyz`, `PING`, `ROLE`, the metrics and `catstore status` report whether a node can serve.
 
-use crate::common::net::Flow;
-use crate::common::redis::{Redis, Value};
-use crate::common::{Cluster, Fleet, Home, Node, counter, free_port, until};
+use crate::common::net::LinkState;
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, Fleet, Node, TestEnv, counter, free_port, wait_until};
 use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::Command;
 
 fn redis(node: &Node, command: &str) -> Value {
-    Redis::connect(node.port).unwrap().ask(command).unwrap()
+    Redis::connect(node.port).unwrap().query(command).unwrap()
 }
 
 fn claims_to_lead(node: &Node) -> bool {
@@ -18,8 +18,8 @@ fn claims_to_lead(node: &Node) -> bool {
 /// Waits until every kind of health check gives the expected result.
 fn await_health(node: &Node, healthy: bool) {
     let status = if healthy { 200 } else { 503 };
-    until(&format!("the health checks of {} report {status}", node.ready), || {
-        node.get("/livez").must_be(200);
+    wait_until(&format!("the health checks of {} report {status}", node.ready_line), || {
+        node.get("/livez").assert_status(200);
         let http_agrees = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
         let pong = redis(node, "PING") == Value::Simple("PONG".into());
         (http_agrees && pong == healthy && (healthy || !claims_to_lead(node))).then_some(())
@@ -31,7 +31,7 @@ struct FreezableDisk(PathBuf);
 
 impl FreezableDisk {
     /// Returns `None` if this user cannot mount one.
-    fn mount(home: &Home) -> Option<FreezableDisk> {
+    fn mount(home: &TestEnv) -> Option<FreezableDisk> {
         let script =
             "truncate -s 3G disk.img && mkfs.ext4 -q disk.img && mkdir disk && mount -o loop disk.img disk";
         let output = Command::new("sh").args(["-c", script]).current_dir(home.path("")).output().unwrap();
@@ -65,29 +65,29 @@ impl Drop for Frozen<'_> {
 
 #[test]
 fn leader_with_a_hung_disk_stops_leading_and_forwards() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&home) else { return };
     let master = home.master();
-    let first = home.launch("worker", free_port(), &["--master", &master.address()]);
-    let first = first.data(&disk.0.join("worker")).serve();
+    let first = home.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let first = first.data(&disk.0.join("worker")).spawn();
     let clones = [(); 2].map(|()| home.worker_with(&master, &["--clone", "0"]));
-    until("all three vote", || {
+    wait_until("all three vote", || {
         let may_lose = home.status(&master)["groups"][0]["may_lose"].clone();
         (may_lose == "any 1 of 3 may be lost").then_some(())
     });
     let frozen = disk.freeze();
-    until("another member takes over", || {
+    wait_until("another member takes over", || {
         (redis(&clones[0], "SET a new") == Value::Simple("OK".into())).then_some(())
     });
     await_health(&first, false);
     assert_eq!(counter(&first.get("/metrics").text(), "catstore_leader"), 0.0);
-    until("exactly one member leads", || {
+    wait_until("exactly one member leads", || {
         (clones.iter().filter(|node| claims_to_lead(node)).count() == 1).then_some(())
     });
-    until("status shows it", || {
+    wait_until("status shows it", || {
         home.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
     });
-    first.holds("a", "new");
+    first.assert_value("a", "new");
     first.put("b", "forwarded");
     drop(frozen);
     await_health(&first, true);
@@ -95,16 +95,16 @@ fn leader_with_a_hung_disk_stops_leading_and_forwards() {
 
 #[test]
 fn idle_nodes_notice_a_hung_disk() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&home) else { return };
-    let master = home.launch("master", free_port(), &[]).data(&disk.0.join("master")).serve();
-    let worker = home.launch("worker", free_port(), &["--master", &master.address()]);
-    let worker = worker.data(&disk.0.join("worker")).serve();
+    let master = home.node_spec("master", free_port(), &[]).data(&disk.0.join("master")).spawn();
+    let worker = home.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let worker = worker.data(&disk.0.join("worker")).spawn();
     worker.put("a", "happy");
     let frozen = disk.freeze();
     await_health(&worker, false);
     await_health(&master, false);
-    until("status shows both", || {
+    wait_until("status shows both", || {
         let status = home.run_at(&master, &["status"]).text();
         (status.contains("master 0 is stalled") && status.contains("worker 0 is stalled")).then_some(())
     });
@@ -116,7 +116,7 @@ fn idle_nodes_notice_a_hung_disk() {
 
 #[test]
 fn nodes_that_only_forward_are_unhealthy_while_no_group_serves() {
-    let Cluster { worker, master, home } = &Cluster::start();
+    let Cluster { worker, master, env: home } = &Cluster::start();
     let learner = home.worker_with(master, &["--clone", "0"]);
     let without_slots = home.worker(master);
     let forwarders = [master, &learner, &without_slots];
@@ -126,39 +126,39 @@ fn nodes_that_only_forward_are_unhealthy_while_no_group_serves() {
     forwarders.iter().for_each(|node| await_health(node, false));
     worker.signal(Signal::CONT);
     forwarders.iter().for_each(|node| await_health(node, true));
-    without_slots.get("/close/2").must_be(200);
+    without_slots.get("/close/2").assert_status(200);
     await_health(&without_slots, false);
 }
 
 #[test]
 fn member_that_cannot_send_to_its_group_is_unhealthy() {
-    let fleet = Fleet::with_links(1, 3);
-    let others = fleet.others(fleet.leader());
+    let fleet = Fleet::with_proxies(1, 3);
+    let others = fleet.followers(fleet.leader());
     let follower = &fleet.workers[others[0]];
     for port in fleet.worker_ports().into_iter().filter(|port| *port != follower.port) {
-        fleet.net.as_ref().unwrap().set(follower.port, port, Flow::Held);
+        fleet.net.as_ref().unwrap().set(follower.port, port, LinkState::Stalled);
     }
     await_health(follower, false);
     await_health(&fleet.workers[others[1]], true);
-    fleet.mend();
+    fleet.heal();
     await_health(follower, true);
 }
 
 #[test]
 fn probes_need_no_token_and_reveal_nothing() {
-    let home = Home::new();
-    home.run(&["token", "tokens"]).exits(0);
+    let home = TestEnv::new();
+    home.run(&["token", "tokens"]).assert_exit(0);
     let master = home.start("master", &["--token-file", "tokens"]);
     let headers = [("Host", "10.1.2.3:3000"), ("Catstore-Cluster", "x"), ("Catstore-Node", "10.0.0.1:1")];
     for path in ["/livez", "/readyz"] {
-        master.ask("HEAD", path, &headers, None).must_be(200);
-        let reply = master.ask("GET", path, &headers, None).must_be(200);
+        master.request("HEAD", path, &headers, None).assert_status(200);
+        let reply = master.request("GET", path, &headers, None).assert_status(200);
         assert_eq!((reply.text().trim(), reply.header("catstore-cluster")), ("ok", None));
     }
-    master.get("/health").must_be(401);
+    master.get("/health").assert_status(401);
     let token = std::fs::read_to_string(home.path("here/tokens")).unwrap();
     let bearer = format!("Bearer {}", token.split_whitespace().last().unwrap());
-    master.ask("POST", "/close", &[("Authorization", &bearer)], None).must_be(200);
-    master.get("/livez").must_be(200);
-    assert!(!master.get("/readyz").must_be(503).text().contains("closed"));
+    master.request("POST", "/close", &[("Authorization", &bearer)], None).assert_status(200);
+    master.get("/livez").assert_status(200);
+    assert!(!master.get("/readyz").assert_status(503).text().contains("closed"));
 }

@@ -1,8 +1,8 @@
 //! No HTTP request takes unbounded memory, bypasses `--max-value`, or misreports a partial write.
 
-use crate::common::group::facts;
-use crate::common::redis::{Redis, Value as RedisValue};
-use crate::common::{Cluster, Group, Home, Session, peak_resident, shares, until};
+use crate::common::group::worker_status;
+use crate::common::redis_client::{Redis, Value as RedisValue};
+use crate::common::{Cluster, Group, Session, TestEnv, peak_resident, slot_counts, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -14,9 +14,9 @@ fn a_malformed_batch_takes_little_memory_and_gets_a_short_error() {
     let nested = format!(r#"{{"ops":[{{"op":"put","key":[{}0]}}]}}"#, "[0],".repeat(2_000_000));
     let long_field = format!(r#"{{"ops":[{{"op":"put","{}":0}}]}}"#, "x".repeat(8_000_000));
     for body in [nested, long_field] {
-        let reply = cluster.worker.ask("POST", "/batch", &[], Some(body.as_bytes()));
+        let reply = cluster.worker.request("POST", "/batch", &[], Some(body.as_bytes()));
         assert!(reply.body.len() < 2000, "the error has {} bytes", reply.body.len());
-        reply.must_be_problem(400, "bad_request");
+        reply.assert_problem(400, "bad_request");
         let growth = peak_resident(cluster.worker.pid()) - before;
         assert!(growth < 100 * MIB as u64, "{growth} bytes");
     }
@@ -29,10 +29,10 @@ fn every_value_that_a_batch_accepts_can_be_listed_through_any_node() {
         Session::new(cluster.master.port)
             .batch(&[json!({"op": "put", "key": "k", "value": "\0".repeat(size)})])
     };
-    let error = put(MIB + 1).must_be_problem(413, "value_too_large").text();
+    let error = put(MIB + 1).assert_problem(413, "value_too_large").text();
     assert!(error.contains("1048576"), "{error}");
-    put(MIB).must_be(200);
-    let page = cluster.master.get("/kv?values=true").must_be(200).json();
+    put(MIB).assert_status(200);
+    let page = cluster.master.get("/kv?values=true").assert_status(200).json();
     assert_eq!(page["keys"][0]["value"].as_str().map(str::len), Some(MIB));
 }
 
@@ -43,14 +43,16 @@ fn large_batches_do_not_share_a_log_entry() {
     let operations: Vec<Value> =
         (0..10_000).map(|number| json!({"op": "delete", "key": format!("{{t}}{number}")})).collect();
     let (port, body) = (cluster.worker.port, json!({"ops": operations}).to_string());
-    let last_index = || facts(&cluster.worker)["last"].as_u64().unwrap();
+    let last_index = || worker_status(&cluster.worker)["last"].as_u64().unwrap();
     let before = last_index();
     std::thread::scope(|scope| {
         for _ in 0..BATCHES {
-            scope.spawn(|| Session::new(port).ask("POST", "/batch", &[], Some(body.as_bytes())).must_be(200));
+            scope.spawn(|| {
+                Session::new(port).request("POST", "/batch", &[], Some(body.as_bytes())).assert_status(200)
+            });
         }
     });
-    until("each batch has its own entry", || (last_index() - before >= BATCHES).then_some(()));
+    wait_until("each batch has its own entry", || (last_index() - before >= BATCHES).then_some(()));
 }
 
 #[test]
@@ -59,47 +61,49 @@ fn a_batch_cannot_make_replicas_read_unlimited_computed_values() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
     for number in 0..KEYS {
-        let reply = redis.ask(&format!("SETRANGE {{t}}{number} {} x", MIB - 1)).unwrap();
+        let reply = redis.query(&format!("SETRANGE {{t}}{number} {} x", MIB - 1)).unwrap();
         assert_eq!(reply, RedisValue::Integer(MIB as i64));
     }
     let delete = |number: usize| json!({"op": "delete", "key": format!("{{t}}{number}")});
     let mut session = Session::new(cluster.worker.port);
-    session.batch(&(0..KEYS).map(delete).collect::<Vec<_>>()).must_be_problem(413, "too_large");
-    let version = cluster.worker.get("/kv/%7Bt%7D0").must_be(200).version();
-    session.batch(&vec![json!({"op": "check", "key": "{t}0", "version": version}); 10_000]).must_be(200);
+    session.batch(&(0..KEYS).map(delete).collect::<Vec<_>>()).assert_problem(413, "too_large");
+    let version = cluster.worker.get("/kv/%7Bt%7D0").assert_status(200).version();
+    session
+        .batch(&vec![json!({"op": "check", "key": "{t}0", "version": version}); 10_000])
+        .assert_status(200);
 }
 
 #[test]
 fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let master = home.master();
     let leader = home.worker_with(&master, &["--max-value", "3000000"]);
     let follower = home.worker_with(&master, &["--clone", "0", "--max-value", "1000"]);
-    let group = Group { workers: vec![leader, follower], master, home };
-    assert_eq!(group.settle(), 0);
+    let group = Group { workers: vec![leader, follower], master, env: home };
+    assert_eq!(group.wait_stable(), 0);
     let (leader, follower, master) = (&group.workers[0], &group.workers[1], &group.master);
 
     let value = "v".repeat(1001);
     for reply in [
-        follower.ask("PUT", "/kv/A", &[], Some(value.as_bytes())),
-        follower.ask("PUT", "/kv/A?upload=1&part=0", &[], Some(value.as_bytes())),
+        follower.request("PUT", "/kv/A", &[], Some(value.as_bytes())),
+        follower.request("PUT", "/kv/A?upload=1&part=0", &[], Some(value.as_bytes())),
         follower.get(&format!("/put/A/{value}")),
         Session::new(follower.port).batch(&[json!({"op": "put", "key": "A", "value": value})]),
     ] {
-        reply.must_be_problem(413, "value_too_large");
+        reply.assert_problem(413, "value_too_large");
     }
 
     let chunk = vec![7; MIB];
     let put_chunk =
-        |number: u32| master.ask("PUT", &format!("/kv/A?upload=1&part={number}"), &[], Some(&chunk));
-    put_chunk(0).must_be(204);
-    put_chunk(1).must_be(204);
-    put_chunk(2).must_be_problem(413, "value_too_large");
-    master.ask("DELETE", "/kv/A?upload=1", &[], None).must_be(204);
+        |number: u32| master.request("PUT", &format!("/kv/A?upload=1&part={number}"), &[], Some(&chunk));
+    put_chunk(0).assert_status(204);
+    put_chunk(1).assert_status(204);
+    put_chunk(2).assert_problem(413, "value_too_large");
+    master.request("DELETE", "/kv/A?upload=1", &[], None).assert_status(204);
     // Only the completion reveals that this one is too large.
-    master.ask("PUT", "/kv/A", &[], Some(&vec![7; 3_000_001])).must_be_problem(413, "value_too_large");
-    until("the rejected chunks are removed", || {
-        (facts(leader)["loose_bytes"].as_u64().unwrap_or(0) == 0).then_some(())
+    master.request("PUT", "/kv/A", &[], Some(&vec![7; 3_000_001])).assert_problem(413, "value_too_large");
+    wait_until("the rejected chunks are removed", || {
+        (worker_status(leader)["loose_bytes"].as_u64().unwrap_or(0) == 0).then_some(())
     });
     assert_eq!(master.value("A"), None);
 }
@@ -110,24 +114,24 @@ fn a_header_that_is_too_long_to_forward_is_rejected() {
     cluster.worker.put("A", "happy");
     let tags = "\"0\",".repeat(10_000);
     for node in [&cluster.worker, &cluster.master] {
-        node.ask("GET", "/kv/A", &[("If-None-Match", &tags)], None).must_be_problem(413, "too_large");
+        node.request("GET", "/kv/A", &[("If-None-Match", &tags)], None).assert_problem(413, "too_large");
     }
 }
 
 #[test]
 fn clear_all_reports_a_partial_outcome() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let master = home.master();
     let (first, second) = (home.worker(&master), home.worker(&master));
     for node in [&master, &first] {
-        until("both groups own slots", || {
-            matches!(shares(node.port), (groups, 0) if groups.len() == 2).then_some(())
+        wait_until("both groups own slots", || {
+            matches!(slot_counts(node.port), (groups, 0) if groups.len() == 2).then_some(())
         });
     }
-    until("both groups can be cleared", || {
+    wait_until("both groups can be cleared", || {
         (home.run_at(&master, &["clear", "--all", "--yes"]).code == 0).then_some(())
     });
-    second.get("/close/1").must_be(200);
-    let error = home.run_at(&master, &["clear", "--all", "--yes"]).exits(6).err;
+    second.get("/close/1").assert_status(200);
+    let error = home.run_at(&master, &["clear", "--all", "--yes"]).assert_exit(6).stderr;
     assert!(error.contains("partial") && !error.contains("nothing was"), "{error}");
 }

@@ -34,9 +34,9 @@ fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
         (archive("k", EntryType::Regular, 1 << 60), "a value has at most"),
         (archive(&"k".repeat(1 << 20), EntryType::Regular, 0), "headers exceed"),
     ] {
-        fs::write(cluster.home.path("here/evil.tar"), archive).unwrap();
+        fs::write(cluster.env.path("here/evil.tar"), archive).unwrap();
         for command in [&["restore", "evil.tar"][..], &["restore", "evil.tar", "--dry-run"]] {
-            let error = cluster.run(command).exits(5).err;
+            let error = cluster.run(command).assert_exit(5).stderr;
             assert!(error.contains(reason), "{reason}: {error}");
         }
     }
@@ -54,11 +54,13 @@ fn names_and_keys_cannot_control_the_terminal() {
     malformed[..NAME.len()].copy_from_slice(NAME.as_bytes());
     malformed[148] = b'x';
     for archive in [&archive(NAME, EntryType::Regular, 0)[..], &malformed] {
-        assert_printable(&cluster.home.run_with_input(&cluster.master, &["restore"], archive).exits(5).err);
+        assert_printable(
+            &cluster.env.run_with_input(&cluster.master, &["restore"], archive).assert_exit(5).stderr,
+        );
     }
     cluster.worker.put(NAME, "x");
-    assert_printable(&cluster.run(&["list"]).exits(0).text());
-    let listing = cluster.run(&["list", "--json"]).exits(0);
+    assert_printable(&cluster.run(&["list"]).assert_exit(0).text());
+    let listing = cluster.run(&["list", "--json"]).assert_exit(0);
     assert_printable(&listing.text());
     assert_eq!(listing.json()["keys"][0]["key"], NAME);
 }

@@ -1,19 +1,19 @@
 //! `/put_file` does not expose secrets that happen to be below `--files`.
 
-use crate::common::{Home, free_port};
+use crate::common::{TestEnv, free_port};
 use std::fs;
 use std::os::unix::fs::symlink;
 
 #[test]
 fn keys_tokens_and_data_directories_are_not_readable() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let path = |name: &str| home.path("here").join(name);
-    home.run(&["token", "--tls", "cat"]).exits(0);
-    let client = home.run(&["token", "--role", "read", "--for", "a/"]).exits(0).text();
+    home.run(&["token", "--tls", "cat"]).assert_exit(0);
+    let client = home.run(&["token", "--role", "read", "--for", "a/"]).assert_exit(0).text();
     fs::write(path("client.txt"), client).unwrap();
-    home.run(&["token", "other-cluster"]).exits(0);
+    home.run(&["token", "other-cluster"]).assert_exit(0);
     fs::write(path("tokens"), "admin secret").unwrap();
-    let master = home.launch("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).serve();
+    let master = home.node_spec("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).spawn();
     let worker = home.worker_with(&master, &["--token-file", "tokens", "--files", "/"]);
     // The node keeps using the old tokens, although the file is no longer recognizable.
     fs::write(path("tokens"), "admin secret oops").unwrap();
@@ -29,7 +29,7 @@ fn keys_tokens_and_data_directories_are_not_readable() {
     fs::write(path("notes.txt"), "read me").unwrap();
 
     let token = [("Authorization", "Bearer secret")];
-    let put_file = |path: &str| worker.ask("GET", &format!("/put_file/F{path}"), &token, None);
+    let put_file = |path: &str| worker.request("GET", &format!("/put_file/F{path}"), &token, None);
     for name in [
         "cat.key",
         "catstore-ca.key",
@@ -46,9 +46,9 @@ fn keys_tokens_and_data_directories_are_not_readable() {
             assert_eq!(put_file(&path).status, 403, "{path}");
         }
     }
-    put_file("/proc/self/environ").must_be(403);
+    put_file("/proc/self/environ").assert_status(403);
     for name in ["notes.txt", "cat.pem"] {
-        put_file(&path(name).display().to_string()).must_be(200);
-        assert_eq!(worker.ask("GET", "/kv/F", &token, None).body, fs::read(path(name)).unwrap());
+        put_file(&path(name).display().to_string()).assert_status(200);
+        assert_eq!(worker.request("GET", "/kv/F", &token, None).body, fs::read(path(name)).unwrap());
     }
 }

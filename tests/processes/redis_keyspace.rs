@@ -1,7 +1,7 @@
 //! Redis commands on the whole keyspace: counts are exact, flushes are complete, scans end, and all are bounded.
 
-use crate::common::redis::{Redis, Value, request};
-use crate::common::{Cluster, Home, Node, shares, until};
+use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const RELEASE_LOCK: &str =
     "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
@@ -11,14 +11,14 @@ fn connect(node: &Node) -> Redis {
 }
 
 fn call(redis: &mut Redis, words: &[&str]) -> Value {
-    redis.send(&request(words)).unwrap();
+    redis.send(&encode_command(words)).unwrap();
     redis.read().unwrap()
 }
 
 fn ask(node: &Node, database: u8, command: &str) -> Value {
     let mut redis = connect(node);
-    redis.ask(&format!("SELECT {database}")).unwrap();
-    redis.ask(command).unwrap()
+    redis.query(&format!("SELECT {database}")).unwrap();
+    redis.query(command).unwrap()
 }
 
 fn ok() -> Value {
@@ -44,14 +44,14 @@ fn assert_error(value: Value, expected: &str) {
 
 /// Stores `count` keys that start with `prefix`. `arguments` is the value and the options of `SET`.
 fn fill(redis: &mut Redis, prefix: &str, count: usize, arguments: &[&str]) {
-    let set = |index| request(&[&["SET", &format!("{prefix}{index}")], arguments].concat());
+    let set = |index| encode_command(&[&["SET", &format!("{prefix}{index}")], arguments].concat());
     redis.send(&(0..count).flat_map(set).collect::<Vec<_>>()).unwrap();
     (0..count).for_each(|_| assert_eq!(redis.read().unwrap(), ok()));
 }
 
 /// The next cursor and the number of keys.
 fn scan(redis: &mut Redis, cursor: &str, options: &str) -> (String, usize) {
-    let mut reply = items(redis.ask(&format!("SCAN {cursor} {options}")).unwrap());
+    let mut reply = items(redis.query(&format!("SCAN {cursor} {options}")).unwrap());
     (text(reply.remove(0)), items(reply.remove(0)).len())
 }
 
@@ -67,16 +67,16 @@ fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
             assert_eq!(ask(node, *database, "DBSIZE"), Value::Integer(*keys), "database {database}");
         }
         let section = || Some(text(ask(node, 0, "INFO keyspace"))).filter(|info| !info.is_empty());
-        assert_eq!(until("INFO has a keyspace section", section), format!("# Keyspace\r\n{lines}"));
+        assert_eq!(wait_until("INFO has a keyspace section", section), format!("# Keyspace\r\n{lines}"));
     }
 }
 
 /// Starts a second group and moves half of the slots to it.
 fn add_group(cluster: &Cluster) -> Node {
-    let second = cluster.home.worker(&cluster.master);
-    cluster.run(&["rebalance"]).exits(0);
+    let second = cluster.env.worker(&cluster.master);
+    cluster.run(&["rebalance"]).assert_exit(0);
     for node in [&cluster.master, &cluster.worker, &second] {
-        until("the node knows both groups", || (shares(node.port).0.len() == 2).then_some(()));
+        wait_until("the node knows both groups", || (slot_counts(node.port).0.len() == 2).then_some(()));
     }
     second
 }
@@ -89,20 +89,20 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     fill(&mut redis, "plain", 30, &["x", "EX", "1000"]);
     fill(&mut redis, "brief", 10, &["x", "PX", "50"]);
     for command in ["PERSIST plain0", "DEL plain1", "COPY plain2 copy DB 3"] {
-        assert_eq!(redis.ask(command).unwrap(), Value::Integer(1));
+        assert_eq!(redis.query(command).unwrap(), Value::Integer(1));
     }
     // This transaction exceeds the work limit halfway and is rolled back.
-    assert_eq!(redis.ask("MULTI").unwrap(), ok());
-    (0..50).for_each(|index| drop(redis.ask(&format!("SETRANGE aborted{index} 1000000 x")).unwrap()));
-    let reply = format!("{:?}", redis.ask("EXEC").unwrap());
+    assert_eq!(redis.query("MULTI").unwrap(), ok());
+    (0..50).for_each(|index| drop(redis.query(&format!("SETRANGE aborted{index} 1000000 x")).unwrap()));
+    let reply = format!("{:?}", redis.query("EXEC").unwrap());
     assert!(reply.contains("Error"), "{reply}");
-    until("brief keys expire", || (redis.ask("DBSIZE").unwrap() == Value::Integer(99)).then_some(()));
-    let clone = cluster.home.worker_with(&cluster.master, &["--clone", "0"]);
+    wait_until("brief keys expire", || (redis.query("DBSIZE").unwrap() == Value::Integer(99)).then_some(()));
+    let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     let expected = [(0, 99, 28), (3, 1, 1)];
     assert_counts(&[&cluster.master, &cluster.worker, &clone], &expected);
-    cluster.worker.crash();
+    cluster.worker.kill_and_restart();
     assert_counts(&[&cluster.worker], &expected);
-    until("worker 0 is drained", || (cluster.run(&["drain", "0"]).code == 0).then_some(()));
+    wait_until("worker 0 is drained", || (cluster.run(&["drain", "0"]).code == 0).then_some(()));
     assert_counts(&[&clone], &expected);
     assert_eq!(ask(&clone, 0, "FLUSHALL"), ok());
     assert_eq!(ask(&clone, 3, "SET new x"), ok());
@@ -116,35 +116,35 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
 
 #[test]
 fn counts_and_flushes_are_exact_around_migrations() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let master = home.start("master", &["--move-rate", "150000", "--no-rebalance"]);
     let (source, target) = (home.worker(&master), home.worker(&master));
     let nodes = [&master, &source, &target];
     let mut redis = connect(&source);
     fill(&mut redis, "large", 3000, &[&"x".repeat(1000)]);
     for database in [1, 2] {
-        redis.ask(&format!("SELECT {database}")).unwrap();
+        redis.query(&format!("SELECT {database}")).unwrap();
         fill(&mut redis, "small", 500, &["x", "EX", "1000"]);
     }
-    let stored = |node: &Node| node.get("/worker").must_be(200).json()["keys"].as_u64().unwrap();
+    let stored = |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().unwrap();
     let start_migration = || {
-        home.run_at(&master, &["rebalance", "--no-wait"]).exits(0);
-        until("the target has imported keys", || (stored(&target) > 0).then_some(()));
+        home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+        wait_until("the target has imported keys", || (stored(&target) > 0).then_some(()));
     };
     let all = [(0, 3000, 0), (1, 500, 500), (2, 500, 500)];
     start_migration();
     assert_counts(&nodes, &all);
-    home.run_at(&master, &["rebalance", "--auto", "off"]).exits(0);
-    until("the migration is aborted", || {
+    home.run_at(&master, &["rebalance", "--auto", "off"]).assert_exit(0);
+    wait_until("the migration is aborted", || {
         assert_counts(&nodes, &all);
-        (shares(master.port).1 == 0 && stored(&target) == 0).then_some(())
+        (slot_counts(master.port).1 == 0 && stored(&target) == 0).then_some(())
     });
 
     start_migration();
     assert_eq!(ask(&target, 0, "FLUSHDB"), ok());
-    until("the migration is finished", || {
+    wait_until("the migration is finished", || {
         assert_counts(&nodes, &[(0, 0, 0), all[1], all[2]]);
-        (shares(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
     assert_eq!(ask(&source, 1, "FLUSHDB"), ok());
     assert_counts(&nodes, &[(0, 0, 0), (1, 0, 0), all[2]]);
@@ -158,7 +158,7 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
     fill(&mut connect(&second), "key", 200, &["x"]);
     let slots = |node: &Node| ask(node, 0, "CLUSTER SLOTS");
     let agree = || slots(&cluster.master) == slots(&second) && slots(&cluster.worker) == slots(&second);
-    until("all nodes advertise the same topology", || agree().then_some(()));
+    wait_until("all nodes advertise the same topology", || agree().then_some(()));
     let primary = |range| items(items(range).remove(2)).remove(1);
     let primaries: Vec<Value> = items(slots(&second)).into_iter().map(primary).collect();
     assert_eq!(primaries, [Value::Integer(cluster.worker.port.into())]);
@@ -173,7 +173,7 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
     assert_error(ask(&cluster.worker, 0, "FLUSHALL"), "partially applied");
     assert!(!text(ask(&cluster.worker, 0, "INFO")).contains("# Keyspace"));
     let state = || text(ask(&cluster.worker, 0, "CLUSTER INFO"));
-    until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
+    wait_until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn cluster_clients_are_not_sent_to_a_dead_primary() {
     let second = add_group(&cluster);
     cluster.worker.kill();
     let primary = || items(items(items(ask(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
-    until("the live worker is the primary", || {
+    wait_until("the live worker is the primary", || {
         (primary() == Value::Integer(second.port.into())).then_some(())
     });
 }
@@ -196,9 +196,9 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
     fill(&mut job, &"z".repeat(4000), 2, &["x"]);
     let (mut cursor, mut found) = scan(&mut job, "0", "MATCH job*");
     let (oldest, _) = scan(&mut flood, "0", "MATCH z* COUNT 1");
-    flood.send(&request(&["SCAN", "0", "MATCH", "z*", "COUNT", "1"]).repeat(2500)).unwrap();
+    flood.send(&encode_command(&["SCAN", "0", "MATCH", "z*", "COUNT", "1"]).repeat(2500)).unwrap();
     (0..2500).for_each(|_| drop(items(flood.read().unwrap())));
-    assert_error(flood.ask(&format!("SCAN {oldest}")).unwrap(), "invalid cursor");
+    assert_error(flood.query(&format!("SCAN {oldest}")).unwrap(), "invalid cursor");
     for node in [&cluster.master, &cluster.worker] {
         assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
         let (next, count) = scan(&mut connect(node), &cursor, "MATCH job*");
@@ -209,7 +209,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 
 #[test]
 fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
-    let home = Home::new();
+    let home = TestEnv::new();
     std::fs::write(home.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
     let master = home.start("master", &["--token-file", "tokens"]);
     let worker = home.worker_with(&master, &["--token-file", "tokens"]);
@@ -225,7 +225,7 @@ fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
         assert_error(call(&mut login(node, "guest"), &["SCAN", &cursor]), "invalid cursor");
     }
     assert_eq!(scan(&mut login(&master, "app"), &cursor, "COUNT 10"), ("0".into(), 5));
-    assert!(!text(guest.ask("INFO").unwrap()).contains("db0"));
+    assert!(!text(guest.query("INFO").unwrap()).contains("db0"));
 
     let load = |redis: &mut Redis, comment: usize| {
         text(call(redis, &["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {comment}")]))
@@ -233,7 +233,7 @@ fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
     let before = load(&mut app, 0);
     (0..1100).for_each(|comment| drop(load(&mut guest, comment)));
     let after = load(&mut app, 2000);
-    assert_eq!(guest.ask("SCRIPT FLUSH").unwrap(), ok());
+    assert_eq!(guest.query("SCRIPT FLUSH").unwrap(), ok());
     for digest in [before, after] {
         assert_eq!(call(&mut app, &["EVALSHA", &digest, "1", "app/lock", "owner"]), Value::Integer(0));
     }

@@ -1,7 +1,7 @@
 //! Redis requests that exceed a limit get an error that names it, change nothing, and leave the group serving.
 
-use crate::common::redis::{Redis, Value};
-use crate::common::{Cluster, Group, Home, shares, until};
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, Group, TestEnv, slot_counts, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -37,10 +37,10 @@ fn oversized_requests_are_rejected_before_they_reach_the_log() {
         let expanding: Vec<String> =
             (0..2000).map(|number| format!("SETRANGE k{number} {} x", MIB - 1)).collect();
         client.transaction(&expanding).assert_error("at most 32 MiB");
-        assert_eq!(client.ask("DBSIZE").unwrap(), Value::Integer(0));
+        assert_eq!(client.query("DBSIZE").unwrap(), Value::Integer(0));
     }
-    group.settle();
-    group.workers[1].put("after", "1").must_be(201);
+    group.wait_stable();
+    group.workers[1].put("after", "1").assert_status(201);
 }
 
 #[test]
@@ -61,9 +61,9 @@ fn replies_are_limited() {
         let mut client = Redis::connect(node.port).unwrap();
         for key in ["chunked", "whole"] {
             let mget = format!("MGET{}", format!(" {key}").repeat(80));
-            client.ask(&mget).unwrap().assert_error("limited to 64 MiB");
+            client.query(&mget).unwrap().assert_error("limited to 64 MiB");
             client.transaction(&[&format!("EXPIRE {key} 1000"), &mget]).assert_error("EXECABORT");
-            assert_eq!(client.ask(&format!("TTL {key}")).unwrap(), Value::Integer(-1));
+            assert_eq!(client.query(&format!("TTL {key}")).unwrap(), Value::Integer(-1));
         }
         client.transaction(&["COMMAND"; 10_000]).assert_error("limited to 8 MiB");
     }
@@ -71,7 +71,7 @@ fn replies_are_limited() {
 
 #[test]
 fn max_value_applies_to_every_command() {
-    let cluster = Cluster::with(&["--max-value", "100"]);
+    let cluster = Cluster::start_with(&["--max-value", "100"]);
     let long = "v".repeat(101);
     for node in [&cluster.worker, &cluster.master] {
         let mut client = Redis::connect(node.port).unwrap();
@@ -80,17 +80,17 @@ fn max_value_applies_to_every_command() {
             ["SET a $", "SETEX a 100 $", "GETSET a $", "MSET b 1 a $", "MSETNX b 1 a $", "APPEND a $"];
         for command in commands.into_iter().chain(["APPEND full v", "SETRANGE a 100 v"]) {
             let command = command.replace('$', &long);
-            client.ask(&command).unwrap().assert_error("the limit is 100");
+            client.query(&command).unwrap().assert_error("the limit is 100");
             client.transaction(&["SET b 1", &command]).assert_error("the limit is 100");
         }
-        assert_eq!(client.ask("EXISTS a b").unwrap(), Value::Integer(0));
-        assert_eq!(client.ask("STRLEN full").unwrap(), Value::Integer(100));
+        assert_eq!(client.query("EXISTS a b").unwrap(), Value::Integer(0));
+        assert_eq!(client.query("STRLEN full").unwrap(), Value::Integer(100));
     }
 }
 
 #[test]
 fn the_largest_row_can_be_migrated_and_cloned() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let master = home.master();
     let first = home.worker(&master);
     let value = "v".repeat(8 * MIB - 100);
@@ -99,7 +99,9 @@ fn the_largest_row_can_be_migrated_and_cloned() {
         assert_eq!(client.call(&["MSET", key, &value, "{a}", "1"]), Value::ok());
     }
     let _second = home.worker(&master);
-    until("both groups own slots", || (shares(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(()));
+    wait_until("both groups own slots", || {
+        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
     let clone = home.worker_with(&master, &["--clone", "1"]);
-    assert!(clone.get("/kv/%7Ba%7D3?consistency=stale").must_be(200).body == value.as_bytes());
+    assert!(clone.get("/kv/%7Ba%7D3?consistency=stale").assert_status(200).body == value.as_bytes());
 }

@@ -1,7 +1,7 @@
 //! Isolation and atomicity of multi-key commands and `MULTI`, and the errors of commands that only some groups executed.
 
-use crate::common::redis::{Redis, Value};
-use crate::common::{Cluster, Home, counter, shares, until};
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, TestEnv, counter, slot_counts, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn bulk(text: &str) -> Value {
@@ -18,13 +18,13 @@ fn multi_key_reads_never_see_part_of_a_write() {
             let mut writer = Redis::connect(port).unwrap();
             for round in 0..600 {
                 let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {round}")).collect();
-                writer.ask(&format!("MSET {}", pairs.join(" "))).unwrap();
+                writer.query(&format!("MSET {}", pairs.join(" "))).unwrap();
                 if round % 2 == 0 {
-                    writer.ask(&format!("DEL {}", keys.join(" "))).unwrap();
+                    writer.query(&format!("DEL {}", keys.join(" "))).unwrap();
                 }
                 // A scan moves rows from the memtable to LevelDB while they are being read.
                 if round % 5 == 0 {
-                    writer.ask("SCAN 0").unwrap();
+                    writer.query("SCAN 0").unwrap();
                 }
             }
             stop.store(true, Ordering::Relaxed);
@@ -32,12 +32,13 @@ fn multi_key_reads_never_see_part_of_a_write() {
         let mut reader = Redis::connect(port).unwrap();
         let gets: Vec<String> = keys.iter().map(|key| format!("GET {key}")).collect();
         while !stop.load(Ordering::Relaxed) {
-            for reply in [reader.ask(&format!("MGET {}", keys.join(" "))).unwrap(), reader.transaction(&gets)]
+            for reply in
+                [reader.query(&format!("MGET {}", keys.join(" "))).unwrap(), reader.transaction(&gets)]
             {
                 let Value::Array(values) = reply else { panic!("{reply:?}") };
                 assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
             }
-            let existing = reader.ask(&format!("EXISTS {}", keys.join(" "))).unwrap();
+            let existing = reader.query(&format!("EXISTS {}", keys.join(" "))).unwrap();
             assert!(matches!(existing, Value::Integer(0 | 100)), "{existing:?}");
         }
     });
@@ -47,20 +48,20 @@ fn multi_key_reads_never_see_part_of_a_write() {
 fn an_aborted_transaction_has_no_effect() {
     let cluster = Cluster::start();
     let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
-    client.ask("SET keep 1").unwrap();
+    client.query("SET keep 1").unwrap();
     for queued in ["FLUSHDB", "FLUSHALL", "SELECT 1", "UNWATCH", "DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
         for commands in [&[queued][..], &[queued, "SET keep 2"], &["SET keep 2", queued]] {
-            client.ask("WATCH guard").unwrap();
-            other.ask("INCR guard").unwrap();
+            client.query("WATCH guard").unwrap();
+            other.query("INCR guard").unwrap();
             assert_eq!(client.transaction(commands), Value::Nil, "{commands:?}");
-            assert_eq!(client.ask("GET keep").unwrap(), bulk("1"), "{commands:?}");
+            assert_eq!(client.query("GET keep").unwrap(), bulk("1"), "{commands:?}");
         }
     }
 
     client.transaction(&["SET keep 2", "DBSIZE", "SET keep 3"]).assert_error("EXECABORT");
     client.call(&["WATCH", ""]).assert_error("a key has");
     client.transaction(&["SET keep 2"]).assert_error("EXECABORT");
-    assert_eq!(client.ask("GET keep").unwrap(), bulk("1"));
+    assert_eq!(client.query("GET keep").unwrap(), bulk("1"));
     assert_eq!(client.transaction(&["FLUSHDB"]), Value::Array(vec![Value::ok()]));
 }
 
@@ -84,21 +85,23 @@ fn a_chunked_value_is_read_at_its_place_in_a_transaction_or_pipeline() {
 
 #[test]
 fn a_partial_write_is_not_reported_as_a_failure_that_wrote_nothing() {
-    let home = Home::new();
+    let home = TestEnv::new();
     let master = home.master();
     let (first, mut second) = (home.worker(&master), home.worker(&master));
-    until("both groups own slots", || (shares(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(()));
+    wait_until("both groups own slots", || {
+        (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
     second.kill();
     // `b` and `c` belong to the first group, `a` to the second.
     let mut client = Redis::connect(first.port).unwrap();
-    client.ask("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
-    client.ask("DEL a b").unwrap().assert_error("ERR outcome");
+    client.query("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
+    client.query("DEL a b").unwrap().assert_error("ERR outcome");
     let Value::Array(replies) = client.transaction(&["SET a 1", "SET b 2"]) else { panic!("EXEC failed") };
     replies[0].assert_error("ERR outcome");
-    client.ask("SET a 1").unwrap().assert_error("LOADING nothing was done");
+    client.query("SET a 1").unwrap().assert_error("LOADING nothing was done");
 
     // The results of a failed command must not be taken for those of the next one.
-    client.ask("SET c 3").unwrap();
+    client.query("SET c 3").unwrap();
     let replies = client.pipeline(&["MGET a b", "GET c"]);
     replies[0].assert_error("LOADING");
     assert_eq!(replies[1], bulk("3"));

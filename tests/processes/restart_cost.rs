@@ -1,11 +1,11 @@
 //! The work of a restart does not depend on the values that a recycled log segment used to hold.
 
-use crate::common::{Cluster, Node, Session, files_below};
+use crate::common::{Cluster, Node, Session, list_files};
 use std::path::PathBuf;
 
 /// The newest log segment, and whether a spare file is waiting to be recycled.
 fn segments(node: &Node) -> (PathBuf, bool) {
-    let mut files = files_below(&node.data.join("log"));
+    let mut files = list_files(&node.data.join("log"));
     let has_spare = files.iter().any(|file| file.ends_with("spare-0") || file.ends_with("spare-1"));
     files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
     (files.pop().expect("a segment"), has_spare)
@@ -25,16 +25,16 @@ fn stale_values_that_look_like_frame_headers_are_read_once() {
     let mut session = Session::new(worker.port);
     let recycled = (0..2000).any(|_| {
         let (before, had_spare) = segments(worker);
-        assert!(session.ask("PUT", "/kv/key", &[], Some(&value)).status < 300);
+        assert!(session.request("PUT", "/kv/key", &[], Some(&value)).status < 300);
         let (newest, _) = segments(worker);
         had_spare && newest != before && newest.metadata().unwrap().len() > 32 << 20
     });
     assert!(recycled, "no segment was recycled");
     worker.stop();
 
-    let on_disk: u64 = files_below(&worker.data).iter().map(|file| file.metadata().unwrap().len()).sum();
+    let on_disk: u64 = list_files(&worker.data).iter().map(|file| file.metadata().unwrap().len()).sum();
     worker.restart();
-    worker.holds("key", &value);
+    worker.assert_value("key", &value);
     let read = bytes_read(worker);
     assert!(read < 2 * on_disk, "the restart read {read} bytes of a data directory with {on_disk}");
 }

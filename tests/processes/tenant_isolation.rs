@@ -1,10 +1,10 @@
 //! A limited token can neither fill nor collide in anything that other tenants depend on.
 
-use crate::common::http::{connect, request};
+use crate::common::http_client::{connect, encode_request};
 use crate::common::tenants::{
     ADMIN, BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster, Token, WRITER, worker_status,
 };
-use crate::common::{Node, Reply, Session, until};
+use crate::common::{Node, Reply, Session, wait_until};
 use std::io::Write as _;
 use std::net::TcpStream;
 
@@ -46,12 +46,14 @@ fn unfinished_uploads_count_only_against_their_tenant() {
     assert_eq!(start_uploads(PREFIX_WRITER, &cluster.master, 1100), 1024);
     assert_eq!(start_uploads(WRITER, &cluster.workers[1], 4200), 4096);
     let leader = worker_status(&cluster.workers[0])["leader"].as_u64().unwrap() as usize;
-    cluster.workers[leader].crash();
+    cluster.workers[leader].kill_and_restart();
     for (number, node) in cluster.nodes().into_iter().enumerate() {
-        until("the node serves again", || (ADMIN.put(node, "/kv/probe", b"x").status < 300).then_some(()));
-        PREFIX_WRITER.put(node, "/kv/t/more?upload=u&part=0", b"x").must_be_problem(503, "overloaded");
+        wait_until("the node serves again", || {
+            (ADMIN.put(node, "/kv/probe", b"x").status < 300).then_some(())
+        });
+        PREFIX_WRITER.put(node, "/kv/t/more?upload=u&part=0", b"x").assert_problem(503, "overloaded");
         for token in [ADMIN, BYSTANDER] {
-            token.put(node, &format!("/kv/b/named?upload={number}&part=0"), b"x").must_be(204);
+            token.put(node, &format!("/kv/b/named?upload={number}&part=0"), b"x").assert_status(204);
             assert_eq!(token.put(node, "/kv/b/large", &vec![7; 2 * MIB]).status / 100, 2);
         }
     }
@@ -61,17 +63,17 @@ fn unfinished_uploads_count_only_against_their_tenant() {
 fn an_upload_is_invisible_to_other_tenants() {
     let cluster = TenantCluster::start(1);
     let path = "/kv/t/file?upload=1";
-    WRITER.put(&cluster.master, &format!("{path}&part=0"), b"happy").must_be(204);
+    WRITER.put(&cluster.master, &format!("{path}&part=0"), b"happy").assert_status(204);
     for node in cluster.nodes() {
         let mut session = Session::new(node.port);
         for (method, query) in [("GET", ""), ("POST", "&size=5"), ("DELETE", "")] {
-            PREFIX_WRITER.ask(&mut session, method, &format!("{path}{query}"), &[], None).must_be(404);
+            PREFIX_WRITER.ask(&mut session, method, &format!("{path}{query}"), &[], None).assert_status(404);
         }
-        assert_eq!(WRITER.get(node, path).must_be(200).text(), "1\n");
+        assert_eq!(WRITER.get(node, path).assert_status(200).text(), "1\n");
     }
-    PREFIX_WRITER.put(&cluster.master, &format!("{path}&part=1"), b"evil").must_be(204);
+    PREFIX_WRITER.put(&cluster.master, &format!("{path}&part=1"), b"evil").assert_status(204);
     let mut session = Session::new(cluster.master.port);
-    WRITER.ask(&mut session, "POST", &format!("{path}&size=5"), &[], None).must_be(201);
+    WRITER.ask(&mut session, "POST", &format!("{path}&size=5"), &[], None).assert_status(201);
     assert_eq!(WRITER.get(&cluster.master, "/kv/t/file").text(), "happy");
 }
 
@@ -86,27 +88,27 @@ fn request_ids_and_upload_quotas_stay_apart_across_a_migration() {
             let numbered =
                 put_once(BYSTANDER, node, &format!("b/{number}"), &format!("{}:1", session(number)));
             let plain = put_once(BYSTANDER, node, &format!("b/{{{number}}}"), "plain");
-            [numbered.must_be(201).version(), plain.must_be(201).version()]
+            [numbered.assert_status(201).version(), plain.assert_status(201).version()]
         };
         (0..16).flat_map(write).collect()
     };
     for number in 0..16 {
         put_once(PREFIX_WRITER, worker, &format!("t/{number}"), &format!("{}:99", session(number)))
-            .must_be(201);
-        put_once(PREFIX_WRITER, worker, &format!("t/{{{number}}}"), "plain").must_be(201);
+            .assert_status(201);
+        put_once(PREFIX_WRITER, worker, &format!("t/{{{number}}}"), "plain").assert_status(201);
     }
     let versions = write_all(master);
     assert_eq!(start_uploads(PREFIX_WRITER, master, 1024), 1024);
 
     let _second = cluster.home.worker_with(master, &["--token-file", "tokens"]);
-    until("half of the slots have moved", || {
+    wait_until("half of the slots have moved", || {
         let view = ADMIN.get(master, "/cluster").json();
         let has_slots = view["slots"].as_array()?.iter().any(|range| range["group"] == 1);
         (has_slots && view["migrations"].as_array().is_none_or(Vec::is_empty)).then_some(())
     });
     assert_eq!(write_all(worker), versions, "each retry gets its first reply");
     // The quota is per group, and the uploads that moved count in their new group only.
-    until("both groups are at their quota", || {
+    wait_until("both groups are at their quota", || {
         start_uploads(PREFIX_WRITER, master, 2400);
         let open = flood(master, 2400, |session, number| {
             PREFIX_WRITER.ask(session, "GET", &format!("/kv/t/{number}?upload=u"), &[], None)
@@ -121,15 +123,15 @@ fn request_ids_count_only_against_their_tenant() {
     const LIMIT: usize = 65_536;
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];
-    let first = put_once(BYSTANDER, worker, "b/key", "first").must_be(201).version();
+    let first = put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version();
     let accepted = flood(worker, LIMIT + 100, |session, number| {
         let headers = [("Catstore-Request-Id", &number.to_string()[..])];
         PREFIX_WRITER.ask(session, "PUT", "/kv/t/key", &headers, Some(b"x"))
     });
     assert_eq!(accepted, LIMIT);
-    put_once(PREFIX_WRITER, &cluster.master, "t/key", "more").must_be_problem(503, "overloaded");
-    put_once(BYSTANDER, &cluster.master, "b/key", "second").must_be(200);
-    assert_eq!(put_once(BYSTANDER, worker, "b/key", "first").must_be(201).version(), first);
+    put_once(PREFIX_WRITER, &cluster.master, "t/key", "more").assert_problem(503, "overloaded");
+    put_once(BYSTANDER, &cluster.master, "b/key", "second").assert_status(200);
+    assert_eq!(put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version(), first);
 }
 
 #[test]
@@ -141,13 +143,13 @@ fn a_backlog_of_lists_does_not_delay_other_tenants() {
     let batch = serde_json::json!({"ops": (0..10_000).map(put).collect::<Vec<_>>()}).to_string();
     PREFIX_WRITER
         .ask(&mut Session::new(worker.port), "POST", "/batch", &[], Some(batch.as_bytes()))
-        .must_be(200);
+        .assert_status(200);
 
     let headers = [("Authorization", &PREFIX_READER.bearer()[..])];
-    let list = request(worker.port, "GET", "/kv?limit=10000", &headers, None);
+    let list = encode_request(worker.port, "GET", "/kv?limit=10000", &headers, None);
     let mut backlog: Vec<TcpStream> = (0..BACKLOG).map(|_| connect(worker.port).unwrap()).collect();
     backlog.iter_mut().for_each(|stream| stream.write_all(&list).unwrap());
-    BYSTANDER.get(worker, "/kv").must_be(200);
+    BYSTANDER.get(worker, "/kv").assert_status(200);
     let has_reply =
         |stream: &&TcpStream| stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0])).is_ok();
     let served_first = backlog.iter().filter(has_reply).count();

@@ -1,7 +1,7 @@
 //! The checker of histories against one that is not ours: the same verdict on random histories, good and bad ones.
 
-use crate::doubles::Random;
-use crate::linear::{self, Effect, Need, Op, Verdict};
+use crate::doubles::SeededRng;
+use crate::linear::{self, Effect, Op, Precondition, Verdict};
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
@@ -36,27 +36,33 @@ fn judge(ops: &[Op]) -> bool {
 }
 
 /// A few operations that overlap, on a few values.
-fn history(random: &mut Random) -> Vec<Op> {
-    let op = |random: &mut Random| {
-        let invoked = random.draw() % 100;
-        let returned = (random.up_to(5) > 0).then(|| invoked + random.draw() % 60);
-        let value = 1 + random.draw() % 3;
-        let need = [Need::Nothing, Need::Absent, Need::Present, Need::Not(value), Need::Is(value)];
+fn history(random: &mut SeededRng) -> Vec<Op> {
+    let op = |random: &mut SeededRng| {
+        let invoked = random.next_u64() % 100;
+        let returned = (random.up_to(5) > 0).then(|| invoked + random.next_u64() % 60);
+        let value = 1 + random.next_u64() % 3;
+        let need = [
+            Precondition::Any,
+            Precondition::Absent,
+            Precondition::Present,
+            Precondition::NotEquals(value),
+            Precondition::Equals(value),
+        ];
         let effect = [Effect::Keep, Effect::Set(value), Effect::Set(value), Effect::Remove];
-        Op { invoked, returned, need: need[random.up_to(4)], effect: effect[random.up_to(3)] }
+        Op { invoked, returned, precondition: need[random.up_to(4)], effect: effect[random.up_to(3)] }
     };
     (0..=random.up_to(7)).map(|_| op(random)).collect()
 }
 
 #[test]
 fn two_checkers_agree_on_random_histories() {
-    let mut random = Random::new(7);
+    let mut random = SeededRng::new(7);
     let (mut good, mut bad) = (0, 0);
     for _ in 0..30_000 {
         let ops = history(&mut random);
         let theirs = judge(&ops);
         let ours = linear::check(&ops);
-        assert_ne!(ours, Verdict::GivenUp);
+        assert_ne!(ours, Verdict::Inconclusive);
         assert_eq!(ours == Verdict::Linearizable, theirs, "{ops:#?}");
         (good, bad) = (good + u64::from(theirs), bad + u64::from(!theirs));
     }

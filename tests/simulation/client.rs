@@ -10,9 +10,9 @@ use crate::system::{MS, Place, SECOND, System};
 use crate::upload::Upload;
 use crate::worker::Question;
 use crate::world::{Answer, Caller};
-use catstore::cluster::migrations::{SlotSet, Span};
+use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
 use catstore::cluster::slots::{SlotTable, slot};
-use catstore::error::Kind;
+use catstore::error::ErrorCode;
 use catstore::replica::command::{BatchCommand, Command, Condition, Put, Reply, Request};
 use catstore::replica::envelope::MASTERS;
 use catstore::replica::keyspace::{Keyspace, keys_of};
@@ -182,7 +182,7 @@ impl Client {
     pub fn answer(&mut self, sys: &mut System, history: &mut History, attempt: u64, answer: Answer) {
         let Some(task) = self.task.as_mut().filter(|task| task.attempt == attempt) else { return };
         match answer {
-            Answer::Refused(Kind::UnknownOutcome, _) => self.unknown(sys, history),
+            Answer::Refused(ErrorCode::UnknownOutcome, _) => self.unknown(sys, history),
             Answer::Key(Reply::PartStored) => self.part_stored(sys),
             Answer::Key(reply) if reply.refuses_an_upload() => {
                 if !sys.counts.contains_key("clear") {
@@ -206,10 +206,10 @@ impl Client {
             Answer::Moved(_) if matches!(task.question, Question::ReadStale(_)) => self.rest(sys),
             Answer::Moved(hint) => {
                 sys.count("asked the wrong group");
-                let slot =
-                    slot_of(&task.question).map(|slot| SlotSet::of([Span { first: slot, last: slot }]));
+                let slot = slot_of(&task.question)
+                    .map(|slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
                 match (slot, hint) {
-                    (Some(slot), Some(group)) if !sys.one_in(4) => self.table.give(&slot, group),
+                    (Some(slot), Some(group)) if !sys.one_in(4) => self.table.assign(&slot, group),
                     _ => self.table = SlotTable::default(),
                 }
                 self.again_or_end(sys, history);
@@ -382,7 +382,7 @@ impl Client {
                 sys.count("clear");
                 Command::Clear
             }
-            199 => Command::Digest { id: sys.random.draw(), members: vec![1, 2, 3] },
+            199 => Command::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] },
             _ => {
                 // All keys of a batch are in one slot.
                 let mut numbers = keys::family(number);

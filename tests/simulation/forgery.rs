@@ -7,7 +7,7 @@ use catstore::cluster::slots::slot;
 use catstore::replica::command::{Command, Condition, Request};
 use catstore::replica::keyspace::expired;
 use catstore::replica::migrations::{Import, MigratedRow, MigrationStep, TransferPosition as Position};
-use catstore::store::keys::{RECORDS, part, record_key};
+use catstore::store::keys::{RECORDS, chunk, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
 use catstore::store::record::decode_meta;
 use raft::eraftpb::{ConfState, Message, MessageType};
@@ -112,11 +112,11 @@ impl World {
             if let (Some(slot), Ok((meta, _))) = (record_key(row).map(slot), decode_meta(value))
                 && import.slots.contains(slot)
                 && expired(&meta, published.counters.clock)
-                && let Some(parts) = meta.parts
+                && let Some(parts) = meta.chunks
             {
-                let count = meta.size.div_ceil(parts.length.into()) as u32;
+                let count = meta.size.div_ceil(parts.chunk_size.into()) as u32;
                 deleted.push(row.to_vec());
-                deleted.extend((0..count).map(|number| part(slot, parts.upload, number)));
+                deleted.extend((0..count).map(|number| chunk(slot, parts.upload, number)));
             }
             ControlFlow::Continue(())
         });

@@ -1,9 +1,9 @@
 //! What clients did and were answered, and whether one order explains it all.
 
 use crate::keys;
-use crate::linear::{self, Effect, Need, Op, Verdict};
+use crate::linear::{self, Effect, Op, Precondition, Verdict};
 use crate::system::{MS, System};
-use catstore::cluster::migrations::SlotSet;
+use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::slots::slot;
 use catstore::replica::command::{BatchCommand, Command, Condition, Put, Reply, Request};
 use std::collections::BTreeMap;
@@ -97,8 +97,8 @@ impl History {
             }
             match linear::check(&ops) {
                 Verdict::Linearizable => sys.count("linearizable history"),
-                Verdict::GivenUp => sys.count("history too hard to check"),
-                Verdict::Not => {
+                Verdict::Inconclusive => sys.count("history too hard to check"),
+                Verdict::NotLinearizable => {
                     ops.sort_by_key(|op| op.invoked);
                     let (key, ops) =
                         (String::from_utf8_lossy(&key), ops.iter().map(|op| format!("{op:?}\n")));
@@ -119,16 +119,16 @@ impl History {
             let (invoked, returned) = (*invoked, *returned);
             let effects = match did {
                 Did::Read(name, stamp) if name == key => {
-                    vec![(stamp.map_or(Need::Absent, Need::Is), Effect::Keep)]
+                    vec![(stamp.map_or(Precondition::Absent, Precondition::Equals), Effect::Keep)]
                 }
-                Did::Clear(slots) if slots.contains(slot(key)) => vec![(Need::Nothing, Effect::Remove)],
+                Did::Clear(slots) if slots.contains(slot(key)) => vec![(Precondition::Any, Effect::Remove)],
                 Did::Write(command, reply) => self.write(key, command, reply.as_ref()),
                 _ => Vec::new(),
             };
             ops.extend(effects.iter().map(|(need, effect)| Op {
                 invoked,
                 returned,
-                need: *need,
+                precondition: *need,
                 effect: *effect,
             }));
             if let (Did::Write(command, _), Some((_, Effect::Set(value)))) = (did, effects.first())
@@ -137,28 +137,34 @@ impl History {
             {
                 // It ends by itself, not before its time; nobody is told when.
                 let invoked = invoked + ttl.saturating_sub(ttl * EARLY.0 / 100 + EARLY.1) * MS;
-                ops.push(Op { invoked, returned: None, need: Need::Is(*value), effect: Effect::Remove });
+                ops.push(Op {
+                    invoked,
+                    returned: None,
+                    precondition: Precondition::Equals(*value),
+                    effect: Effect::Remove,
+                });
             }
         }
         ops
     }
 
     /// What a command did to a key, by its reply.
-    fn write(&self, key: &[u8], command: &Command, reply: Option<&Reply>) -> Vec<(Need, Effect)> {
+    fn write(&self, key: &[u8], command: &Command, reply: Option<&Reply>) -> Vec<(Precondition, Effect)> {
         let found = |version: Option<u64>| match version {
-            None => Need::Absent,
-            Some(version) => {
-                self.values.get(&(key.to_vec(), version)).map_or(Need::Present, |stamp| Need::Is(*stamp))
-            }
+            None => Precondition::Absent,
+            Some(version) => self
+                .values
+                .get(&(key.to_vec(), version))
+                .map_or(Precondition::Present, |stamp| Precondition::Equals(*stamp)),
         };
         let holds = |condition: &Condition| match condition {
-            Condition::Any => Need::Nothing,
-            Condition::Absent => Need::Absent,
-            Condition::Exists => Need::Present,
+            Condition::Any => Precondition::Any,
+            Condition::Absent => Precondition::Absent,
+            Condition::Exists => Precondition::Present,
             Condition::Version(version) => found(Some(*version)),
         };
         match (command, reply) {
-            (Command::Clear, _) => vec![(Need::Nothing, Effect::Remove)],
+            (Command::Clear, _) => vec![(Precondition::Any, Effect::Remove)],
             (Command::Put(Put { key: name, .. }) | Command::Delete { key: name, .. }, _) if name != key => {
                 Vec::new()
             }
@@ -169,18 +175,18 @@ impl History {
                 let need = match (put.condition, reply) {
                     (Condition::Any | Condition::Exists, Some(Reply::Stored { created, .. })) => {
                         if *created {
-                            Need::Absent
+                            Precondition::Absent
                         } else {
-                            Need::Present
+                            Precondition::Present
                         }
                     }
                     (condition, _) => holds(&condition),
                 };
                 vec![(need, Effect::Set(stamp(&put.value)))]
             }
-            (Command::Delete { .. }, Some(Reply::Absent)) => vec![(Need::Absent, Effect::Keep)],
+            (Command::Delete { .. }, Some(Reply::Absent)) => vec![(Precondition::Absent, Effect::Keep)],
             (Command::Delete { condition: Condition::Any, .. }, Some(_)) => {
-                vec![(Need::Present, Effect::Remove)]
+                vec![(Precondition::Present, Effect::Remove)]
             }
             (Command::Delete { condition, .. }, _) => vec![(holds(condition), Effect::Remove)],
             (Command::Batch(commands), Some(Reply::ConditionFailed { current, op })) => {
@@ -194,10 +200,10 @@ impl History {
             (Command::Batch(commands), reply) => {
                 let effect = |command: &BatchCommand| match command {
                     BatchCommand::Put(put) if put.key == key => {
-                        Some((Need::Nothing, Effect::Set(stamp(&put.value))))
+                        Some((Precondition::Any, Effect::Set(stamp(&put.value))))
                     }
                     BatchCommand::Delete { key: name } if name == key => {
-                        Some((Need::Nothing, Effect::Remove))
+                        Some((Precondition::Any, Effect::Remove))
                     }
                     BatchCommand::Check { key: name, condition } if name == key && reply.is_some() => {
                         Some((holds(condition), Effect::Keep))

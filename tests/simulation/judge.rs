@@ -3,8 +3,8 @@
 
 use crate::node::{Nodes, Subject, Up};
 use crate::world::World;
-use catstore::cluster::membership::{Wanted, wanted, wanted_masters};
-use catstore::cluster::slots::{SLOTS, slot};
+use catstore::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership};
+use catstore::cluster::slots::{SLOT_COUNT, slot};
 use catstore::replica::envelope::MASTERS;
 use catstore::replica::keyspace::{Keyspace, Published};
 use catstore::replica::machine::Machine;
@@ -23,14 +23,14 @@ impl World {
         if !self.operator.is_idle() || !topology.migrations.is_empty() {
             return Err(format!("not done at the end: {:?}, {:?}", self.operator.tasks, topology.migrations));
         }
-        agree(&self.masters, MASTERS, &wanted_masters(&topology))?;
+        agree(&self.masters, MASTERS, &desired_master_membership(&topology))?;
         let mut owners: BTreeMap<u32, Published> = BTreeMap::new();
         for group in self.workers.groups() {
             let entry = topology.group(group);
             if entry.dissolved || (entry.draining && topology.slots.count(group) == 0) {
                 return Err(format!("group {group} is there at the end, which was drained: {entry:?}"));
             }
-            agree(&self.workers, group, &wanted(&topology.view(), group))?;
+            agree(&self.workers, group, &desired_membership(&topology.view(), group))?;
             let Some((_, up)) = self.workers.leader(group) else { continue };
             let published = up.member.machine().publish();
             let (version, acknowledged) = (published.counters.version, self.sys.acknowledged(group));
@@ -40,7 +40,7 @@ impl World {
             nothing_left(up, &published).map_err(|why| format!("group {group}: {why}"))?;
             owners.insert(group, published);
         }
-        for slot in 0..SLOTS {
+        for slot in 0..SLOT_COUNT {
             let owns = owners.iter().filter(|(_, published)| published.slots.owner(slot).is_some());
             let owners: Vec<u32> = owns.map(|(group, _)| *group).collect();
             if owners.len() != 1 || topology.slots.owner(slot) != Some(owners[0]) {
@@ -53,7 +53,7 @@ impl World {
 }
 
 /// Everybody is where the topology wants it, by the odd rule, and has applied the same.
-fn agree<M: Subject>(nodes: &Nodes<M>, group: u32, wanted: &Wanted) -> Result<(), String> {
+fn agree<M: Subject>(nodes: &Nodes<M>, group: u32, wanted: &DesiredMembership) -> Result<(), String> {
     let there: BTreeSet<u64> = nodes.running(group).map(|(node, _)| node.id).collect();
     let (_, membership) = nodes.led(group).ok_or_else(|| format!("nobody leads group {group} at the end"))?;
     let members: BTreeSet<u64> = membership.voters.iter().chain(&membership.learners).copied().collect();
@@ -90,18 +90,19 @@ fn nothing_left(up: &Up<Keyspace>, published: &Published) -> Result<(), String> 
             bytes += key.len() as u64 + meta.size;
             expiring += u64::from(meta.expires.is_some());
             needed.extend(
-                meta.parts.map(|parts| ((slot(key), parts.upload), meta.size.div_ceil(parts.length.into()))),
+                meta.chunks
+                    .map(|parts| ((slot(key), parts.upload), meta.size.div_ceil(parts.chunk_size.into()))),
             );
             let overdue = meta.expires.is_some_and(|at| at + EXPIRY_DELAY_MS < published.counters.clock);
             strange.extend((overdue || published.slots.owner(slot(key)).is_none()).then(|| row.to_vec()));
-        } else if let Some(upload) = keys::part_of(row) {
+        } else if let Some(upload) = keys::decode_chunk(row) {
             *parts.entry(upload).or_default() += 1;
-        } else if keys::outbox_number(row).is_some() || keys::record_key(row).is_some() {
+        } else if keys::decode_outbox(row).is_some() || keys::record_key(row).is_some() {
             strange.push(row.to_vec());
         }
-        requests += u64::from(keys::session_of(row).is_some());
-        expiries += u64::from(keys::expiry_parts(row).is_some());
-        loose += u64::from(keys::is_upload(row) || keys::garbage_parts(row).is_some());
+        requests += u64::from(keys::decode_session(row).is_some());
+        expiries += u64::from(keys::decode_expiry(row).is_some());
+        loose += u64::from(keys::is_upload(row) || keys::decode_garbage(row).is_some());
         ControlFlow::Continue(())
     });
     scanned.map_err(|error| error.to_string())?;

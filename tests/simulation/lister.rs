@@ -4,8 +4,8 @@
 use crate::node::{Node, at};
 use crate::system::{MS, Place, SECOND, System};
 use crate::world::World;
-use catstore::cluster::migrations::SlotSet;
-use catstore::cluster::slots::{SLOTS, slot};
+use catstore::cluster::slot_migration::SlotSet;
+use catstore::cluster::slots::{SLOT_COUNT, slot};
 use catstore::replica::keyspace::{Keyspace, expired};
 use catstore::store::keys::{self, record_key};
 use catstore::store::record::decode_meta;
@@ -53,7 +53,7 @@ impl Node<Keyspace> {
     fn page(&self, sys: &System, after: &[u8], limit: usize) -> Option<Page> {
         let up = self.up.as_ref().filter(|up| up.lease > self.clock.ms(sys.now) && !up.shifting)?;
         let (state, published) = &up.live;
-        let mut page = Page { keys: Vec::new(), more: false, slots: published.slots.owned() };
+        let mut page = Page { keys: Vec::new(), more: false, slots: published.slots.assigned_slots() };
         let from = [&keys::record(after)[..], &[0]].concat();
         let scanned = state.scan(&from, keys::RECORDS.1, &mut |row, value| {
             let meta = decode_meta(value).map(|(meta, _)| meta).unwrap_or_default();
@@ -111,7 +111,7 @@ impl World {
         let pages = std::mem::take(&mut lister.pages);
         let covered: u64 = pages.values().map(|page| u64::from(page.slots.count())).sum();
         let union = pages.values().fold(SlotSet::default(), |all, page| all.union(&page.slots));
-        if covered != u64::from(SLOTS) || union.count() != SLOTS {
+        if covered != u64::from(SLOT_COUNT) || union.count() != SLOT_COUNT {
             return self.sys.count("pages that do not fit together");
         }
         let ends = pages.values().filter(|page| page.more).filter_map(|page| page.keys.last());

@@ -20,7 +20,7 @@ mod forgery;
 mod history;
 mod judge;
 mod keys;
-#[path = "../common/linear.rs"]
+#[path = "../common/linearizability.rs"]
 mod linear;
 mod lister;
 mod migrator;

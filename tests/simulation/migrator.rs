@@ -6,7 +6,7 @@ use crate::node::{Node, Up, at};
 use crate::planted::Bug;
 use crate::system::{MS, Place, System};
 use crate::world::{Answer, Caller, World};
-use catstore::cluster::migrations::{MigrationFacts, MigrationOrder};
+use catstore::cluster::slot_migration::{MigrationProgress, MigrationTask};
 use catstore::replica::command::{Command, Reply, Request};
 use catstore::replica::core::{RaftRole, TICK_MS};
 use catstore::replica::keyspace::{Keyspace, read_chunk};
@@ -18,9 +18,9 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, Default)]
 pub struct Orders {
     /// The unfinished migration in which its group is to give.
-    pub order: Option<MigrationOrder>,
+    pub order: Option<MigrationTask>,
     /// The one in which it is to take.
-    pub takes: Option<MigrationOrder>,
+    pub takes: Option<MigrationTask>,
     /// Moves below this number are known to the masters.
     pub next_migration: u64,
 }
@@ -40,7 +40,7 @@ pub struct Carrier {
 
 impl Carrier {
     /// How far the migration is that this worker's group gives slots in, if it leads.
-    pub fn facts(&self, node: &Node<Keyspace>, up: &Up<Keyspace>) -> Option<MigrationFacts> {
+    pub fn facts(&self, node: &Node<Keyspace>, up: &Up<Keyspace>) -> Option<MigrationProgress> {
         (self.life == node.life && up.status.role == RaftRole::Leader)
             .then(|| self.migrator.facts(&up.live.1.migrations, 0))?
     }
@@ -90,7 +90,7 @@ impl World {
             Act::Send(out, at) => match read_chunk(&*up.live.0, &out, &at, sys.between(1, 400) as usize) {
                 Ok(chunk) => (Some(out.to), carrier.migrator.import(&sight, out, at, chunk)),
                 // It is about to fall.
-                Err(_) if node.disk.was_struck() => return,
+                Err(_) if node.disk.fault_triggered() => return,
                 Err(error) => return sys.fail(format!("worker {id} cannot read what moves: {error}")),
             },
         };
@@ -116,7 +116,7 @@ impl World {
             self.tell_a_third(from, &import);
         }
         let World { sys, workers, carriers, .. } = self;
-        let number = sys.random.draw();
+        let number = sys.random.next_u64();
         let carrier = carriers.entry(id).or_default();
         carrier.waits = Some((number, to));
         let patience = if sys.one_in(4) { sys.between(20, 200) } else { sys.between(200, 2000) };

@@ -2,23 +2,23 @@
 //! time. A member acts when something is there for it, unless it is busy or paused; what a run does takes time, and
 //! what it sends before a sync leaves before what it sends after it.
 
-use crate::doubles::{Disk, MemoryBuilding, MemoryGenerations};
+use crate::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
 use crate::forgery;
 use crate::planted::Bug;
 use crate::pull::Pull;
 use crate::system::{MS, Place, System};
 use crate::world::{Answer, Caller, World, respond};
 use catstore::cluster::membership::raft_id;
-use catstore::error::{Error, Kind, Result};
+use catstore::error::{Error, ErrorCode, Result};
 use catstore::replica::core::{RaftRole, Status, TICK_MS};
 use catstore::replica::digest;
 use catstore::replica::envelope::{self, Gate, Sender};
 use catstore::replica::machine::Machine;
 use catstore::replica::member::{Flush, Host, Member, NOBODY, Outputs, Setup, Ticket};
 use catstore::replica::snapshot::Offer;
-use catstore::store::keys::{COUNTERS_ROW, applied_of};
+use catstore::store::gc;
+use catstore::store::keys::{COUNTERS_ROW, decode_applied};
 use catstore::store::log::{LogWrite, RaftLog, SegmentLog};
-use catstore::store::reclaim;
 use catstore::store::state::{Batch, State};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType};
@@ -93,7 +93,7 @@ pub struct Node<M: Subject> {
     /// The uuid of the folder.
     pub uuid: String,
     /// The disk.
-    pub disk: Disk,
+    pub disk: SimDisk,
     /// Its clocks.
     pub clock: Clock,
     /// Counts the lives of the process.
@@ -117,7 +117,7 @@ pub struct Node<M: Subject> {
 /// What waits for a process.
 type Job<M> = Box<dyn FnOnce(&mut Up<M>, u64) -> Result<()>>;
 /// What a run leaves to do at its end, and who was refused.
-type Done<M> = (Outputs<<M as Machine>::Reply, MemoryBuilding>, Vec<(Ticket, Error)>);
+type Done<M> = (Outputs<<M as Machine>::Reply, MemoryBuilder>, Vec<(Ticket, Error)>);
 
 /// A process.
 pub struct Up<M: Subject> {
@@ -155,7 +155,7 @@ pub struct Up<M: Subject> {
 
 /// Notes what a run does, and how far into the run.
 struct Notes {
-    disk: Disk,
+    disk: SimDisk,
     syncs: u64,
     spent: u64,
     sync_cost: u64,
@@ -166,7 +166,7 @@ struct Notes {
 
 impl Notes {
     fn elapsed(&self) -> u64 {
-        self.spent + (self.disk.syncs() - self.syncs) * self.sync_cost
+        self.spent + (self.disk.sync_count() - self.syncs) * self.sync_cost
     }
 }
 
@@ -233,7 +233,7 @@ impl<M: Subject> Node<M> {
             keep_bytes: self.sizes.1,
             memtable_bytes: sys.between(0, 1) as usize * sys.between(0, 3000) as usize,
             spawn: |work| work(),
-            ..Setup::new(self.id, 1, sys.random.draw(), now)
+            ..Setup::new(self.id, 1, sys.random.next_u64(), now)
         };
         // A start may not come to its end.
         if sys.faults && sys.one_in(8) {
@@ -251,7 +251,7 @@ impl<M: Subject> Node<M> {
             Ok(member) => member,
             Err(error) => return self.failed(sys, "open", &error),
         };
-        let (cluster, starts, run) = ("c".into(), self.life, sys.random.draw());
+        let (cluster, starts, run) = ("c".into(), self.life, sys.random.next_u64());
         let own = Sender { cluster, group: self.group, incarnation: 1, id: self.id, starts, run };
         self.up = Some(Up {
             gate: Gate::new(own.clone()),
@@ -334,7 +334,7 @@ impl<M: Subject> Node<M> {
         let (least, most) = if slow { (self.slow_disk.0 / 2, self.slow_disk.0) } else { (80, 500) };
         let mut notes = Notes {
             disk: self.disk.clone(),
-            syncs: self.disk.syncs(),
+            syncs: self.disk.sync_count(),
             spent: sys.between(10, 40),
             sync_cost: sys.between(least, most),
             shifts: false,
@@ -360,7 +360,7 @@ impl<M: Subject> Node<M> {
             self.send(sys, at, messages);
         }
         match done {
-            Ok((outputs, refused)) if !self.disk.was_struck() => {
+            Ok((outputs, refused)) if !self.disk.fault_triggered() => {
                 self.compare_entries(sys);
                 self.compare_rows(sys);
                 if let Some(up) = &self.up {
@@ -369,7 +369,7 @@ impl<M: Subject> Node<M> {
                 }
                 self.after(sys, elapsed, |node, sys| node.finish(sys, outputs, refused));
             }
-            Ok(_) => self.failed(sys, "run", &Error::new(Kind::Failed, "crashed")),
+            Ok(_) => self.failed(sys, "run", &Error::new(ErrorCode::StorageFailure, "crashed")),
             Err(error) => self.failed(sys, "run", &error),
         }
     }
@@ -394,7 +394,7 @@ impl<M: Subject> Node<M> {
     /// Compares the rows of the index with those of others who have applied as much.
     fn compare_rows(&mut self, sys: &mut System) {
         let counters = self.disk.row(&COUNTERS_ROW);
-        let applied = counters.and_then(|counters| applied_of(&counters).ok());
+        let applied = counters.and_then(|counters| decode_applied(&counters).ok());
         // What a founder begins with others do not have.
         if let Some((index, term)) = applied.filter(|(index, _)| *index > 0) {
             sys.agree("the rows after entry", self.group, index, (term, self.disk.digest()));
@@ -420,7 +420,7 @@ impl<M: Subject> Node<M> {
     fn finish(
         &mut self,
         sys: &mut System,
-        outputs: Outputs<M::Reply, MemoryBuilding>,
+        outputs: Outputs<M::Reply, MemoryBuilder>,
         refused: Vec<(Ticket, Error)>,
     ) {
         let place = self.place();
@@ -472,12 +472,12 @@ impl<M: Subject> Node<M> {
         sys.count("state flushed");
         let Some(up) = &mut self.up else { return };
         let rows = up.member.state();
-        let look = reclaim::SpaceFacts {
+        let look = gc::GcOptions {
             first_segment: up.member.core().log().first_segment(),
-            installs: rows.values().installs(),
-            slack: sys.between(0, 4000),
-            removed: sys.one_in(2),
-            tight: sys.one_in(3),
+            install_count: rows.value_log().install_count(),
+            garbage_allowance: sys.between(0, 4000),
+            force_scan: sys.one_in(2),
+            low_disk_space: sys.one_in(3),
             copy_budget: u64::MAX,
         };
         let flushed = if sys.bug == Bug::CutBeyondTables { Ok(()) } else { state.flush() };
@@ -485,7 +485,7 @@ impl<M: Subject> Node<M> {
             sys.count("value written anew");
             up.member.relocate(&migrations)
         };
-        let done = flushed.and_then(|()| reclaim::run(&*rows, look, &mut relocate, &|| false));
+        let done = flushed.and_then(|()| gc::collect(&*rows, look, &mut relocate, &|| false));
         match done {
             Ok(_) => self.job(sys, move |up, now| up.member.flushed(now, index)),
             Err(error) => self.failed(sys, "flush", &error),
@@ -527,7 +527,7 @@ impl<M: Subject> Node<M> {
 
     /// Something could not be done: a fault of the disk that was planned, with which the process ends, or a failure.
     pub fn failed(&mut self, sys: &mut System, what: &str, error: &Error) {
-        if !self.disk.was_struck() {
+        if !self.disk.fault_triggered() {
             return sys.fail(format!("{:?} does not {what}: {error}", self.place()));
         }
         let death = if sys.one_in(2) { Death::Power } else { Death::Kill };
@@ -557,7 +557,7 @@ impl<M: Subject> Node<M> {
             Death::Kill => sys.count("killed"),
             Death::Power => {
                 sys.count("power lost");
-                self.disk.crash(sys.random.draw());
+                self.disk.crash(sys.random.next_u64());
                 // The clock begins anew with the machine.
                 (self.clock.base_ms, self.clock.since) = (sys.between(20_000, 60_000), sys.now);
                 return;
@@ -614,7 +614,7 @@ impl<M: Subject> Up<M> {
 
     /// The answer to somebody who is refused.
     pub fn refusal(&self, error: &Error) -> Answer {
-        Answer::Refused(error.kind(), Some(self.status.leader).filter(|leader| *leader != 0))
+        Answer::Refused(error.code(), Some(self.status.leader).filter(|leader| *leader != 0))
     }
 }
 
@@ -624,7 +624,7 @@ fn or_crashed<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
         if !panic.downcast_ref::<String>().is_some_and(|text| text.contains("crashed")) {
             resume_unwind(panic);
         }
-        Err(Error::new(Kind::Failed, "crashed"))
+        Err(Error::new(ErrorCode::StorageFailure, "crashed"))
     })
 }
 
@@ -643,10 +643,10 @@ impl<M: Subject> Nodes<M> {
     ) {
         let id = raft_id(index);
         let voters = if founds { vec![id] } else { Vec::new() };
-        let disk = Disk::new(sys.random.draw(), ConfState { voters, ..ConfState::default() }, rows);
-        disk.trust_logs(sys.bug == Bug::TrustLogs);
+        let disk = SimDisk::new(sys.random.next_u64(), ConfState { voters, ..ConfState::default() }, rows);
+        disk.replay_wal_on_open(sys.bug == Bug::TrustLogs);
         disk.ignore_syncs(sys.bug == Bug::NoSync);
-        disk.apply_apart(sys.bug == Bug::AppliedApart);
+        disk.split_batches(sys.bug == Bug::AppliedApart);
         let clock = Clock {
             base_ms: sys.between(20_000, 10_000_000),
             since: sys.now,

@@ -5,11 +5,11 @@ use crate::migrator::Orders;
 use crate::node::{Death, Node, Nodes, Subject, Up, at};
 use crate::system::{MS, Place, SECOND, System};
 use crate::world::{Answer, Caller, World};
-use catstore::cluster::membership::{index_of, raft_id, wanted};
+use catstore::cluster::membership::{desired_membership, index_of, raft_id};
 use catstore::cluster::planning;
 use catstore::cluster::slots::SlotTable;
-use catstore::cluster::topology::{Heard, NodeEntry, Topology, TopologyCommand, TopologyReply};
-use catstore::cluster::view::{RegisterRequest, WorkerFacts, counts_on};
+use catstore::cluster::topology::{GroupHealth, NodeEntry, Topology, TopologyCommand, TopologyReply};
+use catstore::cluster::view::{RegisterRequest, WorkerReport, is_still_needed};
 use catstore::replica::core::RaftRole;
 use catstore::replica::envelope::{MASTERS, Sender};
 use catstore::replica::keyspace;
@@ -39,7 +39,7 @@ pub struct Operator {
     pub tasks: BTreeMap<u64, Task>,
     next: u64,
     /// What each master has heard of each worker, and when.
-    heard: BTreeMap<(u64, u32), (u64, WorkerFacts)>,
+    heard: BTreeMap<(u64, u32), (u64, WorkerReport)>,
     /// Since when each master has missed somebody while it leads: master, true for workers, index.
     missed: BTreeMap<(u64, bool, u32), u64>,
     /// Who is silent for so long is unfit to vote.
@@ -67,7 +67,7 @@ impl Operator {
     }
 
     /// What a master heard last of each worker, and whether that is alive.
-    fn beats(&self, now: u64, master: u64) -> impl Iterator<Item = (&WorkerFacts, bool)> {
+    fn beats(&self, now: u64, master: u64) -> impl Iterator<Item = (&WorkerReport, bool)> {
         let own = self.heard.range((master, 0)..=(master, u32::MAX));
         own.map(move |(_, (at, facts))| (facts, now - at < ALIVE))
     }
@@ -104,7 +104,7 @@ impl World {
         let (master, topology) = (master.id, up.member.machine().publish());
         let uuid = format!("n{number}");
         let (address, data) = (format!("{uuid}:1"), format!("/{uuid}"));
-        let request = RegisterRequest { uuid, run: 1, address, data, ..RegisterRequest::default() };
+        let request = RegisterRequest { uuid, run_id: 1, address, data, ..RegisterRequest::default() };
         let command = match task {
             Task::Join { group, replace } => {
                 let entry = group.map(|group| topology.group(group)).unwrap_or_default();
@@ -115,16 +115,16 @@ impl World {
                 }
                 let beats = || self.operator.beats(self.sys.now, master);
                 let heard = match (group, replace) {
-                    (Some(group), Some(_)) => topology.heard(group, beats()),
-                    _ => Heard::default(),
+                    (Some(group), Some(_)) => topology.group_health(group, beats()),
+                    _ => GroupHealth::default(),
                 };
                 let alive = beats().filter(|(_, alive)| *alive).map(|(facts, _)| facts.index).collect();
                 let clone = group.filter(|_| replace.is_none());
                 let clone = clone.map(|group| topology.members(group).next().unwrap_or(group));
-                TopologyCommand::Register {
+                TopologyCommand::RegisterWorker {
                     request: RegisterRequest { clone, replace, ..request },
                     alive,
-                    heard,
+                    health: heard,
                 }
             }
             Task::JoinMaster { replace } => {
@@ -147,7 +147,10 @@ impl World {
         let Some(task) = self.operator.tasks.get(&number).cloned() else { return };
         let uuid = format!("n{number}");
         match (task, reply) {
-            (Task::Join { replace, .. }, TopologyReply::Registered { index, group, founds, slots, .. }) => {
+            (
+                Task::Join { replace, .. },
+                TopologyReply::Registered { index, group, bootstrap: founds, slots, .. },
+            ) => {
                 let slots = SlotTable::from_ranges(slots).expect("slots in order");
                 let rows = keyspace::initial_rows(&slots).expect("slots that encode");
                 self.workers.add(&mut self.sys, (index, group), uuid, &rows, founds);
@@ -232,7 +235,7 @@ impl World {
     pub fn somebody_leaves(&self, group: u32) -> bool {
         let Some(topology) = self.topology() else { return true };
         let entry = |id: u64| topology.workers.get(&index_of(id)?);
-        let leaves = |id: u64| entry(id).is_some_and(|entry| entry.removed.is_some());
+        let leaves = |id: u64| entry(id).is_some_and(|entry| entry.removal_reason.is_some());
         self.workers.there(group).into_iter().any(leaves)
     }
 
@@ -262,7 +265,7 @@ impl World {
         // A member stays until its group has let go of it; a dissolved one has nobody who could.
         let lately = self.operator.beats(now, master).filter(|(_, alive)| *alive).map(|(facts, _)| facts);
         let is_there = view.group(group).is_some_and(|group| !group.members.is_empty());
-        let is_needed = is_there && counts_on(index, group, 1, lately).unwrap_or(true);
+        let is_needed = is_there && is_still_needed(index, group, 1, lately).unwrap_or(true);
         let Some(node) = self.workers.0.get_mut(&worker) else { return };
         if leads && !is_needed && view.is_removed(index) {
             self.sys.count("removed worker stopped");
@@ -270,10 +273,10 @@ impl World {
             node.gone = true;
             return;
         }
-        let wanted = wanted(&view, group);
+        let wanted = desired_membership(&view, group);
         let order = view.migrations.iter().find(|order| order.from == group).cloned();
         let takes = view.migrations.iter().find(|order| order.to == group).cloned();
-        let orders = Orders { order, takes, next_migration: view.next_migration };
+        let orders = Orders { order, takes, next_migration: view.next_migration_id };
         for delay in self.sys.send(Place::Master(master), Place::Worker(worker)) {
             // Now and then a view comes late, behind newer ones.
             let late =
@@ -292,12 +295,12 @@ impl World {
     }
 
     /// What a worker says of itself.
-    fn facts(&self, id: u64) -> Option<WorkerFacts> {
+    fn facts(&self, id: u64) -> Option<WorkerReport> {
         let (node, up) = self.workers.up(id)?;
         let core = up.member.core();
         let (membership, published) = (core.membership(), &up.live.1);
         let indices = |ids: &[u64]| ids.iter().filter_map(|id| index_of(*id)).collect();
-        Some(WorkerFacts {
+        Some(WorkerReport {
             cluster: "c".into(),
             index: index_of(id)?,
             group: node.group,
@@ -308,16 +311,16 @@ impl World {
             applied: up.member.machine().position().index,
             leader: index_of(up.status.leader),
             voters: indices(&membership.voters),
-            outgoing: indices(&membership.voters_outgoing),
+            outgoing_voters: indices(&membership.voters_outgoing),
             learners: indices(&membership.learners),
-            last: core.last_index(),
+            last_index: core.last_index(),
             last_term: core.last_term(),
             incarnation: 1,
-            slots: published.slots.owned(),
-            moving: self.carriers.get(&id).and_then(|carrier| carrier.facts(node, up)),
-            migrations_done: published.migrations.done(),
-            received: published.migrations.received(),
-            ..WorkerFacts::default()
+            slots: published.slots.assigned_slots(),
+            migration: self.carriers.get(&id).and_then(|carrier| carrier.facts(node, up)),
+            last_outgoing_migration: published.migrations.done(),
+            last_incoming_migration: published.migrations.received(),
+            ..WorkerReport::default()
         })
     }
 
@@ -329,15 +332,24 @@ impl World {
         let masters = masters.map(|up| (&up.own, &topology.master_nodes));
         let register = |(own, entries): (&Sender, &BTreeMap<u32, NodeEntry>)| {
             let index = index_of(own.id);
-            let entry = entries.get(&index?).filter(|entry| entry.removed.is_none())?;
+            let entry = entries.get(&index?).filter(|entry| entry.removal_reason.is_none())?;
             let (uuid, address, data) = (entry.uuid.clone(), entry.address.clone(), entry.data.clone());
             let (starts, run, cluster) = (own.starts, own.run, Some(own.cluster.clone()));
             let known = RegisterRequest::default();
-            let request = RegisterRequest { uuid, address, data, starts, run, cluster, index, ..known };
-            let (alive, heard) = (Vec::new(), Heard::default());
-            ((entry.starts, entry.run) != (starts, run)).then_some(match own.group {
+            let request = RegisterRequest {
+                uuid,
+                address,
+                data,
+                start_count: starts,
+                run_id: run,
+                cluster,
+                index,
+                ..known
+            };
+            let (alive, heard) = (Vec::new(), GroupHealth::default());
+            ((entry.start_count, entry.run_id) != (starts, run)).then_some(match own.group {
                 MASTERS => TopologyCommand::RegisterMaster { request, alive },
-                _ => TopologyCommand::Register { request, alive, heard },
+                _ => TopologyCommand::RegisterWorker { request, alive, health: heard },
             })
         };
         workers.chain(masters).filter_map(register).collect()
@@ -358,7 +370,8 @@ impl World {
             let workers = topology.workers.iter().map(|(index, entry)| (true, *index, entry));
             let masters = topology.master_nodes.iter().map(|(index, entry)| (false, *index, entry));
             let mut commands = Vec::new();
-            for (works, index, entry) in workers.chain(masters).filter(|(.., entry)| entry.removed.is_none())
+            for (works, index, entry) in
+                workers.chain(masters).filter(|(.., entry)| entry.removal_reason.is_none())
             {
                 let id = raft_id(index);
                 let heard = match works {
@@ -369,12 +382,12 @@ impl World {
                 *seen = heard.map_or(*seen, |heard| heard.max(*seen));
                 let dead = now - *seen > if entry.dead { ALIVE } else { self.operator.dead_after };
                 commands.extend((dead != entry.dead).then_some(match works {
-                    true => TopologyCommand::Dead { index, dead },
-                    false => TopologyCommand::MasterDead { index, dead },
+                    true => TopologyCommand::SetWorkerDead { index, dead },
+                    false => TopologyCommand::SetMasterDead { index, dead },
                 }));
             }
-            let heard = planning::hear(&topology, self.operator.beats(now, master));
-            commands.extend(planning::commands(&topology, &heard));
+            let heard = planning::collect_reports(&topology, self.operator.beats(now, master));
+            commands.extend(planning::next_commands(&topology, &heard));
             commands.extend(self.returned(&topology));
             for command in commands {
                 let submit = |node: &mut Node<TopologyMachine>, sys: &mut System| {

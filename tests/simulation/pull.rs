@@ -1,12 +1,12 @@
 //! Pulling a snapshot, chunk by chunk, and serving one.
 
-use crate::doubles::MemoryBuilding;
+use crate::doubles::MemoryBuilder;
 use crate::node::{Node, Subject, at};
 use crate::planted::Bug;
 use crate::system::{MS, System};
 use catstore::replica::snapshot::{self, Fetch};
 use catstore::store::keys;
-use catstore::store::state::Building;
+use catstore::store::state::GenerationBuilder;
 
 /// So often a leader that does not answer is asked for a chunk.
 const TRIES: u64 = 25;
@@ -16,7 +16,7 @@ pub struct Pull {
     id: u64,
     /// Who has the snapshot.
     pub from: u64,
-    building: MemoryBuilding,
+    building: MemoryBuilder,
     after: Vec<u8>,
     /// Chunks that arrived.
     number: u64,
@@ -24,7 +24,7 @@ pub struct Pull {
 
 impl<M: Subject> Node<M> {
     /// Begins to pull a snapshot.
-    pub fn pull(&mut self, sys: &mut System, fetch: Fetch<MemoryBuilding>) {
+    pub fn pull(&mut self, sys: &mut System, fetch: Fetch<MemoryBuilder>) {
         let Some(up) = &mut self.up else { return };
         let Fetch { from, name, building } = fetch;
         up.pull = Some(Pull { id: name.id, from, building, after: Vec::new(), number: 0 });
@@ -81,7 +81,7 @@ impl<M: Subject> Node<M> {
         // A damaged one is asked for again when patience ends.
         let Ok(mut rows) = snapshot::decode(&rows) else { return };
         if sys.bug == Bug::RequestsLost {
-            for (from, to) in keys::CARRIED_OVER {
+            for (from, to) in keys::KEPT_ON_CLEAR {
                 rows.rows.changes.retain(|(row, _)| !(from..to).contains(&&row[..]));
             }
         }

@@ -6,13 +6,13 @@
 use crate::keys;
 use crate::system::MS;
 use crate::world::{Caller, World};
-use catstore::cluster::migrations::SlotSet;
+use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::slots::slot;
 use catstore::replica::command::{Command, Condition, FinishUpload, PutPart, Request};
 use catstore::replica::keyspace::upload_name;
 use catstore::replica::machine::Machine;
 use catstore::replica::operation::{Action, ExpireWhen, Expiry, Operation, Operations};
-use catstore::store::keys::{RECORDS, part, record_key};
+use catstore::store::keys::{RECORDS, chunk, record_key};
 use catstore::store::record::{checksum, decode_meta};
 use std::ops::ControlFlow;
 
@@ -60,10 +60,11 @@ impl World {
         // Reads fail only after an injected disk fault, which ends the process.
         let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
             if let (Some(key), Ok((meta, _))) = (record_key(row), decode_meta(value))
-                && let Some(parts) = meta.parts.filter(|_| published.serves(slot(key)).is_ok())
+                && let Some(parts) = meta.chunks.filter(|_| published.serves(slot(key)).is_ok())
             {
-                let count = meta.size.div_ceil(parts.length.into()) as u32;
-                chunks.extend((0..count).map(|number| (key.to_vec(), part(slot(key), parts.upload, number))));
+                let count = meta.size.div_ceil(parts.chunk_size.into()) as u32;
+                chunks
+                    .extend((0..count).map(|number| (key.to_vec(), chunk(slot(key), parts.upload, number))));
             }
             ControlFlow::Continue(())
         });

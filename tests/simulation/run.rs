@@ -97,6 +97,9 @@ fn groups_keep_every_promise_whatever_goes_wrong() {
 fn a_seed_replays_exactly() {
     for seed in 0..3 {
         let [mut one, mut two] = [live(seed, Bug::None), live(seed, Bug::None)];
-        assert_eq!((one.random.draw(), one.now, one.counts), (two.random.draw(), two.now, two.counts));
+        assert_eq!(
+            (one.random.next_u64(), one.now, one.counts),
+            (two.random.next_u64(), two.now, two.counts)
+        );
     }
 }

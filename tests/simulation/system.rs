@@ -1,6 +1,6 @@
 //! Virtual time and what happens when, chance, the network, and what must be the same for all who see it.
 
-use crate::doubles::Random;
+use crate::doubles::SeededRng;
 use crate::planted::Bug;
 use crate::world::World;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ pub struct System {
     /// Virtual time, microseconds.
     pub now: u64,
     /// Chance.
-    pub random: Random,
+    pub random: SeededRng,
     /// The network.
     pub net: Net,
     /// The bug that is planted.
@@ -61,7 +61,7 @@ impl System {
     pub fn new(seed: u64, bug: Bug) -> System {
         System {
             now: 0,
-            random: Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+            random: SeededRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             net: Net::default(),
             bug,
             faults: true,
@@ -123,12 +123,12 @@ impl System {
 
     /// A number from `low` to `high` inclusive.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.random.draw() % (high - low + 1)
+        low + self.random.next_u64() % (high - low + 1)
     }
 
     /// True once in `times`; never if that is 0.
     pub fn one_in(&mut self, times: u64) -> bool {
-        times > 0 && self.random.draw().is_multiple_of(times)
+        times > 0 && self.random.next_u64().is_multiple_of(times)
     }
 
     /// One of them, if there is any.
@@ -141,12 +141,12 @@ impl System {
         if from == to {
             return vec![0];
         }
-        if self.net.is_cut(from, to, self.now) || self.random.draw() % 1000 < self.net.lose {
+        if self.net.is_cut(from, to, self.now) || self.random.next_u64() % 1000 < self.net.lose {
             self.count("message lost");
             return Vec::new();
         }
         let mut delays = vec![self.delay()];
-        if self.random.draw() % 1000 < self.net.repeat {
+        if self.random.next_u64() % 1000 < self.net.repeat {
             self.count("message repeated");
             delays.push(self.delay() + self.between(0, 50 * MS));
         }
@@ -155,7 +155,7 @@ impl System {
 
     fn delay(&mut self) -> u64 {
         let mut delay = self.between(100, 600);
-        if self.random.draw() % 1000 < self.net.slow {
+        if self.random.next_u64() % 1000 < self.net.slow {
             self.count("message delayed");
             delay += self.between(MS, self.net.longest);
         }

@@ -6,22 +6,22 @@ use crate::system::{MS, Place, SECOND, System};
 use crate::themes::Trouble::{self, *};
 use crate::world::World;
 use catstore::cluster::membership::index_of;
-use catstore::cluster::migrations::{Phase, SlotSet, Span};
-use catstore::cluster::slots::SLOTS;
-use catstore::cluster::topology::{Rebalance, TopologyCommand};
+use catstore::cluster::slot_migration::{MigrationPhase, SlotSet, SlotSpan};
+use catstore::cluster::slots::SLOT_COUNT;
+use catstore::cluster::topology::{RebalanceOptions, TopologyCommand};
 use catstore::replica::envelope::MASTERS;
 use catstore::replica::keyspace::Keyspace;
 use catstore::replica::topology::TopologyMachine;
 
 /// Where somebody is lost in a migration. The later phases are short, and some are rare: they come more often.
-const PHASES: [Phase; 7] = [
-    Phase::Copy,
-    Phase::Follow,
-    Phase::Frozen,
-    Phase::Release,
-    Phase::Release,
-    Phase::Withdraw,
-    Phase::Withdraw,
+const PHASES: [MigrationPhase; 7] = [
+    MigrationPhase::Copy,
+    MigrationPhase::CatchUp,
+    MigrationPhase::Frozen,
+    MigrationPhase::Cleanup,
+    MigrationPhase::Cleanup,
+    MigrationPhase::Abort,
+    MigrationPhase::Abort,
 ];
 
 impl World {
@@ -185,7 +185,7 @@ impl World {
                 }
             }
             Share => {
-                let wish = Rebalance { accept_fewer_copies: self.sys.one_in(2) };
+                let wish = RebalanceOptions { accept_fewer_copies: self.sys.one_in(2) };
                 self.order(Task::Order(TopologyCommand::Rebalance(Some(wish))));
             }
             _ if at_masters => single(&mut self.sys, &mut self.masters, MASTERS, trouble),
@@ -272,12 +272,12 @@ impl World {
         let (from, to, owned) = match topology.migrations.values().next() {
             // What is about to come goes back.
             Some(order) if self.sys.one_in(3) => (order.to, order.from, order.slots.clone()),
-            _ => (from, to, topology.slots.of(from)),
+            _ => (from, to, topology.slots.slots_of(from)),
         };
-        let first = self.sys.between(0, u64::from(SLOTS) - 1) as u16;
-        let last = (first + self.sys.between(1000, 8000) as u16).min(SLOTS - 1);
-        let part = |span: &Span| Span { first: span.first.max(first), last: span.last.min(last) };
-        let some = SlotSet::of(owned.spans().iter().map(part).collect::<Vec<Span>>());
+        let first = self.sys.between(0, u64::from(SLOT_COUNT) - 1) as u16;
+        let last = (first + self.sys.between(1000, 8000) as u16).min(SLOT_COUNT - 1);
+        let part = |span: &SlotSpan| SlotSpan { first: span.first.max(first), last: span.last.min(last) };
+        let some = SlotSet::from_spans(owned.spans().iter().map(part).collect::<Vec<SlotSpan>>());
         let slots = if self.sys.one_in(3) { owned } else { some };
         self.order(Task::Order(TopologyCommand::StartMigration { from, to, slots }));
     }

@@ -18,7 +18,7 @@ impl Upload {
     /// The parts of what `put` writes.
     pub fn new(sys: &mut System, put: &Put) -> Upload {
         let count = sys.between(1, 4) as usize;
-        let (key, upload) = (put.key.clone(), upload_name(&put.key, &sys.random.draw().to_string()));
+        let (key, upload) = (put.key.clone(), upload_name(&put.key, &sys.random.next_u64().to_string()));
         let part = |(number, value): (u32, &[u8])| {
             let (key, value, checksum) = (key.clone(), value.to_vec().into(), checksum(value));
             PutPart { key, upload, number, value, checksum }

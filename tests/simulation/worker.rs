@@ -6,7 +6,7 @@ use crate::planted::Bug;
 use crate::system::{MS, Place, System};
 use crate::world::{Answer, Caller, World, respond};
 use catstore::cluster::slots::slot;
-use catstore::error::{Error, Kind};
+use catstore::error::{Error, ErrorCode};
 use catstore::replica::command::{Reply, Request};
 use catstore::replica::core::RaftRole;
 use catstore::replica::keyspace::{Keyspace, PartsPin, Published, expired};
@@ -50,8 +50,8 @@ impl Subject for Keyspace {
 
     fn answer(reply: Reply, published: &Published) -> Answer {
         match reply {
-            Reply::Cleared { .. } => Answer::Cleared(published.slots.owned()),
-            Reply::Frozen { .. } | Reply::Migrating { .. } => Answer::Refused(Kind::Frozen, None),
+            Reply::Cleared { .. } => Answer::Cleared(published.slots.assigned_slots()),
+            Reply::Frozen { .. } | Reply::Migrating { .. } => Answer::Refused(ErrorCode::Migrating, None),
             Reply::NotOwner { .. } => Answer::Moved(None),
             reply => Answer::Key(reply),
         }
@@ -68,7 +68,7 @@ impl Node<Keyspace> {
     pub fn question(&mut self, sys: &mut System, caller: Caller, question: Question) {
         let Some(up) = &self.up else {
             if sys.one_in(2) {
-                respond(sys, self.place(), caller, Answer::Refused(Kind::Unreachable, None));
+                respond(sys, self.place(), caller, Answer::Refused(ErrorCode::Unreachable, None));
             }
             return;
         };
@@ -99,11 +99,11 @@ impl Node<Keyspace> {
         if !slow {
             sys.acknowledge(self.group, version);
         }
-        let shifting = || Error::new(Kind::Frozen, "slots change hands");
+        let shifting = || Error::new(ErrorCode::Migrating, "slots change hands");
         let served = if up.shifting { Err(shifting()) } else { published.serves(slot) };
         if let Some(error) = served.err().filter(|_| sys.bug != Bug::ReadGivenAway) {
-            let answer = match error.kind() {
-                Kind::Moved => Answer::Moved(published.migrations.given_to(slot)),
+            let answer = match error.code() {
+                ErrorCode::Moved => Answer::Moved(published.migrations.given_to(slot)),
                 _ => up.refusal(&error),
             };
             return respond(sys, place, caller, answer);
@@ -116,11 +116,11 @@ impl Node<Keyspace> {
         let term = if up.status.role == RaftRole::Leader { up.status.term } else { 0 };
         let (version, value) = (record.meta.version, record.value().to_vec());
         let mut reader = Reader { caller, version, value, rows: Vec::new(), term, slow, _pin: None };
-        if let Some(parts) = record.meta.parts {
+        if let Some(parts) = record.meta.chunks {
             sys.count("value in parts read");
-            let count = record.meta.size.div_ceil(parts.length.into()) as u32;
+            let count = record.meta.size.div_ceil(parts.chunk_size.into()) as u32;
             reader.value.clear();
-            reader.rows = (0..count).rev().map(|number| keys::part(slot, parts.upload, number)).collect();
+            reader.rows = (0..count).rev().map(|number| keys::chunk(slot, parts.upload, number)).collect();
             let noted = sys.bug != Bug::ReaderNotNoted;
             reader._pin = noted.then(|| published.downloads.begin(parts.upload));
         }
@@ -131,7 +131,7 @@ impl Node<Keyspace> {
     fn not_read(&mut self, sys: &mut System, caller: Caller, error: &Error) {
         match &self.up {
             Some(up) if !Arc::ptr_eq(&up.live.0, &up.member.state()) => {
-                respond(sys, self.place(), caller, Answer::Refused(Kind::Frozen, None));
+                respond(sys, self.place(), caller, Answer::Refused(ErrorCode::Migrating, None));
             }
             _ => self.failed(sys, "read", error),
         }
@@ -145,7 +145,7 @@ impl Node<Keyspace> {
             let answer = Answer::Record(Some((history::stamp(&reader.value), reader.version)));
             return respond(sys, place, reader.caller, answer);
         };
-        match up.live.0.value(&row) {
+        match up.live.0.record_at(&row) {
             Ok(Some(part)) => {
                 reader.value.extend_from_slice(part.value());
                 let pause = match sys.between(0, 7) {
@@ -161,7 +161,7 @@ impl Node<Keyspace> {
                 if leads && !given {
                     sys.fail(format!("{place:?} removed a part that somebody reads"));
                 }
-                respond(sys, place, reader.caller, Answer::Refused(Kind::Conflict, None));
+                respond(sys, place, reader.caller, Answer::Refused(ErrorCode::Conflict, None));
             }
             Err(error) => self.not_read(sys, reader.caller, &error),
         }

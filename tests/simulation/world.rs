@@ -11,9 +11,9 @@ use crate::operator::{Operator, Task};
 use crate::planted::Bug;
 use crate::system::{MS, Place, SECOND, System};
 use crate::themes::{Theme, theme};
-use catstore::cluster::migrations::SlotSet;
+use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::topology::{NodeEntry, Settings, Topology, TopologyReply};
-use catstore::error::Kind;
+use catstore::error::ErrorCode;
 use catstore::replica::command::{Reply, Request};
 use catstore::replica::envelope::MASTERS;
 use catstore::replica::keyspace::{Keyspace, Published};
@@ -59,7 +59,7 @@ pub enum Answer {
     /// The group that was asked does not own the slot; perhaps this one does.
     Moved(Option<u32>),
     /// It was not done (or, if the kind says so, nobody knows); perhaps this member leads.
-    Refused(Kind, Option<u64>),
+    Refused(ErrorCode, Option<u64>),
 }
 
 impl Answer {
@@ -164,7 +164,7 @@ impl World {
         let founder = NodeEntry { uuid: "m0".into(), address: "m0:1".into(), ..NodeEntry::default() };
         topology.masters = vec![founder.address.clone()];
         topology.master_nodes.insert(0, founder);
-        topology.next_master = 1;
+        topology.next_master_index = 1;
         topology.settings = Settings { rebalance: self.sys.one_in(2), ..Settings::default() };
         let rows = initial_rows(&topology).expect("a topology that encodes");
         self.masters.add(&mut self.sys, (0, MASTERS), "m0".into(), &rows, true);

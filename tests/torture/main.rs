@@ -7,8 +7,8 @@
 mod common;
 mod trouble;
 
-use common::clients::{Clients, Habits};
-use common::{Dice, Fleet};
+use common::workload::{Workload, WorkloadConfig};
+use common::{Fleet, Rng};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use trouble::Trouble;
@@ -25,11 +25,16 @@ fn nothing_is_lost_and_nothing_is_stale() {
         Err(_) => MINUTES,
     };
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);
-    let mut fleet = Fleet::with_links(3, 3);
-    let habits = Habits { clients: 16, with_id: 70, silence: Duration::from_secs(4), pause: 20 };
-    let clients = Clients::start(&fleet.ports(), habits);
-    clients.progress(200);
-    let mut trouble = Trouble::new(Dice::fresh());
+    let mut fleet = Fleet::with_proxies(3, 3);
+    let habits = WorkloadConfig {
+        clients: 16,
+        request_id_percent: 70,
+        timeout: Duration::from_secs(4),
+        max_delay_ms: 20,
+    };
+    let clients = Workload::start(&fleet.ports(), habits);
+    clients.wait_for_progress(200);
+    let mut trouble = Trouble::new(Rng::from_env());
     let mut breath = Instant::now() + BREATH;
     while Instant::now() < end {
         trouble.go_on(&mut fleet);
@@ -40,51 +45,62 @@ fn nothing_is_lost_and_nothing_is_stale() {
     }
     recover(&mut trouble, &mut fleet, &clients);
     clients.finish_and_check(&fleet.ports());
-    fleet.all_run();
+    fleet.assert_running();
 }
 
 /// Everything is made whole; everybody catches up and serves.
-fn recover(trouble: &mut Trouble, fleet: &mut Fleet, clients: &Clients) {
+fn recover(trouble: &mut Trouble, fleet: &mut Fleet, clients: &Workload) {
     trouble.stop(fleet);
-    fleet.await_equal();
-    fleet.await_writes(&fleet.ports());
-    clients.progress(100);
-    let (writes, reads) = (clients.written(), clients.read());
+    fleet.wait_for_catch_up();
+    fleet.wait_for_writes(&fleet.ports());
+    clients.wait_for_progress(100);
+    let (writes, reads) = (clients.writes(), clients.reads());
     println!("{writes} writes and {reads} reads so far; trouble: {:?}", trouble.counts);
 }
 
 /// The judge must be able to see: each of these histories is wrong in one way.
 #[test]
 fn what_no_order_explains_is_seen() {
-    use common::history::{Ask, Event, History, If, Told};
-    let event = |client: usize, ask: Ask, told: Told, invoked: u64| Event {
+    use common::history::{Condition, Event, History, Request, Response};
+    let event = |client: usize, ask: Request, told: Response, invoked: u64| Event {
         key: "cat".into(),
         client,
-        ask,
-        told,
+        request: ask,
+        response: told,
         invoked,
         returned: invoked + 10,
-        through: 1,
+        port: 1,
         attempts: 1,
     };
-    let put = |stamp: u64, told: Told, invoked: u64| event(1, Ask::Put(stamp, If::Always), told, invoked);
-    let get = |found: Option<(u64, u64)>, invoked: u64| event(2, Ask::Get, Told::Found(found), invoked);
+    let put = |stamp: u64, told: Response, invoked: u64| {
+        event(1, Request::Put(stamp, Condition::Always), told, invoked)
+    };
+    let get =
+        |found: Option<(u64, u64)>, invoked: u64| event(2, Request::Get, Response::Found(found), invoked);
     let check = |events: Vec<Event>| {
         let history = History::default();
         history.add(events);
         history.check(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("history-of-the-judge.txt"));
     };
-    let two = || vec![put(1, Told::Created(1), 0), put(2, Told::Replaced(2), 20)];
+    let two = || vec![put(1, Response::Created(1), 0), put(2, Response::Replaced(2), 20)];
     for (what, more) in [
         ("a stale read", vec![get(Some((1, 1)), 40)]),
         ("a lost write", vec![get(None, 40)]),
         ("a write that was done twice", vec![get(Some((2, 2)), 40), get(Some((1, 3)), 60)]),
-        ("a condition that did not hold", vec![event(3, Ask::Put(3, If::Holds(1)), Told::Replaced(3), 40)]),
-        ("versions that go back", vec![put(3, Told::Replaced(1), 40)]),
+        (
+            "a condition that did not hold",
+            vec![event(3, Request::Put(3, Condition::Equals(1)), Response::Replaced(3), 40)],
+        ),
+        ("versions that go back", vec![put(3, Response::Replaced(1), 40)]),
     ] {
         let all = [two(), more].concat();
         assert!(std::panic::catch_unwind(|| check(all)).is_err(), "{what} is not seen");
     }
     // What may have been done may be done late.
-    check(vec![put(1, Told::Unknown, 0), get(None, 20), put(2, Told::Created(5), 40), get(Some((1, 6)), 60)]);
+    check(vec![
+        put(1, Response::Unknown, 0),
+        get(None, 20),
+        put(2, Response::Created(5), 40),
+        get(Some((1, 6)), 60),
+    ]);
 }

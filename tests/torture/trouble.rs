@@ -1,8 +1,8 @@
 //! Trouble by chance: what is broken now, and when it is mended.
 
-use crate::common::home::Outcome;
-use crate::common::net::Flow;
-use crate::common::{Dice, Fleet, Node, pause};
+use crate::common::net::LinkState;
+use crate::common::test_env::CmdOutput;
+use crate::common::{Fleet, Node, Rng, sleep_ms};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -24,9 +24,9 @@ enum Broken {
 
 /// The one who makes trouble. Nodes are counted masters first.
 pub struct Trouble {
-    dice: Dice,
+    dice: Rng,
     broken: Vec<(Instant, Broken)>,
-    starting: Vec<(usize, JoinHandle<Result<Node, Outcome>>)>,
+    starting: Vec<(usize, JoinHandle<Result<Node, CmdOutput>>)>,
     next: Instant,
     /// How much of each kind there was.
     pub counts: BTreeMap<String, u64>,
@@ -34,7 +34,7 @@ pub struct Trouble {
 
 impl Trouble {
     /// No trouble yet.
-    pub fn new(dice: Dice) -> Trouble {
+    pub fn new(dice: Rng) -> Trouble {
         let (broken, starting, counts) = (Vec::new(), Vec::new(), BTreeMap::new());
         Trouble { dice, broken, starting, next: Instant::now(), counts }
     }
@@ -49,7 +49,7 @@ impl Trouble {
             self.break_something(fleet);
             self.next = now + Duration::from_millis(200 + self.dice.below(3000));
         }
-        pause(STEP);
+        sleep_ms(STEP);
     }
 
     /// Mends everything.
@@ -61,7 +61,7 @@ impl Trouble {
 
     fn break_something(&mut self, fleet: &mut Fleet) {
         let masters = fleet.masters.len();
-        let leader = fleet.leader_now().map(|leader| masters + leader);
+        let leader = fleet.try_leader().map(|leader| masters + leader);
         // Workers more often than masters, and of them the leader.
         let node = match self.dice.below(10) {
             0..3 => self.dice.below(masters as u64) as usize,
@@ -119,9 +119,9 @@ impl Trouble {
         };
         self.count(name);
         let flow = match self.dice.below(4) {
-            0 => Flow::Broken,
-            1 => Flow::Slow,
-            _ => Flow::Held,
+            0 => LinkState::Broken,
+            1 => LinkState::Slow,
+            _ => LinkState::Stalled,
         };
         self.count(format!("cut: {flow:?}"));
         let net = fleet.net.as_ref().expect("links");
@@ -139,14 +139,14 @@ impl Trouble {
         for (_, broken) in due {
             match broken {
                 Broken::Dead(node) => {
-                    let launch = node_of(fleet, node).launch.clone();
-                    self.starting.push((node, std::thread::spawn(move || launch.start())));
+                    let launch = node_of(fleet, node).spec.clone();
+                    self.starting.push((node, std::thread::spawn(move || launch.try_spawn())));
                 }
                 Broken::Stopped(node) => node_of(fleet, node).signal(Signal::CONT),
                 Broken::Cut(links) => {
                     let net = fleet.net.as_ref().expect("links");
                     for (from, to) in links {
-                        net.set(from, to, Flow::Open);
+                        net.set(from, to, LinkState::Open);
                     }
                 }
             }
@@ -161,7 +161,7 @@ impl Trouble {
         for (node, start) in done {
             let started = start.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             let fresh = started.unwrap_or_else(|outcome| {
-                panic!("node {node} did not start again: exit {}\n{}", outcome.code, outcome.err)
+                panic!("node {node} did not start again: exit {}\n{}", outcome.code, outcome.stderr)
             });
             *node_of(fleet, node) = fresh;
         }
@@ -170,7 +170,7 @@ impl Trouble {
     fn watch(&self, fleet: &mut Fleet) {
         for number in (0..fleet.ports().len()).filter(|number| self.is_whole(*number)) {
             let node = node_of(fleet, number);
-            assert_eq!(node.exit_code(), None, "{:?} ended by itself:\n{}", node.launch.words, node.log());
+            assert_eq!(node.exit_code(), None, "{:?} ended by itself:\n{}", node.spec.args, node.log());
         }
     }
 

@@ -1,17 +1,20 @@
 //! Long values that go out in parts: what is sent again, what goes on, and what is refused.
 
-use super::{Act, STORED, Seen, alone, answer, at_first, client, problem};
-use crate::client::{PutOptions, upload::PART};
-use crate::error::Kind;
+use super::{
+    ETAG_HEADER, MockAction, RecordedRequest, client, first_n_then, problem_response, respond,
+    single_node_cluster,
+};
+use crate::client::{PutOptions, upload::CHUNK_SIZE};
+use crate::error::ErrorCode;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const BIG: usize = 3 * PART + 1000;
+const BIG: usize = 3 * CHUNK_SIZE + 1000;
 
 fn value(length: usize) -> Vec<u8> {
-    (0..length).map(|index| (index / 7) as u8 ^ (index / PART) as u8).collect()
+    (0..length).map(|index| (index / 7) as u8 ^ (index / CHUNK_SIZE) as u8).collect()
 }
 
 /// A node that takes parts and puts values together.
@@ -25,37 +28,37 @@ struct Store {
 }
 
 impl Store {
-    fn act(&mut self, request: &Seen) -> Act {
+    fn act(&mut self, request: &RecordedRequest) -> MockAction {
         let (line, mark) = (&request.line, "/kv/A?upload=film");
         if line.starts_with(&format!("GET {mark} ")) {
             return match self.claims.or((!self.parts.is_empty()).then_some(self.parts.len())) {
-                Some(next) => answer("200 OK", "", &format!("{next}\n")),
-                None => problem("404 Not Found", Kind::NotFound, ""),
+                Some(next) => respond("200 OK", "", &format!("{next}\n")),
+                None => problem_response("404 Not Found", ErrorCode::NotFound, ""),
             };
         }
         if line.starts_with(&format!("DELETE {mark} ")) {
             self.parts.clear();
             self.ended += 1;
-            return answer("204 No Content", "", "");
+            return respond("204 No Content", "", "");
         }
         if let Some(rest) = line.strip_prefix(&format!("PUT {mark}&part=")) {
             self.came += request.body.len();
             self.parts.insert(rest.split(' ').next().unwrap().parse().unwrap(), request.body.clone());
-            return answer("204 No Content", "", "");
+            return respond("204 No Content", "", "");
         }
         let whole: Vec<u8> = self.parts.values().flatten().copied().collect();
         let expected =
             format!("POST {mark}&size={BIG}&checksum={:08x}&ttl=60000ms ", crc32fast::hash(&whole));
         match line.starts_with(&expected) && whole.len() == BIG {
-            true => answer("201 Created", STORED, ""),
-            false => problem("409 Conflict", Kind::Conflict, ""),
+            true => respond("201 Created", ETAG_HEADER, ""),
+            false => problem_response("409 Conflict", ErrorCode::Conflict, ""),
         }
     }
 }
 
 fn options<'a>(progress: &'a (dyn Fn(u64) + Sync)) -> PutOptions<'a> {
     let (ttl, upload) = (Some(Duration::from_secs(60)), Some("film".to_owned()));
-    PutOptions { ttl, upload, progress: Some(progress), ..PutOptions::default() }
+    PutOptions { ttl, upload_id: upload, progress: Some(progress), ..PutOptions::default() }
 }
 
 #[test]
@@ -63,12 +66,12 @@ fn only_missing_parts_go_out() {
     for (there, wrong) in [(0, false), (2, false), (2, true)] {
         let whole = value(BIG);
         let store = Arc::new(Mutex::new(Store::default()));
-        for (number, part) in whole.chunks(PART).enumerate().take(there) {
-            let part = if wrong { vec![9; PART] } else { part.to_vec() };
+        for (number, part) in whole.chunks(CHUNK_SIZE).enumerate().take(there) {
+            let part = if wrong { vec![9; CHUNK_SIZE] } else { part.to_vec() };
             store.lock().unwrap().parts.insert(number, part);
         }
         let taken = store.clone();
-        let node = alone(move |request| taken.lock().unwrap().act(request));
+        let node = single_node_cluster(move |request| taken.lock().unwrap().act(request));
         let told = Mutex::new(Vec::new());
         let tell = |done: u64| told.lock().unwrap().push(done);
         let mut file = Cursor::new(whole.clone());
@@ -77,7 +80,7 @@ fn only_missing_parts_go_out() {
         let store = store.lock().unwrap();
         assert!(store.parts.values().flatten().eq(&whole));
         // What was there of another file is thrown away.
-        let sent = BIG - there * PART;
+        let sent = BIG - there * CHUNK_SIZE;
         assert_eq!((store.came, store.ended), if wrong { (sent + BIG, 1) } else { (sent, 0) });
         assert_eq!(told.lock().unwrap().last(), Some(&(BIG as u64)));
     }
@@ -87,11 +90,11 @@ fn only_missing_parts_go_out() {
 fn a_part_that_was_not_answered_is_sent_again() {
     let store = Arc::new(Mutex::new(Store::default()));
     let (taken, mut breaks) = (store.clone(), 3);
-    let node = alone(move |request| {
+    let node = single_node_cluster(move |request| {
         let act = taken.lock().unwrap().act(request);
         if !request.line.starts_with("GET") && breaks > 0 {
             breaks -= 1;
-            return Act::Hangup;
+            return MockAction::Disconnect;
         }
         act
     });
@@ -104,8 +107,12 @@ fn a_part_that_was_not_answered_is_sent_again() {
 
 #[test]
 fn a_short_file_is_a_plain_put() {
-    for length in [0, 5, PART] {
-        let node = alone(at_first(1, || Act::Hangup, || answer("201 Created", STORED, "")));
+    for length in [0, 5, CHUNK_SIZE] {
+        let node = single_node_cluster(first_n_then(
+            1,
+            || MockAction::Disconnect,
+            || respond("201 Created", ETAG_HEADER, ""),
+        ));
         let mut file = Cursor::new(value(length));
         client(&node.address).put_file("A", &mut file, PutOptions::default()).unwrap();
         let seen = node.seen();
@@ -133,9 +140,9 @@ impl Seek for Cut {
 
 #[test]
 fn a_file_that_is_cut_meanwhile_is_not_written() {
-    let node = alone(|_| answer("201 Created", STORED, ""));
+    let node = single_node_cluster(|_| respond("201 Created", ETAG_HEADER, ""));
     let mut file = Cut(Cursor::new(value(1000)));
     let error = client(&node.address).put_file("A", &mut file, PutOptions::default()).unwrap_err();
-    assert_eq!(error.kind(), Kind::System);
+    assert_eq!(error.code(), ErrorCode::Io);
     assert!(error.to_string().contains("nothing was written") && node.seen().is_empty(), "{error}");
 }

@@ -10,7 +10,7 @@
 //! ever; a group is in one unfinished migration at most. A refusal changes nothing. Left out: who votes and leads, which is
 //! decided by each group ([`super::membership`]) and known from heartbeats.
 
-mod migrations;
+mod migrate;
 #[cfg(test)]
 mod migrations_tests;
 mod promote;
@@ -19,17 +19,17 @@ mod register;
 #[cfg(test)]
 mod tests;
 
-pub use promote::Heard;
-pub use recover::{Recovered, recover};
+pub use promote::GroupHealth;
+pub use recover::{RecoveredTopology, recover};
 
-use super::migrations::{MigrationOrder, SlotSet};
-use super::slots::{SLOTS, SlotRange, SlotTable};
+use super::slot_migration::{MigrationTask, SlotSet};
+use super::slots::{SLOT_COUNT, SlotRange, SlotTable};
 use super::view::{ClusterView, GroupView, MemberView, RegisterRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a worker was removed that somebody let go: it ends in peace.
-pub const LEFT: &str = "it left its group";
+pub const REMOVAL_REASON_DRAINED: &str = "it left its group";
 
 /// What nodes are called in messages.
 const WORKER: &str = "worker";
@@ -48,11 +48,11 @@ pub struct NodeEntry {
     /// Its data folder.
     pub data: String,
     /// The start counter of its last registration.
-    pub starts: u64,
+    pub start_count: u64,
     /// The random number of the run that registered last.
-    pub run: u64,
+    pub run_id: u64,
     /// Why it was removed for good: a phrase after `worker 0 was removed: `.
-    pub removed: Option<String>,
+    pub removal_reason: Option<String>,
     /// True once it has been dead for too long to vote.
     pub dead: bool,
 }
@@ -66,7 +66,7 @@ pub struct GroupEntry {
     /// The member whose copy this incarnation began with.
     pub promoted: Option<u32>,
     /// The worker that founded this incarnation with an empty folder; none: the group's first founder.
-    pub founder: Option<u32>,
+    pub bootstrap_worker: Option<u32>,
     /// True if its slots are to go to other groups, and then its members.
     pub draining: bool,
     /// True once its last member has left: it never comes back.
@@ -75,7 +75,13 @@ pub struct GroupEntry {
 
 impl Default for GroupEntry {
     fn default() -> Self {
-        GroupEntry { incarnation: 1, promoted: None, founder: None, draining: false, dissolved: false }
+        GroupEntry {
+            incarnation: 1,
+            promoted: None,
+            bootstrap_worker: None,
+            draining: false,
+            dissolved: false,
+        }
     }
 }
 
@@ -101,7 +107,7 @@ impl Default for Settings {
 
 /// A rebalance that somebody asked for; over once nothing is left to move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rebalance {
+pub struct RebalanceOptions {
     /// True if slots may go to groups with fewer voters.
     pub accept_fewer_copies: bool,
 }
@@ -111,18 +117,18 @@ pub struct Rebalance {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopologyCommand {
     /// A worker starts.
-    Register {
+    RegisterWorker {
         /// The worker's own facts.
         request: RegisterRequest,
         /// Workers that are alive now.
         alive: Vec<u32>,
         /// What was heard of the group of the worker that it replaces, if it replaces one.
         #[serde(default)]
-        heard: Heard,
+        health: GroupHealth,
     },
     /// A worker has been dead for so long that it should not vote, or is back. One that is closed is not dead: it
     /// still sends heartbeats, and the leading master that proposes this goes by them.
-    Dead {
+    SetWorkerDead {
         /// The worker.
         index: u32,
         /// True: unfit. False: fit again.
@@ -133,7 +139,7 @@ pub enum TopologyCommand {
         /// The worker.
         index: u32,
         /// What was heard of its group.
-        heard: Heard,
+        health: GroupHealth,
     },
     /// A master starts.
     RegisterMaster {
@@ -143,14 +149,14 @@ pub enum TopologyCommand {
         alive: Vec<u32>,
     },
     /// As [`TopologyCommand::Dead`], of a master.
-    MasterDead {
+    SetMasterDead {
         /// The master.
         index: u32,
         /// True: unfit. False: fit again.
         dead: bool,
     },
     /// Other settings.
-    Settings(Settings),
+    UpdateSettings(Settings),
     /// Orders a migration of slots.
     StartMigration {
         /// The group that owns them.
@@ -170,7 +176,7 @@ pub enum TopologyCommand {
         /// The migration.
         id: u64,
         /// True if the slots stayed where they were.
-        withdrawn: bool,
+        aborted: bool,
     },
     /// Calls a migration off, as long as its target does not own the slots.
     CancelMigration {
@@ -190,7 +196,7 @@ pub enum TopologyCommand {
         index: u32,
     },
     /// Asks for a rebalance, also if it is not done by itself; none: it is over.
-    Rebalance(Option<Rebalance>),
+    Rebalance(Option<RebalanceOptions>),
 }
 
 /// The topology's reply.
@@ -207,7 +213,7 @@ pub enum TopologyReply {
         /// The slots that a new founder starts with; none for a worker that joins.
         slots: Vec<SlotRange>,
         /// True: it founds `group`. False: it joins `group` and copies what the others hold.
-        founds: bool,
+        bootstrap: bool,
         /// The incarnation of the group, or of the masters.
         incarnation: u64,
     },
@@ -218,10 +224,10 @@ pub enum TopologyReply {
         /// Its new incarnation.
         incarnation: u64,
         /// Every former member, removed for good.
-        left_behind: Vec<u32>,
+        removed: Vec<u32>,
     },
     /// Refused: nothing changed.
-    Refused {
+    Rejected {
         /// Why.
         detail: String,
         /// What to do.
@@ -253,67 +259,69 @@ pub struct Topology {
     /// Who owns which slot.
     pub slots: SlotTable,
     /// The index that the next worker gets.
-    pub next_index: u32,
+    pub next_worker_index: u32,
     /// Groups that are not as their first founder made them.
     pub groups: BTreeMap<u32, GroupEntry>,
     /// The masters by index.
     pub master_nodes: BTreeMap<u32, NodeEntry>,
     /// The index that the next master gets.
-    pub next_master: u32,
+    pub next_master_index: u32,
     /// What was chosen for the whole cluster.
     pub settings: Settings,
     /// The moves that are not finished, by id.
-    pub migrations: BTreeMap<u64, MigrationOrder>,
+    pub migrations: BTreeMap<u64, MigrationTask>,
     /// The id that the next migration gets; ids begin with 1, 0 stands for that.
-    pub next_migration: u64,
+    pub next_migration_id: u64,
     /// A rebalance that was asked for.
-    pub asked: Option<Rebalance>,
+    pub requested_rebalance: Option<RebalanceOptions>,
 }
 
 impl Topology {
     /// Applies one command. A refusal changes nothing.
     pub fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
         let reply = match command {
-            TopologyCommand::Register { request, alive, heard } => self.register(request, alive, heard),
-            TopologyCommand::Dead { index, dead } => self.dead(WORKER, *index, *dead),
-            TopologyCommand::Promote { index, heard } => self.promote(*index, heard),
+            TopologyCommand::RegisterWorker { request, alive, health: heard } => {
+                self.register_worker(request, alive, heard)
+            }
+            TopologyCommand::SetWorkerDead { index, dead } => self.dead(WORKER, *index, *dead),
+            TopologyCommand::Promote { index, health: heard } => self.promote(*index, heard),
             TopologyCommand::RegisterMaster { request, alive } => self.register_master(request, alive),
-            TopologyCommand::MasterDead { index, dead } => self.dead(MASTER, *index, *dead),
-            TopologyCommand::Settings(settings) => self.set(*settings),
+            TopologyCommand::SetMasterDead { index, dead } => self.dead(MASTER, *index, *dead),
+            TopologyCommand::UpdateSettings(settings) => self.set(*settings),
             TopologyCommand::StartMigration { from, to, slots } => self.start_migration(*from, *to, slots),
             TopologyCommand::MigrationSwitched { id } => self.migration_switched(*id),
-            TopologyCommand::MigrationDone { id, withdrawn } => self.migration_done(*id, *withdrawn),
+            TopologyCommand::MigrationDone { id, aborted: withdrawn } => self.migration_done(*id, *withdrawn),
             TopologyCommand::CancelMigration { id } => self.cancel_migration(*id),
             TopologyCommand::DrainGroup { group, undo } => self.drain_group(*group, *undo),
             TopologyCommand::DrainMember { index } => self.drain_member(*index),
             TopologyCommand::Rebalance(wish) => self.rebalance(*wish),
         };
-        debug_assert_eq!(self.check(), Ok(()));
+        debug_assert_eq!(self.validate(), Ok(()));
         reply.unwrap_or_else(|refusal| refusal)
     }
 
     /// Proves the invariants of the topology; says what is wrong otherwise.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let must = |holds: bool, what: &str| if holds { Ok(()) } else { Err(what.to_owned()) };
         let is_empty = |group: u32| self.members(group).next().is_none();
-        self.slots.check()?;
-        let owned = self.slots.owned().count();
-        must(owned == 0 || owned == SLOTS, "slots have lost their owner")?;
+        self.slots.validate()?;
+        let owned = self.slots.assigned_slots().count();
+        must(owned == 0 || owned == SLOT_COUNT, "slots have lost their owner")?;
         let mut owners = self.slots.ranges().iter().map(|range| range.group);
         must(!owners.any(is_empty), "slots belong to a group that has no member")?;
         let uuids: BTreeSet<&String> = self.workers.values().map(|worker| &worker.uuid).collect();
         must(uuids.len() == self.workers.len(), "two workers have the same uuid")?;
-        must(self.workers.keys().all(|index| *index < self.next_index), "an index was not given yet")?;
+        must(self.workers.keys().all(|index| *index < self.next_worker_index), "an index was not given yet")?;
         let ends = |group: u32| is_empty(group) == self.group(group).dissolved;
         must(self.group_ids().into_iter().all(ends), "a group has no member, or is dissolved and has some")?;
         let mut busy = BTreeSet::new();
         for (id, order) in &self.migrations {
-            order.slots.check()?;
+            order.slots.validate()?;
             let owner = if order.switched { order.to } else { order.from };
-            must(*id == order.id && *id < self.next_migration, "a migration was not ordered like that")?;
+            must(*id == order.id && *id < self.next_migration_id, "a migration was not ordered like that")?;
             must(busy.insert(order.from) && busy.insert(order.to), "a group is in two migrations")?;
             must(
-                order.slots.minus(&self.slots.of(owner)).is_empty(),
+                order.slots.difference(&self.slots.slots_of(owner)).is_empty(),
                 "the owner lacks slots of a migration",
             )?;
             must(!(order.switched && order.cancelled), "a migration was called off and has switched")?;
@@ -325,7 +333,7 @@ impl Topology {
     /// The indices of the members of `group` that are not removed, ascending.
     pub fn members(&self, group: u32) -> impl Iterator<Item = u32> + '_ {
         let of_group = self.workers.iter().filter(move |(_, worker)| worker.group == group);
-        of_group.filter(|(_, worker)| worker.removed.is_none()).map(|(index, _)| *index)
+        of_group.filter(|(_, worker)| worker.removal_reason.is_none()).map(|(index, _)| *index)
     }
 
     /// What is known of `group` beside its members.
@@ -334,28 +342,31 @@ impl Topology {
     }
 
     /// What makes one topology newer than another: the masters' incarnation, then the epoch.
-    pub fn rank(&self) -> (u64, u64) {
+    pub fn version(&self) -> (u64, u64) {
         (self.incarnation.max(1), self.epoch)
     }
 
     /// The indices of the masters that are not removed, ascending.
     pub fn master_indices(&self) -> impl Iterator<Item = u32> + '_ {
-        self.master_nodes.iter().filter(|(_, master)| master.removed.is_none()).map(|(index, _)| *index)
+        self.master_nodes
+            .iter()
+            .filter(|(_, master)| master.removal_reason.is_none())
+            .map(|(index, _)| *index)
     }
 
-    fn dead(&mut self, role: &str, index: u32, dead: bool) -> Decision {
+    fn dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
         let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
-        let Some(node) = nodes.get_mut(&index).filter(|node| node.removed.is_none()) else {
-            return refuse(format!("there is no {role} {index}; see catstore status"));
+        let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
+            return reject(format!("there is no {role} {index}; see catstore status"));
         };
         self.epoch += u64::from(node.dead != dead);
         node.dead = dead;
         Ok(TopologyReply::Done)
     }
 
-    fn set(&mut self, settings: Settings) -> Decision {
+    fn set(&mut self, settings: Settings) -> CommandResult {
         if settings.replicas == 0 || settings.move_rate == Some(0) {
-            return refuse("a group has a member, and a migration some bytes a second; say 1 or more".into());
+            return reject("a group has a member, and a migration some bytes a second; say 1 or more".into());
         }
         self.epoch += u64::from(self.settings != settings);
         self.settings = settings;
@@ -363,9 +374,9 @@ impl Topology {
     }
 
     /// Removes a worker for good, unless it is removed already.
-    fn remove(&mut self, index: u32, why: String) {
+    fn remove_worker(&mut self, index: u32, why: String) {
         if let Some(worker) = self.workers.get_mut(&index) {
-            worker.removed.get_or_insert(why);
+            worker.removal_reason.get_or_insert(why);
         }
     }
 
@@ -375,19 +386,19 @@ impl Topology {
         let mut groups: BTreeMap<u32, GroupView> = BTreeMap::new();
         for (index, worker) in &self.workers {
             let group = groups.entry(worker.group).or_insert_with(|| self.group_view(worker.group));
-            if worker.removed.is_some() {
+            if worker.removal_reason.is_some() {
                 group.removed.push(*index);
             }
             let member = MemberView {
                 index: *index,
                 address: worker.address.clone(),
                 voter: group.leader == Some(*index),
-                fit: !worker.dead,
+                vote_eligible: !worker.dead,
                 data: worker.data.clone(),
             };
-            match worker.removed.as_deref() {
+            match worker.removal_reason.as_deref() {
                 None => group.members.push(member),
-                Some(LEFT) => group.former.push(member),
+                Some(REMOVAL_REASON_DRAINED) => group.drained.push(member),
                 Some(_) => {}
             }
         }
@@ -399,7 +410,7 @@ impl Topology {
             slots: self.slots.clone(),
             incarnation: self.incarnation,
             migrations: self.migrations.values().cloned().collect(),
-            next_migration: self.next_migration.max(1),
+            next_migration_id: self.next_migration_id.max(1),
             move_rate: self.settings.move_rate,
         }
     }
@@ -414,16 +425,16 @@ impl Topology {
 }
 
 /// What comes of a command; a refusal is an error, and changes nothing.
-type Decision = Result<TopologyReply, TopologyReply>;
+type CommandResult = Result<TopologyReply, TopologyReply>;
 
 /// Refuses. `why` says what is wrong and, behind a semicolon, what to do.
-fn refuse<T>(why: String) -> Result<T, TopologyReply> {
+fn reject<T>(why: String) -> Result<T, TopologyReply> {
     let (detail, hint) = why.split_once("; ").unwrap_or((&why, "see catstore status"));
-    Err(TopologyReply::Refused { detail: detail.to_owned(), hint: Some(hint.to_owned()) })
+    Err(TopologyReply::Rejected { detail: detail.to_owned(), hint: Some(hint.to_owned()) })
 }
 
 /// Numbers as a list for a person: `0, 1`; `none` if there are none.
-pub(super) fn list(numbers: impl IntoIterator<Item = u32>) -> String {
+pub(super) fn format_ids(numbers: impl IntoIterator<Item = u32>) -> String {
     let words: Vec<String> = numbers.into_iter().map(|number| number.to_string()).collect();
     if words.is_empty() { "none".into() } else { words.join(", ") }
 }

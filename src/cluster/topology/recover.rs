@@ -21,9 +21,9 @@
 //!   folder with the one and not the other founds nothing and asks for `--recover` again.
 
 use super::Topology;
-use crate::cluster::planning::{GroupFacts, hear, news};
-use crate::cluster::view::{FactsReply, WorkerFacts};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
+use crate::cluster::view::{RecoveryReport, WorkerReport};
+use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many indices of workers are left out.
@@ -36,26 +36,26 @@ const EPOCHS: u64 = 1000;
 
 /// A topology that was recovered, and what a person should know before it is used.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Recovered {
+pub struct RecoveredTopology {
     /// The topology, without any master that lives.
     pub topology: Topology,
     /// What was found and what was assumed: one line each.
-    pub remarks: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// Builds a topology from the answers of workers. `step` is by how much the masters' incarnation is raised, at least 1:
 /// two recoveries at once should choose different ones, so that one of them fences the other.
 ///
 /// Errors: `Unreachable` if nobody answered, `Conflict` if the answers do not fit together; each says what to do.
-pub fn recover(told: &[FactsReply], step: u64) -> Result<Recovered> {
-    let refuse = |detail: String, hint: &str| Err(Error::new(Kind::Conflict, detail).hint(hint));
-    let newest = told.iter().map(|reply| &reply.topology).max_by_key(|topology| topology.rank());
+pub fn recover(told: &[RecoveryReport], step: u64) -> Result<RecoveredTopology> {
+    let refuse = |detail: String, hint: &str| Err(Error::new(ErrorCode::Conflict, detail).hint(hint));
+    let newest = told.iter().map(|reply| &reply.topology).max_by_key(|topology| topology.version());
     let mut topology = newest.cloned().ok_or_else(|| {
-        Error::new(Kind::Unreachable, "no worker has answered").hint("start the workers first")
+        Error::new(ErrorCode::Unreachable, "no worker has answered").hint("start the workers first")
     })?;
     let mut answered = BTreeSet::new();
-    for FactsReply { facts, run, .. } in told {
-        let WorkerFacts { index, address, data, .. } = facts;
+    for RecoveryReport { report: facts, run_id: run, .. } in told {
+        let WorkerReport { index, address, data, .. } = facts;
         let known = topology.workers.get_mut(index).filter(|entry| entry.uuid == facts.uuid);
         let Some(entry) = known.filter(|_| facts.cluster == topology.cluster) else {
             let detail = format!("{address} ({data}) is no worker of cluster {}", topology.cluster);
@@ -66,43 +66,50 @@ pub fn recover(told: &[FactsReply], step: u64) -> Result<Recovered> {
             return refuse(detail, "one of the folders is a copy: stop that process");
         }
         (entry.address, entry.data) = (address.clone(), data.clone());
-        (entry.starts, entry.run) = (facts.starts, *run);
+        (entry.start_count, entry.run_id) = (facts.start_count, *run);
     }
-    let heard = hear(&topology, told.iter().map(|reply| (&reply.facts, true)));
-    let news: Vec<_> = topology.migrations.values().filter_map(|order| news(order, &heard)).collect();
+    let heard = collect_reports(&topology, told.iter().map(|reply| (&reply.report, true)));
+    let news: Vec<_> =
+        topology.migrations.values().filter_map(|order| migration_update(order, &heard)).collect();
     news.iter().for_each(|command| drop(topology.apply(command)));
-    if let Err(why) = check_slots(&topology, &heard).and_then(|()| topology.check()) {
+    if let Err(why) = check_slots(&topology, &heard).and_then(|()| topology.validate()) {
         return refuse(format!("what the workers say does not fit together: {why}"), "start more of them");
     }
-    topology.incarnation = topology.rank().0 + step.max(1);
+    topology.incarnation = topology.version().0 + step.max(1);
     topology.epoch += EPOCHS;
-    topology.next_index += INDICES;
-    topology.next_migration = topology.next_migration.max(1) + MIGRATIONS;
+    topology.next_worker_index += INDICES;
+    topology.next_migration_id = topology.next_migration_id.max(1) + MIGRATIONS;
     topology.masters.clear();
     for master in topology.master_nodes.values_mut() {
-        master.removed.get_or_insert("the masters were recovered without it".into());
+        master.removal_reason.get_or_insert("the masters were recovered without it".into());
     }
     let remarks = remarks(&topology, &answered, &heard);
-    Ok(Recovered { topology, remarks })
+    Ok(RecoveredTopology { topology, notes: remarks })
 }
 
 /// Errors: a leader says something else of slots that are in no migration. One that was promoted and does not know its slots yet has no word
 /// on them.
-fn check_slots(topology: &Topology, heard: &BTreeMap<u32, GroupFacts>) -> Result<(), String> {
-    for leader in heard.values().filter_map(|facts| facts.leader.as_ref()).filter(|leader| !leader.awaits) {
-        let owned = topology.slots.of(leader.group);
-        let differ = owned.minus(&leader.slots).union(&leader.slots.minus(&owned));
+fn check_slots(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Result<(), String> {
+    for leader in
+        heard.values().filter_map(|facts| facts.leader.as_ref()).filter(|leader| !leader.awaiting_slots)
+    {
+        let owned = topology.slots.slots_of(leader.group);
+        let differ = owned.difference(&leader.slots).union(&leader.slots.difference(&owned));
         let moving = topology.migration_of(leader.group).map(|order| order.slots.clone()).unwrap_or_default();
-        if let Some(slot) = differ.minus(&moving).iter().next() {
+        if let Some(slot) = differ.difference(&moving).iter().next() {
             return Err(format!("group {} and the topology differ about slot {slot}", leader.group));
         }
     }
     Ok(())
 }
 
-fn remarks(topology: &Topology, answered: &BTreeSet<u32>, heard: &BTreeMap<u32, GroupFacts>) -> Vec<String> {
+fn remarks(
+    topology: &Topology,
+    answered: &BTreeSet<u32>,
+    heard: &BTreeMap<u32, GroupReports>,
+) -> Vec<String> {
     let mut remarks = Vec::new();
-    for (index, entry) in topology.workers.iter().filter(|(_, entry)| entry.removed.is_none()) {
+    for (index, entry) in topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
         let word = if answered.contains(index) { "has answered" } else { "is SILENT: it may come back" };
         remarks.push(format!("worker {index} of group {} ({}) {word}", entry.group, entry.address));
     }
@@ -114,7 +121,7 @@ fn remarks(topology: &Topology, answered: &BTreeSet<u32>, heard: &BTreeMap<u32, 
         remarks.push(format!("group {group} owns {} slots, {word}", topology.slots.count(group)));
     }
     remarks.push("the former masters never come back: their folders are refused from now on".into());
-    remarks.push(format!("the next new worker gets the index {}", topology.next_index));
+    remarks.push(format!("the next new worker gets the index {}", topology.next_worker_index));
     remarks
 }
 

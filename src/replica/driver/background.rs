@@ -2,7 +2,7 @@
 
 use super::Driver;
 use crate::cluster::membership::index_of;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::churn::{Monitor, Pressure, Sample};
 use crate::replica::compaction::{self, Outcome, Tolerance};
 use crate::replica::digest;
@@ -13,10 +13,10 @@ use crate::replica::machine::Machine;
 use crate::replica::member::{Flush, Look};
 use crate::replica::shared::lock;
 use crate::replica::snapshot::Fetch;
+use crate::store::gc::{self, Relocation};
 use crate::store::log::RaftLog;
-use crate::store::reclaim::{self, Relocation};
 use crate::store::state::Generations;
-use crate::system::{spawn, yield_to_others};
+use crate::system::{lower_thread_priority, spawn};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -83,7 +83,7 @@ impl<T: Send + 'static> Task<T> {
         let (sender, receiver) = channel();
         self.running = Some(receiver);
         spawn(name, move || {
-            yield_to_others();
+            lower_thread_priority();
             let began = Instant::now();
             // The replica may have been closed.
             let _ = sender.send((pass(), began.elapsed()));
@@ -132,12 +132,12 @@ where
     }
 
     /// Pulls a snapshot on a thread of its own; the copy that was under way is no longer wanted.
-    pub(super) fn pull(&mut self, fetch: Fetch<G::Building>) {
+    pub(super) fn pull(&mut self, fetch: Fetch<G::Builder>) {
         let (inbox, wire) = (self.inbox.clone(), self.world.wire.clone());
         let cancelled = Arc::new(AtomicBool::new(false));
         std::mem::replace(&mut self.pulling, cancelled.clone()).store(true, Ordering::Relaxed);
         spawn("pull", move || {
-            yield_to_others();
+            lower_thread_priority();
             let (from, id) = (index_of(fetch.from).unwrap_or_default(), fetch.name.id);
             log::info!("pulling snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
             let built = fetch::pull(fetch, &*wire, &inbox.shared.copying, &cancelled);
@@ -154,9 +154,9 @@ where
     pub(super) fn mend(&mut self) {
         let state = self.member.state();
         if self.ticks.is_multiple_of(TICKS_PER_TRY) {
-            state.values().forget_lost();
+            state.value_log().clear_unrecoverable();
         }
-        if state.values().damaged().is_empty() || self.mending.swap(true, Ordering::Relaxed) {
+        if state.value_log().rows_to_repair().is_empty() || self.mending.swap(true, Ordering::Relaxed) {
             return;
         }
         let (own, wire, mending) = (self.world.own.clone(), self.world.wire.clone(), self.mending.clone());
@@ -166,7 +166,7 @@ where
         let (shared, mut relocate) = (self.inbox.shared.clone(), self.relocate());
         spawn("mend", move || {
             let mut give = |row: &[u8], _: &[u8]| {
-                let mut last = Error::new(Kind::Damaged, "no other member has it");
+                let mut last = Error::new(ErrorCode::Corrupt, "no other member has it");
                 for member in others.iter().filter(|member| !wire.is_gone(**member)) {
                     match wire.ask(*member, &envelope::question(&own, *member, row)) {
                         Ok(given) => return Ok(given),
@@ -175,7 +175,7 @@ where
                 }
                 Err(last)
             };
-            match reclaim::mend(&*state, &mut relocate, &mut give) {
+            match gc::repair(&*state, &mut relocate, &mut give) {
                 Ok(0) => {}
                 Ok(count) => {
                     lock(&shared.numbers).mended += count as u64;
@@ -194,7 +194,7 @@ where
             let (done, told) = channel();
             let _ = jobs.send(Job::Relocate(relocations, done));
             // Rows that are not changed go on naming the old places.
-            told.recv().map_err(|_| Error::new(Kind::Closed, "the replica takes no more work"))
+            told.recv().map_err(|_| Error::new(ErrorCode::Closed, "the replica takes no more work"))
         }
     }
 
@@ -242,14 +242,21 @@ where
         if removed {
             *peak_bytes = data_bytes;
         }
-        let slack = if tight { reclaim::SLACK / 16 } else { reclaim::SLACK };
+        let slack = if tight { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
         let (state, shared) = (self.member.state(), self.inbox.shared.clone());
-        let installs = state.values().installs();
+        let installs = state.value_log().install_count();
         let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
-        let facts = reclaim::SpaceFacts { first_segment, installs, slack, removed, tight, copy_budget };
+        let facts = gc::GcOptions {
+            first_segment,
+            install_count: installs,
+            garbage_allowance: slack,
+            force_scan: removed,
+            low_disk_space: tight,
+            copy_budget,
+        };
         values.start("reclaim", move || {
             let stopped = || !shared.serves(&state);
-            let freed = reclaim::run(&*state, facts, &mut relocate, &stopped).unwrap_or_else(|error| {
+            let freed = gc::collect(&*state, facts, &mut relocate, &stopped).unwrap_or_else(|error| {
                 if !stopped() {
                     // If the cause is corruption, the next read or write of those rows reports it.
                     log::warn!("value-log garbage collection failed: {error}");
@@ -257,7 +264,7 @@ where
                 false
             });
             if removes_spares {
-                state.values().remove_spares();
+                state.value_log().remove_recycled();
             }
             freed
         });
@@ -286,7 +293,7 @@ where
             let outcome = compaction::run(&*state, tolerance, &|| !shared.serves(&state));
             let outcome = outcome.unwrap_or_else(|error| {
                 // A shortage of file descriptors is temporary.
-                if error.kind() != Kind::Overloaded {
+                if error.code() != ErrorCode::Overloaded {
                     shared.suffer(&state, &error);
                 }
                 Outcome::Postponed
@@ -299,7 +306,7 @@ where
     pub(super) fn look(&self, look: Look) {
         let shared = self.inbox.shared.clone();
         spawn("digest", move || {
-            yield_to_others();
+            lower_thread_priority();
             match digest::take(&*look.view, look.index, &|| shared.closing.load(Ordering::Relaxed)) {
                 Ok(None) => {}
                 Ok(Some(digest)) => {

@@ -1,6 +1,6 @@
 //! What the keyspace counts, and the row that holds it.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 
 /// What the machine counts; one row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,5 +54,5 @@ impl Counters {
 }
 
 fn damaged() -> Error {
-    Error::new(Kind::Damaged, "the row of counters does not have 80 bytes")
+    Error::new(ErrorCode::Corrupt, "the row of counters does not have 80 bytes")
 }

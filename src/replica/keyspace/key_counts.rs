@@ -4,9 +4,9 @@
 //! purged. Counts are therefore stored per slot and database. When slots change owner, the totals are
 //! recomputed from these counts without reading any record.
 
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{SlotTable, slot};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::changes::Changes;
 use crate::store::keys::{self, DATABASE_COUNT};
 use crate::store::record::Meta;
@@ -67,7 +67,7 @@ impl KeyCounts {
         let visit = |row: &[u8], value: &[u8]| {
             let decoded = keys::key_count_parts(row).zip(postcard::from_bytes(value).ok());
             let (bucket, count) =
-                decoded.ok_or_else(|| Error::new(Kind::Damaged, "a key count is corrupt"))?;
+                decoded.ok_or_else(|| Error::new(ErrorCode::Corrupt, "a key count is corrupt"))?;
             counts.buckets.insert(bucket, count);
             Ok(ControlFlow::Continue(()))
         };
@@ -125,8 +125,9 @@ impl KeyCounts {
                 self.buckets.remove(&bucket);
                 changes.delete(keys::key_count(slot, database));
             } else {
-                let value = postcard::to_stdvec(count)
-                    .map_err(|error| Error::new(Kind::Failed, "cannot encode a key count").cause(error))?;
+                let value = postcard::to_stdvec(count).map_err(|error| {
+                    Error::new(ErrorCode::StorageFailure, "cannot encode a key count").cause(error)
+                })?;
                 changes.put(keys::key_count(slot, database), value);
             }
         }

@@ -7,9 +7,9 @@
 use super::parts::{in_time, loose_bytes};
 use super::transfer::slot_of;
 use super::{Keyspace, encode_slots, quotas};
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::SlotTable;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::blob::Blob;
 use crate::replica::changes::Changes;
 use crate::replica::command::Reply;
@@ -48,7 +48,7 @@ impl Keyspace {
                     out.phase = OutPhase::Given;
                     let slots = out.slots.clone();
                     self.migrations_mut().leave(&slots);
-                    self.own(changes, |own| own.take(&slots))?;
+                    self.own(changes, |own| own.unassign(&slots))?;
                 }
             }
             MigrationStep::Cancel(id) => self.cancel(id),
@@ -118,7 +118,7 @@ impl Keyspace {
         self.counters.version = self.counters.version.max(version);
         // What was seen to have expired at the source stays so.
         self.counters.clock = self.counters.clock.max(self.migrations.in_own_time(clock));
-        self.own(changes, |own| own.give(&slots, to))
+        self.own(changes, |own| own.assign(&slots, to))
     }
 
     /// Makes ready for a later migration than the last one, once nothing is left of these slots.
@@ -158,7 +158,7 @@ impl Keyspace {
     /// Sets a row to what it is at the source.
     fn take_row(&mut self, changes: &mut Changes<'_>, moved: MigratedRow) -> Result<()> {
         let MigratedRow { row, value } = moved;
-        if let Some(session) = keys::session_of(&row) {
+        if let Some(session) = keys::decode_session(&row) {
             return value.map_or(Ok(()), |value| self.take_session(changes, session, row, &value));
         }
         self.remove_row(changes, row.clone())?;
@@ -221,10 +221,10 @@ impl Keyspace {
     /// frozen until the target has been asked, and what it was to take is its own if its log says so.
     fn adopt(&mut self, changes: &mut Changes<'_>, word: Adopt) -> Result<()> {
         let Adopt { group, incarnation, slots, order } = word;
-        if !self.migrations.awaits(incarnation) || slots.check().is_err() {
+        if !self.migrations.awaits(incarnation) || slots.validate().is_err() {
             return Ok(());
         }
-        let mut own = slots.of(group);
+        let mut own = slots.slots_of(group);
         let migrations = self.migrations_mut();
         let of_order = |id: u64| order.as_ref().is_some_and(|order| order.id == id);
         if let Some(out) = migrations.outgoing.as_mut().filter(|out| !out.is_over() && !of_order(out.id)) {
@@ -240,24 +240,24 @@ impl Keyspace {
                 let out = migrations.outgoing.insert(known.filter(Outgoing::is_over).unwrap_or(frozen));
                 out.phase != OutPhase::Given
             };
-            own = if owns { own.union(&order.slots) } else { own.minus(&order.slots) };
+            own = if owns { own.union(&order.slots) } else { own.difference(&order.slots) };
         }
         if let Some(incoming) = migrations.incoming.as_mut().filter(|it| it.phase == InPhase::Receiving) {
             incoming.phase = InPhase::Aborted;
         }
         (migrations.purge, migrations.purged, migrations.adopted) =
-            (SlotSet::all().minus(&own), Vec::new(), incarnation);
+            (SlotSet::all().difference(&own), Vec::new(), incarnation);
         self.counters.version = self.counters.version.max(incarnation * LOST_VERSIONS) + LOST_VERSIONS;
         self.own(changes, |table| {
             *table = SlotTable::default();
-            table.give(&own, group);
+            table.assign(&own, group);
         })
     }
 
     /// Changes which slots the group owns.
     fn own(&mut self, changes: &mut Changes<'_>, change: impl FnOnce(&mut SlotTable)) -> Result<()> {
         change(Arc::make_mut(&mut self.slots));
-        self.slots.check().map_err(|why| Error::new(Kind::Failed, why))?;
+        self.slots.validate().map_err(|why| Error::new(ErrorCode::StorageFailure, why))?;
         self.key_counts.recompute_totals(&self.slots);
         self.shifts += 1;
         changes.put(keys::SLOTS_ROW.to_vec(), encode_slots(&self.slots)?);
@@ -275,7 +275,7 @@ impl Keyspace {
         }
         let (slots, from) = (migrations.purge.clone(), std::mem::take(&mut migrations.purged));
         let (mut looked_at, mut stopped, mut gone) = (0, None, Vec::new());
-        let (first, to) = keys::OF_SLOTS;
+        let (first, to) = keys::SLOT_DATA;
         let from = if from.is_empty() { first.to_vec() } else { [&from[..], &[0]].concat() };
         changes.state().scan(&from, to, &mut |row, _| {
             looked_at += 1;
@@ -351,7 +351,7 @@ impl Migrations {
 /// True if a row goes with these slots and is as it must be; a session goes with any.
 fn is_whole(slots: &SlotSet, moved: &MigratedRow) -> bool {
     let (row, value) = (&moved.row[..], moved.value.as_ref());
-    if keys::session_of(row).is_some() {
+    if keys::decode_session(row).is_some() {
         return value.is_none_or(|value| LastRequest::decode(value).is_ok());
     }
     let reads = |value: &Blob| {

@@ -1,9 +1,9 @@
 //! Operations on strings, applied: each finds the rows as the one before it left them.
 
 use super::{Keyspace, expired};
-use crate::cluster::migrations::SlotSet;
+use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::blob::Blob;
 use crate::replica::changes::Changes;
 use crate::replica::command::{Condition, Put, Reply};
@@ -86,14 +86,14 @@ impl Keyspace {
         }
         // The target of a migration may already accept writes to slots that are frozen here.
         let is_empty = can_clear || (to_remove == 0 && !self.migrations.freezes_any());
-        Ok(Reply::Flushed(if is_empty { self.slots.owned() } else { SlotSet::default() }))
+        Ok(Reply::Flushed(if is_empty { self.slots.assigned_slots() } else { SlotSet::default() }))
     }
 
     /// Charges `operation` against `limits` and the entry's budget, before it reads or writes a value. `live` is the current state of
     /// its key.
     fn admit(&self, operation: &Operation, live: Option<&Meta>, limits: &mut Limits) -> Result<(), Refusal> {
         let Operation { if_value, action, .. } = operation;
-        let size = live.filter(|meta| meta.parts.is_none()).map_or(0, |meta| meta.size);
+        let size = live.filter(|meta| meta.chunks.is_none()).map_or(0, |meta| meta.size);
         let computed = match action {
             Action::Append(more) => size + more.len() as u64,
             Action::SetRange(at, more) if !more.is_empty() => size.max(at.saturating_add(more.len() as u64)),
@@ -125,7 +125,7 @@ impl Keyspace {
         operation: Operation,
         limits: &mut Limits,
     ) -> Result<Outcome> {
-        let old = changes.get(&keys::record(&operation.key))?.map(Record::unchecked).transpose()?;
+        let old = changes.get(&keys::record(&operation.key))?.map(Record::decode_unverified).transpose()?;
         old.iter().for_each(|record| self.budget.charge_lookup(&record.meta));
         let now = self.counters.clock;
         let live = old.as_ref().filter(|record| !expired(&record.meta, now));
@@ -137,7 +137,7 @@ impl Keyspace {
         let reads = if_value.is_some() || action.reads_value();
         let (mut loaded, mut chunked) = (None, None);
         if let Some(record) = live {
-            if let Some(parts) = record.meta.parts {
+            if let Some(parts) = record.meta.chunks {
                 if answers && if_value.is_none() {
                     // A sweep that was proposed before this point only collects chunks that were already garbage.
                     let pin = self.downloads.begin(parts.upload);
@@ -147,15 +147,17 @@ impl Keyspace {
                 }
             }
             if reads {
-                record.check()?;
+                record.verify_checksum()?;
             }
-            if reads && record.meta.placed {
+            if reads && record.meta.indirect {
                 // Here nobody can wait until another member has given it.
-                let damaged = |error: Error| match error.kind() {
-                    Kind::Frozen | Kind::ValueHurt => Error::new(Kind::Damaged, error.detail()),
+                let damaged = |error: Error| match error.code() {
+                    ErrorCode::Migrating | ErrorCode::ValueUnrecoverable => {
+                        Error::new(ErrorCode::Corrupt, error.detail())
+                    }
                     _ => error,
                 };
-                loaded = Some(record.load(&key, changes.state().values()).map_err(damaged)?);
+                loaded = Some(record.load_value(&key, changes.state().value_log()).map_err(damaged)?);
             }
         }
         let read = loaded.as_ref().or(live);

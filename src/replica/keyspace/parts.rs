@@ -7,14 +7,14 @@
 
 use super::{Keyspace, holds, quotas};
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::blob::Blob;
 use crate::replica::changes::Changes;
 use crate::replica::command::{FinishUpload, Put, PutPart, Reply, UploadName};
 use crate::replica::tenant::Tenant;
 use crate::store::keys;
-use crate::store::record::{Meta, Parts, Record};
-use crate::store::values::lock;
+use crate::store::record::{ChunkLayout, Meta, Record};
+use crate::store::value_log::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
@@ -79,12 +79,12 @@ pub(super) struct Garbage {
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_allocvec(value)
-        .map_err(|error| Error::new(Kind::Failed, "an upload does not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::StorageFailure, "an upload does not encode").cause(error))
 }
 
 fn decode<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Result<T> {
     postcard::from_bytes(row)
-        .map_err(|error| Error::new(Kind::Damaged, "an upload is not readable").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "an upload is not readable").cause(error))
 }
 
 impl Upload {
@@ -130,7 +130,7 @@ pub fn next_part(row: &[u8]) -> Result<u32> {
 pub(super) fn loose_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
     Ok(if keys::is_upload(row) {
         Some(Upload::decode(value)?.bytes())
-    } else if keys::garbage_parts(row).is_some() {
+    } else if keys::decode_garbage(row).is_some() {
         Some(decode::<Garbage>(value)?.bytes)
     } else {
         None
@@ -145,7 +145,7 @@ pub(super) fn in_time(value: &[u8], time: impl Fn(u64) -> u64) -> Result<Vec<u8>
 
 /// The next `limit` of `rows` for a sweep. Successive sweeps cycle through all rows, so that those which must stay (live uploads,
 /// garbage that is being downloaded) cannot hide the ones after them.
-fn next_rows(changes: &mut Changes<'_>, rows: keys::Rows, limit: usize) -> Result<Vec<Vec<u8>>> {
+fn next_rows(changes: &mut Changes<'_>, rows: keys::RowRange, limit: usize) -> Result<Vec<Vec<u8>>> {
     let cursor_row = keys::sweep_cursor(rows);
     let cursor = changes.get(&cursor_row)?;
     let found = changes.first_rows(cursor.as_deref().unwrap_or(rows.0), rows.1, limit)?;
@@ -199,9 +199,9 @@ impl Keyspace {
             Some(known) => Upload::decode(known)?,
             None => Upload { number: self.counters.version + 1, ..Upload::default() },
         };
-        let place = keys::part(slot, upload.number, number);
+        let place = keys::chunk(slot, upload.number, number);
         if upload.has(number) {
-            let there = changes.get(&place)?.map(Record::unchecked).transpose()?;
+            let there = changes.get(&place)?.map(Record::decode_unverified).transpose()?;
             let same = there.is_some_and(|there| {
                 (there.meta.checksum, there.meta.size) == (checksum, value.len() as u64)
             });
@@ -249,10 +249,10 @@ impl Keyspace {
         changes.delete(row);
         self.counters.loose = self.counters.loose.saturating_sub(1);
         self.counters.loose_bytes = self.counters.loose_bytes.saturating_sub(size);
-        let parts = Parts { upload: upload.number, length: upload.length };
+        let parts = ChunkLayout { upload: upload.number, chunk_size: upload.length };
         let put =
             Put { key, value: Blob::default(), checksum: upload.checksum, content_type, ttl, condition };
-        let like = Meta { size, parts: Some(parts), ..Meta::default() };
+        let like = Meta { size, chunks: Some(parts), ..Meta::default() };
         let version = self.store(changes, &put, old, Some(&like));
         Ok(Reply::Stored { version, created: current.is_none() })
     }
@@ -288,8 +288,8 @@ impl Keyspace {
 
     /// The parts of a value that was replaced or removed are garbage from here on.
     pub(super) fn drop_parts(&mut self, changes: &mut Changes<'_>, key: &[u8], old: &Meta) {
-        let Some(parts) = old.parts else { return };
-        let end = u32::try_from(old.size.div_ceil(parts.length.into())).unwrap_or(u32::MAX);
+        let Some(parts) = old.chunks else { return };
+        let end = u32::try_from(old.size.div_ceil(parts.chunk_size.into())).unwrap_or(u32::MAX);
         // Whoever replaces or removes something raises the version next.
         let garbage = Garbage { noted: self.counters.version + 1, next: 0, end, bytes: old.size };
         self.counters.loose += 1;
@@ -310,15 +310,15 @@ impl Keyspace {
             let Some(upload) = changes.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else {
                 continue;
             };
-            let served = keys::slot_in(&row).filter(|slot| self.serves(*slot));
+            let served = keys::decode_slot(&row).filter(|slot| self.serves(*slot));
             if let Some(slot) = served.filter(|_| upload.expires <= self.counters.clock) {
                 self.drop_upload(changes, slot, row, &upload)?;
             }
         }
         let mut left = SWEPT;
         let read: BTreeSet<u64> = read.iter().copied().collect();
-        for row in next_rows(changes, keys::GARBAGES, SWEPT as usize)? {
-            let Some((slot, upload)) = keys::garbage_parts(&row) else { continue };
+        for row in next_rows(changes, keys::GARBAGE_ROWS, SWEPT as usize)? {
+            let Some((slot, upload)) = keys::decode_garbage(&row) else { continue };
             let Some(mut garbage) = changes.get(&row)?.map(|row| decode::<Garbage>(&row)).transpose()? else {
                 continue;
             };
@@ -333,7 +333,7 @@ impl Keyspace {
             }
             let (until, parts) =
                 (garbage.end.min(garbage.next.saturating_add(left)), garbage.end - garbage.next);
-            (garbage.next..until).for_each(|number| changes.delete(keys::part(slot, upload, number)));
+            (garbage.next..until).for_each(|number| changes.delete(keys::chunk(slot, upload, number)));
             let gone = until - garbage.next;
             left -= gone;
             let bytes = garbage.bytes / u64::from(parts.max(1)) * u64::from(gone);

@@ -3,7 +3,7 @@
 //! Each count is a row that changes in the same batch as the rows it counts, so it is replicated and included in snapshots.
 //! Counts do not migrate: the target of a migration counts the rows as it imports them.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::changes::Changes;
 use crate::replica::tenant::Tenant;
 use crate::store::keys;
@@ -11,7 +11,8 @@ use crate::store::keys;
 /// The count in `row`; an absent row means zero.
 fn count(changes: &Changes<'_>, row: &[u8]) -> Result<u64> {
     let Some(value) = changes.get(row)? else { return Ok(0) };
-    let bytes = value.try_into().map_err(|_| Error::new(Kind::Damaged, "a tenant's count is corrupt"))?;
+    let bytes =
+        value.try_into().map_err(|_| Error::new(ErrorCode::Corrupt, "a tenant's count is corrupt"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 

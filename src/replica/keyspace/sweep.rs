@@ -47,7 +47,7 @@ impl Keyspace {
                 break;
             }
             last = Some(row.clone());
-            let Some((at, key)) = keys::expiry_parts(&row) else { continue };
+            let Some((at, key)) = keys::decode_expiry(&row) else { continue };
             if !self.serves(slot(key)) {
                 continue;
             }
@@ -84,7 +84,7 @@ impl Keyspace {
         let full = ages.len() >= SWEEP_ROWS;
         let mut rows = 0;
         for row in ages {
-            if let Some((_, session)) = keys::session_age_parts(&row) {
+            if let Some((_, session)) = keys::decode_session_age(&row) {
                 let last = changes
                     .get(&keys::session(&session))?
                     .map(|row| LastRequest::decode(&row))

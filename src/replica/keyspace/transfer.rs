@@ -4,7 +4,7 @@
 
 use super::Counters;
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::blob::Blob;
 use crate::replica::migrations::{MigratedRow, Outgoing, TransferPosition};
 use crate::store::keys;
@@ -34,7 +34,7 @@ pub struct TransferChunk {
 impl TransferChunk {
     /// Adds a row, whole: a value that does not match its checksum does not travel.
     fn push(&mut self, state: &dyn State, row: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let value = value.map(|value| state.values().whole(row, value)).transpose()?;
+        let value = value.map(|value| state.value_log().resolve(row, value)).transpose()?;
         if let Some(value) = &value {
             check(row, value)?;
         }
@@ -47,7 +47,7 @@ impl TransferChunk {
 
 /// The slot that a row goes with, if it goes with one.
 pub(super) fn slot_of(row: &[u8]) -> Option<u16> {
-    keys::record_key(row).map(slot).or_else(|| keys::slot_in(row))
+    keys::record_key(row).map(slot).or_else(|| keys::decode_slot(row))
 }
 
 /// Reads what the migration `out` sends from `at` on, of about `limit` bytes or one larger row.
@@ -63,19 +63,19 @@ pub fn read_chunk(
     limit: usize,
 ) -> Result<TransferChunk> {
     let counters = state.get(&keys::COUNTERS_ROW)?;
-    let missing = || Error::new(Kind::Damaged, "a group that gives slots has no counters");
+    let missing = || Error::new(ErrorCode::Corrupt, "a group that gives slots has no counters");
     let clock = Counters::decode(&counters.ok_or_else(missing)?)?.clock;
     let mut chunk = TransferChunk { rows: Vec::new(), next: at.clone(), bytes: 0, clock };
     let mut looked_at = 0;
     match at {
         TransferPosition::Copy(after) => {
-            let (first, to) = keys::MOVABLE;
+            let (first, to) = keys::MIGRATED_ROWS;
             let from = if after.is_empty() { first.to_vec() } else { [after, &[0][..]].concat() };
             chunk.next = TransferPosition::Changes(out.first);
             let visit = |row: &[u8], value: &[u8]| {
                 // A session travels whatever its last request was about: an earlier one about these slots may still come, and must
                 // not be taken for new where they are then.
-                let of_session = keys::session_of(row).is_some();
+                let of_session = keys::decode_session(row).is_some();
                 if of_session || slot_of(row).is_some_and(|slot| out.slots.contains(slot)) {
                     chunk.push(state, row, Some(value))?;
                 }
@@ -93,8 +93,11 @@ pub fn read_chunk(
             let (mut next, mut seen) = (*first, BTreeSet::new());
             let from = keys::outbox(next);
             let visit = |number: &[u8], row: &[u8]| {
-                if keys::outbox_number(number) != Some(next) {
-                    return Err(Error::new(Kind::Conflict, format!("change {next} is not in the outbox")));
+                if keys::decode_outbox(number) != Some(next) {
+                    return Err(Error::new(
+                        ErrorCode::Conflict,
+                        format!("change {next} is not in the outbox"),
+                    ));
                 }
                 next += 1;
                 if seen.insert(row.to_vec()) {
@@ -116,5 +119,5 @@ pub(in crate::replica) fn check(row: &[u8], value: &[u8]) -> Result<()> {
         return Ok(());
     }
     let (meta, offset) = record::decode_meta(value)?;
-    record::check(value, &meta, offset)
+    record::verify_checksum(value, &meta, offset)
 }

@@ -1,9 +1,9 @@
 //! How commands become entries, and whether a log and a state belong together.
 
 use super::{Member, NOBODY, Ticket};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Machine, Position};
-use crate::store::log::{MAX_ENTRY, RaftLog, check_follows};
+use crate::store::log::{MAX_ENTRY_SIZE, RaftLog, check_matches_state};
 use crate::store::state::Generations;
 use std::collections::VecDeque;
 
@@ -61,10 +61,10 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
 
 /// Rejects a payload that the log cannot store. Once proposed, it would stop every replica.
 fn check_size(payload: Vec<u8>) -> Result<Vec<u8>> {
-    if payload.len() > MAX_ENTRY {
+    if payload.len() > MAX_ENTRY_SIZE {
         let detail =
-            format!("the request takes {} bytes in the log; the limit is {MAX_ENTRY}", payload.len());
-        return Err(Error::new(Kind::TooLarge, detail).hint("split it into smaller requests"));
+            format!("the request takes {} bytes in the log; the limit is {MAX_ENTRY_SIZE}", payload.len());
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller requests"));
     }
     Ok(payload)
 }
@@ -93,7 +93,7 @@ fn take_entry<M: Machine>(queue: &mut VecDeque<(Ticket, M::Command)>) -> (Vec<Ti
 
 /// Checks that `log` continues a state that has applied up to `applied`.
 pub(super) fn reconcile<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
-    check_follows(log, applied.index, applied.term)?;
+    check_matches_state(log, applied.index, applied.term)?;
     // Raft reads these, and would end the process where one is damaged.
     let (mut next, end) = (applied.index + 1, log.hard_state().commit + 1);
     while next < end {

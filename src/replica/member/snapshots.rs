@@ -1,11 +1,11 @@
 //! How a member gets the rows of others, and gives them its own: snapshots.
 
 use super::{Arriving, Member, named};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Machine, Position};
 use crate::replica::snapshot::{Fetch, Offer, SnapshotName};
 use crate::store::log::RaftLog;
-use crate::store::state::{Building, Generations};
+use crate::store::state::{GenerationBuilder, Generations};
 use raft::eraftpb::{Message, Snapshot};
 
 impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
@@ -82,17 +82,20 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let at = Position { index: meta.index, term: meta.term };
         let built = self.arriving.take().filter(|arriving| arriving.name.index == at.index);
         let Some(mut built) = built.and_then(|arriving| arriving.built) else {
-            return Err(Error::new(Kind::Failed, format!("no snapshot is built for entry {}", at.index)));
+            return Err(Error::new(
+                ErrorCode::StorageFailure,
+                format!("no snapshot is built for entry {}", at.index),
+            ));
         };
         let membership = (meta.get_conf_state().clone(), at.index);
-        self.core.log_mut().reset(at.index, at.term, membership, built.keep())?;
-        self.state = self.setup.before(self.generations.switch(built));
+        self.core.log_mut().reset(at.index, at.term, membership, built.persist())?;
+        self.state = self.setup.before(self.generations.activate(built));
         let former = std::mem::replace(&mut self.machine, M::load(&*self.state)?);
         self.machine.succeed(&former);
         if self.machine.position() != at {
             let found = self.machine.position();
             let detail = format!("a snapshot at entry {} holds the state at entry {}", at.index, found.index);
-            return Err(Error::new(Kind::Damaged, detail));
+            return Err(Error::new(ErrorCode::Corrupt, detail));
         }
         self.core.installed(at.index, at.term);
         self.unflushed = 0;
@@ -100,7 +103,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let behind = self.waiting.split_off(&(at.index + 1, 0));
         for tickets in std::mem::replace(&mut self.waiting, behind).into_values() {
             let unknown = Error::new(
-                Kind::UnknownOutcome,
+                ErrorCode::UnknownOutcome,
                 "this member fell behind before the group agreed: it may have been written",
             );
             self.outputs.replies.extend(named(tickets).map(|ticket| (ticket, Err(unknown.clone()))));

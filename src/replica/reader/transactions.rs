@@ -2,7 +2,7 @@
 
 use super::{Reader, ValueParts};
 use crate::cluster::slots::slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::keyspace::expired;
 use crate::replica::operation::{
     Action, ChunkedValue, MAX_REPLY_BYTES, Operation, Operations, Outcome, Refusal,
@@ -94,7 +94,7 @@ impl Reader {
         let rows = keys.map(|key| self.published.serves(slot(key)).map(|()| keys::record(key)));
         let rows = rows.collect::<Result<Vec<_>>>()?;
         // Keeps the value log files that the rows point to.
-        let _pin = self.state.values().pin();
+        let _pin = self.state.value_log().pin();
         let found = match &rows[..] {
             [row] => self.state.get(row).map(|value| Some(vec![value])),
             rows => self.state.get_many(rows, budget.bytes),
@@ -104,7 +104,7 @@ impl Reader {
         let row_bytes = found.iter().flatten().map(Vec::len).sum();
         let (mut records, mut bytes, mut returned) = (Vec::with_capacity(found.len()), 0usize, 0usize);
         for (index, value) in found.into_iter().enumerate() {
-            let record = self.stop_on_failure(value.map(Record::unchecked).transpose())?;
+            let record = self.stop_on_failure(value.map(Record::decode_unverified).transpose())?;
             let record = record.filter(|record| !expired(&record.meta, self.published.counters.clock));
             if let Some(Record { meta, .. }) = &record {
                 if expired(meta, now) {
@@ -112,7 +112,7 @@ impl Reader {
                 }
                 let action = index.checked_sub(watched.len()).map(|index| &transaction[index].action);
                 let action = action.unwrap_or(&Action::Stat);
-                if *action == Action::Get && meta.parts.is_some() && !budget.may_block {
+                if *action == Action::Get && meta.chunks.is_some() && !budget.may_block {
                     return Ok(Progress::OutOfBudget);
                 }
                 bytes = bytes.saturating_add(bytes_read(action, meta));
@@ -152,13 +152,16 @@ impl Reader {
         let Some(record) = record.as_ref().filter(|_| action.reads_value()) else {
             return Ok(action.read(record.as_ref(), now));
         };
-        if let (Action::Get, Some(parts)) = (action, record.meta.parts) {
+        if let (Action::Get, Some(parts)) = (action, record.meta.chunks) {
             let pin = self.published.downloads.begin(parts.upload);
             // The pin only protects chunks that were still referenced when it was taken.
             let row = self.stop_on_failure(self.state.get(&keys::record(key)))?;
             let current = self.stop_on_failure(row.map(|row| record::decode_meta(&row)).transpose())?;
-            if current.and_then(|(meta, _)| meta.parts) != Some(parts) {
-                return Err(Error::new(Kind::Frozen, "the value was replaced while it was being read"));
+            if current.and_then(|(meta, _)| meta.chunks) != Some(parts) {
+                return Err(Error::new(
+                    ErrorCode::Migrating,
+                    "the value was replaced while it was being read",
+                ));
             }
             return Ok(Outcome::Chunked(ChunkedValue {
                 slot: slot(key),
@@ -167,8 +170,8 @@ impl Reader {
                 pin,
             }));
         }
-        self.stop_on_failure(record.check())?;
-        let loaded = record.meta.placed.then(|| record.load(key, self.state.values()));
+        self.stop_on_failure(record.verify_checksum())?;
+        let loaded = record.meta.indirect.then(|| record.load_value(key, self.state.value_log()));
         let loaded = self.stop_on_failure(loaded.transpose())?;
         Ok(action.read(Some(loaded.as_ref().unwrap_or(record)), now))
     }
@@ -182,7 +185,7 @@ impl Reader {
         let ChunkedValue { slot, parts, size, pin } = value.clone();
         let chunks = ValueParts { shared: self.shared.clone(), slot, parts, _pin: pin };
         let mut bytes = Vec::with_capacity(size as usize);
-        for number in 0..size.div_ceil(parts.length.into()) {
+        for number in 0..size.div_ceil(parts.chunk_size.into()) {
             bytes.extend_from_slice(&chunks.read(number as u32)?);
         }
         Ok(bytes)
@@ -193,7 +196,7 @@ impl Reader {
 fn bytes_read(action: &Action, meta: &Meta) -> usize {
     match action {
         Action::Get => action.bytes_returned(meta),
-        _ if meta.parts.is_none() && (meta.computed || action.reads_value()) => meta.size as usize,
+        _ if meta.chunks.is_none() && (meta.computed || action.reads_value()) => meta.size as usize,
         _ => 0,
     }
 }

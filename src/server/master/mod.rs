@@ -15,14 +15,14 @@ use super::node::{Node, lock};
 use super::options::{is_loopback, quote, split};
 use super::status::SOFTWARE;
 use crate::cluster::membership::raft_id;
-use crate::cluster::planning::{self, GroupFacts};
-use crate::cluster::status::promotion_loses;
-use crate::cluster::topology::{Heard, LEFT, NodeEntry, Topology};
+use crate::cluster::overview::describe_promotion_loss;
+use crate::cluster::planning::{self, GroupReports};
+use crate::cluster::topology::{GroupHealth, NodeEntry, REMOVAL_REASON_DRAINED, Topology};
 use crate::cluster::view::{
-    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, RegisterRequest, WorkerFacts, WorkerStatus,
-    counts_on,
+    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, RegisterRequest, WorkerReport, WorkerStatus,
+    is_still_needed,
 };
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::{Lead, Numbers};
 use crate::replica::topology::TopologyMachine;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -54,7 +54,7 @@ pub struct Master {
 struct Beat {
     run: u64,
     seen: Instant,
-    facts: Option<WorkerFacts>,
+    facts: Option<WorkerReport>,
 }
 
 impl Beat {
@@ -112,11 +112,11 @@ impl Master {
     /// Errors: `Moved` if this master leads, and a worker knows more of the topology. Anybody can say so, a copy of this cluster
     /// for instance, and it ends nobody: this master asks the workers of its own topology whether it is of the past.
     fn check_present(&self, known: (u64, u64)) -> Result<()> {
-        if !self.leads() || known <= self.topology().rank() {
+        if !self.leads() || known <= self.topology().version() {
             return Ok(());
         }
         self.doubted.store(true, Ordering::Relaxed);
-        Err(Error::new(Kind::Moved, "this master may be of the past: it asks the workers"))
+        Err(Error::new(ErrorCode::Moved, "this master may be of the past: it asks the workers"))
     }
 
     fn leads(&self) -> bool {
@@ -149,21 +149,21 @@ impl Master {
         }
         let detail = "this master has just started and does not know yet who is alive";
         let seconds = (LISTEN - since).as_secs() + 1;
-        Err(Error::new(Kind::NoMajority, detail).hint(format!("ask again in {seconds} seconds")))
+        Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("ask again in {seconds} seconds")))
     }
 
     /// What was heard of `group`.
-    fn heard(&self, group: u32) -> Heard {
-        self.topology().heard(group, known(&self.beats()))
+    fn heard(&self, group: u32) -> GroupHealth {
+        self.topology().group_health(group, known(&self.beats()))
     }
 
     /// What was heard of every group.
-    fn hear(&self) -> BTreeMap<u32, GroupFacts> {
-        planning::hear(&self.topology(), known(&self.beats()))
+    fn hear(&self) -> BTreeMap<u32, GroupReports> {
+        planning::collect_reports(&self.topology(), known(&self.beats()))
     }
 
     /// Whether `group` still counts on worker `index`, which says `own` of itself; none if nobody tells.
-    fn counts_on(&self, index: u32, group: u32, own: Option<&WorkerFacts>) -> Option<bool> {
+    fn counts_on(&self, index: u32, group: u32, own: Option<&WorkerReport>) -> Option<bool> {
         let topology = self.topology();
         // A group that was dissolved has nobody who could let go of anybody.
         if topology.members(group).next().is_none() {
@@ -171,14 +171,14 @@ impl Master {
         }
         let beats = self.beats();
         let facts = known(&beats).filter(|(_, alive)| *alive).map(|(facts, _)| facts).chain(own);
-        counts_on(index, group, topology.group(group).incarnation, facts)
+        is_still_needed(index, group, topology.group(group).incarnation, facts)
     }
 
     /// Whether worker `index`, which was removed and says `own` of itself, is to stay for a while. Where nobody tells it is,
     /// as long as it is of this life of its group.
-    fn holds_back(&self, index: u32, group: u32, own: &WorkerFacts) -> bool {
+    fn holds_back(&self, index: u32, group: u32, own: &WorkerReport) -> bool {
         let incarnation = self.topology().group(group).incarnation;
-        self.counts_on(index, group, Some(own)).unwrap_or_else(|| own.belongs(group, incarnation))
+        self.counts_on(index, group, Some(own)).unwrap_or_else(|| own.belongs_to(group, incarnation))
     }
 
     /// Errors: `NoMajority` if who asks was drained and its group may count on it still: then it serves without being
@@ -186,15 +186,15 @@ impl Master {
     fn check_leaver(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();
         let is_leaver = |entry: &NodeEntry| {
-            let left = entry.removed.as_deref() == Some(LEFT);
-            left && entry.uuid == request.uuid && request.starts > entry.starts
+            let left = entry.removal_reason.as_deref() == Some(REMOVAL_REASON_DRAINED);
+            left && entry.uuid == request.uuid && request.start_count > entry.start_count
         };
         let leaver = topology.workers.iter().find(|(_, entry)| is_leaver(entry));
         match leaver.filter(|(index, entry)| self.counts_on(**index, entry.group, None) != Some(false)) {
             None => Ok(()),
             Some((index, NodeEntry { group, .. })) => {
                 let detail = format!("worker {index} leaves group {group}, which may count on it still");
-                Err(Error::new(Kind::NoMajority, detail))
+                Err(Error::new(ErrorCode::NoQuorum, detail))
             }
         }
     }
@@ -204,7 +204,7 @@ impl Master {
         let mut view = self.topology().view();
         let beats = self.beats();
         let alive = known(&beats).filter(|(_, alive)| *alive);
-        view.overlay(&alive.map(|(facts, _)| facts).collect::<Vec<_>>());
+        view.apply_reports(&alive.map(|(facts, _)| facts).collect::<Vec<_>>());
         view
     }
 
@@ -212,7 +212,7 @@ impl Master {
     pub fn workers_down(&self) -> BTreeSet<u32> {
         let topology = self.topology();
         let beats = self.beats();
-        let current = topology.workers.iter().filter(|(_, entry)| entry.removed.is_none());
+        let current = topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none());
         current
             .map(|(index, _)| *index)
             .filter(|index| !beats.get(index).is_some_and(Beat::is_alive))
@@ -220,7 +220,7 @@ impl Master {
     }
 
     /// Notes that a worker was heard of; what it said before stays until it says more.
-    fn note(&self, index: u32, run: u64, facts: Option<WorkerFacts>) {
+    fn note(&self, index: u32, run: u64, facts: Option<WorkerReport>) {
         let mut beats = self.beats();
         let before = beats.remove(&index).and_then(|beat| beat.facts);
         beats.insert(index, Beat { run, seen: Instant::now(), facts: facts.or(before) });
@@ -235,7 +235,7 @@ impl Master {
             .filter_map(|member| Some((member, topology.workers.get(&member)?)))
             .map(|(member, entry)| worker_status(member, entry, beats.get(&member), &[]))
             .collect();
-        promotion_loses(index, &members)
+        describe_promotion_loss(index, &members)
     }
 
     /// What is known of the master `index`; `own` are the numbers of this one.
@@ -255,7 +255,7 @@ impl Master {
             leader,
             alive,
             dead: entry.dead,
-            restart: (alive != Some(true)).then_some(restart),
+            restart_command: (alive != Some(true)).then_some(restart),
             ..MasterStatusEntry::default()
         }
     }
@@ -272,16 +272,16 @@ impl Master {
             .iter()
             .map(|(index, entry)| worker_status(*index, entry, beats.get(index), &topology.masters))
             .collect();
-        let masters = topology.master_nodes.iter().filter(|(_, master)| master.removed.is_none());
+        let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
         MasterStatus {
             cluster: topology.cluster.clone(),
             epoch: topology.epoch,
             state: self.store.state().to_owned(),
             address: node.address().to_owned(),
             data: node.data(),
-            software: SOFTWARE.to_owned(),
-            groups: groups(&topology, &workers, &placement.waits),
-            migrations: planning::under_way(&topology, &heard),
+            software_version: SOFTWARE.to_owned(),
+            groups: groups(&topology, &workers, &placement.waiting_groups),
+            migrations: planning::active_migrations(&topology, &heard),
             workers,
             slots: topology.slots.clone(),
             index: self.index.get().copied(),
@@ -289,26 +289,27 @@ impl Master {
             masters: masters.map(|(index, entry)| self.master_entry(*index, entry, &numbers)).collect(),
             leader: numbers.leader,
             voters: numbers.voters,
-            outgoing: numbers.outgoing,
+            outgoing_voters: numbers.outgoing,
         }
     }
 }
 
 /// The last facts of each worker, and true for those that are alive now.
-fn known(beats: &BTreeMap<u32, Beat>) -> impl Iterator<Item = (&WorkerFacts, bool)> {
+fn known(beats: &BTreeMap<u32, Beat>) -> impl Iterator<Item = (&WorkerReport, bool)> {
     beats.values().filter_map(|beat| Some((beat.facts.as_ref()?, beat.is_alive())))
 }
 
 fn worker_status(index: u32, entry: &NodeEntry, beat: Option<&Beat>, masters: &[String]) -> WorkerStatus {
-    let beat = beat.filter(|beat| beat.run == entry.run);
+    let beat = beat.filter(|beat| beat.run == entry.run_id);
     let alive = beat.is_some_and(Beat::is_alive);
     WorkerStatus {
         index,
         entry: entry.clone(),
         alive,
-        seen_ms: beat.map(|beat| u64::try_from(beat.seen.elapsed().as_millis()).unwrap_or(u64::MAX)),
-        facts: beat.and_then(|beat| beat.facts.clone()),
-        restart: (!alive && entry.removed.is_none()).then(|| restart("worker", entry, "--master", masters)),
+        heartbeat_age_ms: beat.map(|beat| u64::try_from(beat.seen.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        report: beat.and_then(|beat| beat.facts.clone()),
+        restart_command: (!alive && entry.removal_reason.is_none())
+            .then(|| restart("worker", entry, "--master", masters)),
     }
 }
 
@@ -332,9 +333,9 @@ fn groups(topology: &Topology, workers: &[WorkerStatus], waits: &BTreeMap<u32, S
     let view = topology.view();
     let there = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = there.map(|group| GroupStatus {
-        waits_for: waits.get(&group.group).cloned(),
-        moving: topology.migration_of(group.group).map(|order| order.id),
-        ..GroupStatus::of(group, topology.slots.count(group.group), workers)
+        waiting_reason: waits.get(&group.group).cloned(),
+        migration: topology.migration_of(group.group).map(|order| order.id),
+        ..GroupStatus::new(group, topology.slots.count(group.group), workers)
     });
     status.collect()
 }
@@ -349,9 +350,9 @@ mod tests {
             group: 0,
             address: address.into(),
             data: data.into(),
-            starts: 1,
-            run: 5,
-            removed: None,
+            start_count: 1,
+            run_id: 5,
+            removal_reason: None,
             dead: false,
         }
     }
@@ -361,14 +362,14 @@ mod tests {
         let entry = entry("127.0.0.1:3001", "/my data");
         let masters = ["127.0.0.1:3000".to_owned(), "127.0.0.1:3010".to_owned()];
         let status = worker_status(0, &entry, None, &masters);
-        assert!(!status.alive && status.seen_ms.is_none());
+        assert!(!status.alive && status.heartbeat_age_ms.is_none());
         assert_eq!(
-            status.restart.as_deref(),
+            status.restart_command.as_deref(),
             Some("catstore worker 3001 --master 127.0.0.1:3000,127.0.0.1:3010 --data '/my data'")
         );
-        let beat = Beat { run: 5, seen: Instant::now(), facts: Some(WorkerFacts::default()) };
+        let beat = Beat { run: 5, seen: Instant::now(), facts: Some(WorkerReport::default()) };
         let status = worker_status(0, &entry, Some(&beat), &masters);
-        assert!(status.alive && status.restart.is_none() && status.facts.is_some());
+        assert!(status.alive && status.restart_command.is_none() && status.report.is_some());
         let other_run = Beat { run: 6, seen: Instant::now(), facts: None };
         assert!(!worker_status(0, &entry, Some(&other_run), &masters).alive);
     }
@@ -376,14 +377,14 @@ mod tests {
     #[test]
     fn groups_are_those_of_the_topology() {
         let mut topology =
-            Topology { slots: crate::cluster::slots::SlotTable::whole(0), ..Topology::default() };
+            Topology { slots: crate::cluster::slots::SlotTable::with_single_owner(0), ..Topology::default() };
         topology.workers.insert(0, entry("a:1", "/a"));
         topology.workers.insert(1, NodeEntry { group: 1, ..entry("b:1", "/b") });
         let workers: Vec<WorkerStatus> =
             topology.workers.iter().map(|(index, entry)| worker_status(*index, entry, None, &[])).collect();
         let waits = BTreeMap::from([(1, "members".to_owned())]);
         let groups = groups(&topology, &workers, &waits);
-        assert_eq!((groups[0].waits_for.as_deref(), groups[1].waits_for.is_some()), (None, true));
+        assert_eq!((groups[0].waiting_reason.as_deref(), groups[1].waiting_reason.is_some()), (None, true));
         assert_eq!((groups[0].group, groups[0].slots, groups[1].slots), (0, 16384, 0));
     }
 }

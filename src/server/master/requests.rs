@@ -5,13 +5,13 @@
 use super::Master;
 use crate::cluster::planning::{self, Plan};
 use crate::cluster::topology::{
-    Heard, NodeEntry, Rebalance, Settings, Topology, TopologyCommand, TopologyReply,
+    GroupHealth, NodeEntry, RebalanceOptions, Settings, Topology, TopologyCommand, TopologyReply,
 };
 use crate::cluster::view::{
     DrainReply, DrainRequest, HeartbeatReply, HeartbeatRequest, PromoteReply, PromoteRequest,
-    RebalanceRequest, RegisterReply, RegisterRequest, WorkerFacts,
+    RebalanceRequest, RegisterReply, RegisterRequest, WorkerReport,
 };
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::{Lead, TopologyHandle};
 use crate::server::handler::Context;
 use crate::server::node::{Node, NodeRole};
@@ -43,13 +43,13 @@ impl<'a> Leader<'a> {
         match replica.lead() {
             Lead::Here => Ok(Leader { node, master, replica, deadline: context.deadline()? }),
             Lead::There(leader) => {
-                let error = Error::new(Kind::Moved, format!("master {leader} leads, this one does not"));
+                let error = Error::new(ErrorCode::Moved, format!("master {leader} leads, this one does not"));
                 Err(match master.topology().master_nodes.get(&leader) {
                     Some(entry) => error.hint(format!("ask {}", node.url(&entry.address))),
                     None => error,
                 })
             }
-            Lead::Nobody => Err(Error::new(Kind::NoMajority, "no master leads at the moment")
+            Lead::Nobody => Err(Error::new(ErrorCode::NoQuorum, "no master leads at the moment")
                 .hint("a majority of the masters must be up: see catstore status")),
         }
     }
@@ -76,7 +76,7 @@ impl<'a> Leader<'a> {
         }
     }
 
-    fn plan(&self, rebalance: Option<Rebalance>) -> Plan {
+    fn plan(&self, rebalance: Option<RebalanceOptions>) -> Plan {
         planning::plan(&self.master.topology(), &self.master.hear(), rebalance)
     }
 }
@@ -104,22 +104,22 @@ pub async fn register(it: Call<'_>, is_master: bool) -> Result<HttpResponse> {
             alive.retain(|other| *other != index);
         }
     }
-    let (run, address) = (request.run, request.address.clone());
+    let (run, address) = (request.run_id, request.address.clone());
     let command = if is_master {
         TopologyCommand::RegisterMaster { request, alive }
     } else {
         let lost = request.replace.and_then(|lost| topology.workers.get(&lost));
-        let heard = lost.map_or_else(Heard::default, |lost| master.heard(lost.group));
-        TopologyCommand::Register { request, alive, heard }
+        let heard = lost.map_or_else(GroupHealth::default, |lost| master.heard(lost.group));
+        TopologyCommand::RegisterWorker { request, alive, health: heard }
     };
     match leader.submit(command).await? {
-        TopologyReply::Registered { index, group, note, slots, founds, incarnation } => {
+        TopologyReply::Registered { index, group, note, slots, bootstrap: founds, incarnation } => {
             if !is_master {
                 master.note(index, run, None);
             }
             log::info!("{} {index} registered from {address}", if is_master { "master" } else { "worker" });
             let topology = Topology::clone(&master.topology());
-            let reply = RegisterReply { index, group, note, slots, founds, incarnation, topology };
+            let reply = RegisterReply { index, group, note, slots, bootstrap: founds, incarnation, topology };
             Ok(respond::json(&reply, false))
         }
         reply => Err(unfit(&reply)),
@@ -133,9 +133,9 @@ fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Resu
         return Err(another_cluster(node, &request.data, &request.address, cluster, &topology.cluster));
     }
     if !master.asked.load(Ordering::Relaxed) {
-        return Err(Error::new(Kind::NoMajority, "this master is starting").hint("ask again in a moment"));
+        return Err(Error::new(ErrorCode::NoQuorum, "this master is starting").hint("ask again in a moment"));
     }
-    master.check_present(request.known)?;
+    master.check_present(request.topology_version)?;
     if request.accept_data_loss {
         master.check_listened()?;
     }
@@ -148,31 +148,40 @@ pub async fn heartbeat(it: Call<'_>) -> Result<HttpResponse> {
     let request: HeartbeatRequest = document(it.context).await?;
     let topology = master.topology();
     if topology.cluster.is_empty() {
-        return Err(Error::new(Kind::NoMajority, "this master is joining and holds no topology yet"));
+        return Err(Error::new(ErrorCode::NoQuorum, "this master is joining and holds no topology yet"));
     }
-    if request.facts.cluster != topology.cluster {
-        let WorkerFacts { data, address, cluster, .. } = &request.facts;
+    if request.report.cluster != topology.cluster {
+        let WorkerReport { data, address, cluster, .. } = &request.report;
         return Err(another_cluster(it.context.node, data, address, cluster, &topology.cluster));
     }
-    master.check_present(request.known)?;
-    let index = request.facts.index;
+    master.check_present(request.topology_version)?;
+    let index = request.report.index;
     let known = topology.workers.get(&index);
-    let register = !known.is_some_and(|entry| entry.run == request.run && entry.uuid == request.facts.uuid);
-    let removed = known.is_some_and(|entry| entry.removed.is_some());
+    let register =
+        !known.is_some_and(|entry| entry.run_id == request.run_id && entry.uuid == request.report.uuid);
+    let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
     // Its group may not have heard of that yet, or may have just made it a voter: then it stays until it is let go.
     let refused = known
-        .filter(|entry| removed && !master.holds_back(index, entry.group, &request.facts))
-        .and_then(|entry| entry.removed.clone());
+        .filter(|entry| removed && !master.holds_back(index, entry.group, &request.report))
+        .and_then(|entry| entry.removal_reason.clone());
     if !register && !removed {
-        master.note(index, request.run, Some(request.facts));
+        master.note(index, request.run_id, Some(request.report));
     }
     let leads = master.leads();
     let leaders = master.view().leaders();
     it.context.node.learn_leaders(&leaders);
-    let newer = (request.known < topology.rank()).then(|| Topology::clone(&topology));
-    let incarnation = topology.rank().0;
+    let newer = (request.topology_version < topology.version()).then(|| Topology::clone(&topology));
+    let incarnation = topology.version().0;
     let down = master.workers_down();
-    let reply = HeartbeatReply { register, topology: newer, leaders, down, refused, leads, incarnation };
+    let reply = HeartbeatReply {
+        must_register: register,
+        topology: newer,
+        leaders,
+        down,
+        rejection: refused,
+        is_leader: leads,
+        incarnation,
+    };
     Ok(respond::json(&reply, false))
 }
 
@@ -186,13 +195,13 @@ pub async fn promote(it: Call<'_>) -> Result<HttpResponse> {
     let before = Some(entry.incarnation).filter(|_| entry.promoted == Some(index));
     let missing = master.promotion_loses(index, group);
     master.check_listened()?;
-    let command = TopologyCommand::Promote { index, heard: master.heard(group) };
+    let command = TopologyCommand::Promote { index, health: master.heard(group) };
     let reply = match accept_data_loss {
         true => leader.submit(command).await?,
         // Tried on a copy: whoever asks first learns whether it would be refused.
         false => (*topology).clone().apply(&command),
     };
-    let TopologyReply::Promoted { group, incarnation, left_behind } = reply else {
+    let TopologyReply::Promoted { group, incarnation, removed: left_behind } = reply else {
         return Err(unfit(&reply));
     };
     // A repeat of what was done already says so, and has nothing to lose.
@@ -204,14 +213,17 @@ pub async fn promote(it: Call<'_>) -> Result<HttpResponse> {
         );
     }
     let incarnation = Some(incarnation).filter(|_| accept_data_loss || repeat);
-    Ok(respond::json(&PromoteReply { group, index, missing, incarnation, left_behind }, false))
+    Ok(respond::json(
+        &PromoteReply { group, index, data_loss: missing, incarnation, removed: left_behind },
+        false,
+    ))
 }
 
 /// The refusal of a folder of another cluster. It has a kind of its own: what a stranger says ends nobody.
 fn another_cluster(node: &Node, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
     let detail = format!("{data} belongs to cluster {theirs}, this master to cluster {ours}");
     let port = split(node.address()).1.unwrap_or_default();
-    Error::new(Kind::Foreign, detail).hint(format!(
+    Error::new(ErrorCode::IncompatibleDataDir, detail).hint(format!(
         "name the --master of its own cluster; if that was this one, and its folder is lost, stop it, start the worker, and type: catstore master {port} --recover {worker} --data EMPTY_FOLDER"
     ))
 }
@@ -220,11 +232,11 @@ fn another_cluster(node: &Node, data: &str, worker: &str, theirs: &str, ours: &s
 pub async fn rebalance(it: Call<'_>) -> Result<HttpResponse> {
     let request: RebalanceRequest = document(it.context).await?;
     let leader = Leader::informed(it.context)?;
-    let wish = Rebalance { accept_fewer_copies: request.accept_fewer_copies };
+    let wish = RebalanceOptions { accept_fewer_copies: request.accept_fewer_copies };
     if !request.dry_run {
         let settings = leader.master.topology().settings;
         if let Some(auto) = request.auto.filter(|auto| *auto != settings.rebalance) {
-            leader.change(TopologyCommand::Settings(Settings { rebalance: auto, ..settings })).await?;
+            leader.change(TopologyCommand::UpdateSettings(Settings { rebalance: auto, ..settings })).await?;
         }
         match request.auto {
             Some(false) => call_off(&leader).await?,
@@ -243,7 +255,7 @@ async fn call_off(leader: &Leader<'_>) -> Result<()> {
     for order in topology.migrations.values().filter(|order| !order.switched && stays(order.from)) {
         match leader.change(TopologyCommand::CancelMigration { id: order.id }).await {
             // It has switched, or is over.
-            Err(error) if error.kind() == Kind::Conflict => {}
+            Err(error) if error.code() == ErrorCode::Conflict => {}
             outcome => outcome?,
         }
     }
@@ -260,7 +272,7 @@ pub async fn drain(it: Call<'_>) -> Result<HttpResponse> {
         _ => {
             let detail = "drain takes a group, or a worker that leaves its group";
             return Err(
-                Error::new(Kind::BadRequest, detail).hint("what can be undone is the drain of a group")
+                Error::new(ErrorCode::BadRequest, detail).hint("what can be undone is the drain of a group")
             );
         }
     };
@@ -272,7 +284,7 @@ async fn drain_group(leader: &Leader<'_>, group: u32, request: DrainRequest) -> 
     let entry = topology.group(group);
     if entry.dissolved {
         return match request.undo {
-            true => Err(Error::new(Kind::Conflict, format!("group {group} was dissolved"))
+            true => Err(Error::new(ErrorCode::Conflict, format!("group {group} was dissolved"))
                 .hint("a new worker founds a new group")),
             false => Ok(DrainReply { group, done: true, ..DrainReply::default() }),
         };
@@ -290,7 +302,7 @@ async fn drain_group(leader: &Leader<'_>, group: u32, request: DrainRequest) -> 
     plan.migrations.retain(|planned| planned.from == group);
     let leaves = if request.undo { Vec::new() } else { topology.members(group).collect() };
     let stays = request.dry_run && !entry.draining;
-    Ok(DrainReply { group, leaves, done: request.undo, stays, plan })
+    Ok(DrainReply { group, leaving: leaves, done: request.undo, keeps_slots: stays, plan })
 }
 
 async fn drain_member(leader: &Leader<'_>, index: u32, dry_run: bool) -> Result<DrainReply> {
@@ -298,19 +310,21 @@ async fn drain_member(leader: &Leader<'_>, index: u32, dry_run: bool) -> Result<
     let worker = worker(&topology, index)?;
     let group = worker.group;
     let heard = leader.master.heard(group);
-    let mut reply = DrainReply { group, leaves: vec![index], ..DrainReply::default() };
-    if worker.removed.is_some() {
+    let mut reply = DrainReply { group, leaving: vec![index], ..DrainReply::default() };
+    if worker.removal_reason.is_some() {
         reply.done = leader.master.counts_on(index, group, None) == Some(false);
         return Ok(reply);
     }
     let command = TopologyCommand::DrainMember { index };
     after(&topology, &command)?;
     let others = topology.members(group).any(|member| member != index);
-    if others && !heard.last.keys().any(|member| *member != index) {
+    if others && !heard.last_entries.keys().any(|member| *member != index) {
         let detail = format!(
             "no other member of group {group} is alive and holds a copy of what worker {index} holds"
         );
-        return Err(Error::new(Kind::Conflict, detail).hint("catstore status says how to start them again"));
+        return Err(
+            Error::new(ErrorCode::Conflict, detail).hint("catstore status says how to start them again")
+        );
     }
     if !dry_run {
         leader.change(command).await?;
@@ -330,19 +344,19 @@ fn after(topology: &Topology, command: &TopologyCommand) -> Result<Topology> {
 
 fn worker(topology: &Topology, index: u32) -> Result<&NodeEntry> {
     topology.workers.get(&index).ok_or_else(|| {
-        Error::new(Kind::NotFound, format!("there is no worker {index}"))
+        Error::new(ErrorCode::NotFound, format!("there is no worker {index}"))
             .hint("catstore status shows the workers")
     })
 }
 
 /// The error for a reply that grants nothing.
 pub fn unfit(reply: &TopologyReply) -> Error {
-    let TopologyReply::Refused { detail, hint } = reply else {
+    let TopologyReply::Rejected { detail, hint } = reply else {
         log::error!("the topology replied {reply:?} to another command");
-        return Error::new(Kind::UnknownOutcome, "the topology's reply does not fit");
+        return Error::new(ErrorCode::UnknownOutcome, "the topology's reply does not fit");
     };
     log::warn!("refused: {detail}");
-    let error = Error::new(Kind::Conflict, detail);
+    let error = Error::new(ErrorCode::Conflict, detail);
     if let Some(hint) = hint { error.hint(hint) } else { error }
 }
 
@@ -352,7 +366,7 @@ pub fn this_master(node: &Node) -> Result<&Master> {
         NodeRole::Master(master) => Ok(master),
         NodeRole::Worker(_) => {
             let view = node.view();
-            Err(Error::new(Kind::NotFound, "this is a worker; only masters do that")
+            Err(Error::new(ErrorCode::NotFound, "this is a worker; only masters do that")
                 .hint(format!("ask one of the masters: {}", view.masters.join(", "))))
         }
     }

@@ -10,18 +10,18 @@ use super::{ALIVE, Master};
 use crate::cluster::membership::raft_id;
 use crate::cluster::planning;
 use crate::cluster::topology::{
-    NodeEntry, Recovered, Settings, Topology, TopologyCommand, TopologyReply, recover,
+    NodeEntry, RecoveredTopology, Settings, Topology, TopologyCommand, TopologyReply, recover,
 };
-use crate::cluster::view::{ClusterView, FactsReply, RegisterReply, RegisterRequest};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::view::{ClusterView, RecoveryReport, RegisterReply, RegisterRequest};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::{Lead, TopologyHandle};
-use crate::replica::{Folder, Role, bootstrap_master, holds_stores, join_master, recover_master};
+use crate::replica::{DataDir, Role, bootstrap_master, holds_stores, join_master, recover_master};
 use crate::server::node::{Event, Node, NodeRole, lock};
 use crate::server::options::{MasterOptions, advertised};
 use crate::server::peers::HttpWire;
 use crate::server::worker::{introduce, refuses, registration};
 use crate::server::{random, runtime, spawn, status};
-use crate::system::at_once;
+use crate::system::parallel_map;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -39,25 +39,25 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     let NodeRole::Master(master) = &node.member else { return Err(node.no_worker()) };
     let own = advertised(&options.node, port, options.join.first().map(String::as_str));
     node.check_certificate(&own, 0)?;
-    let mut folder = Folder::open(&options.node.data, Role::Master)?;
+    let mut folder = DataDir::open(&options.node.data, Role::Master)?;
     let fresh = random()?;
     node.settle(&own, &folder, fresh);
     let run = folder.begin_start(fresh)?;
     master.store.run.store(run, Ordering::Relaxed);
-    if folder.has_stores() {
+    if folder.is_bootstrapped() {
         check_cluster(node, &options.join, &folder)?;
     }
     if let Some(recovered) = &options.recovered {
-        check_empty(options, folder.has_stores())?;
+        check_empty(options, folder.is_bootstrapped())?;
         begin_recovered(&mut folder, recovered, &own, master)?;
-    } else if options.join.is_empty() || folder.has_stores() {
+    } else if options.join.is_empty() || folder.is_bootstrapped() {
         bootstrap_master(&mut folder, &own, &master.store.options)?;
     } else {
         const HINT: &str =
             "say --join with the address of a master that runs; without --join it founds a cluster";
         if options.join.iter().all(|master| *master == own) {
             let detail = format!("a master at {own} cannot join itself");
-            return Err(Error::new(Kind::Usage, detail).hint(HINT));
+            return Err(Error::new(ErrorCode::Usage, detail).hint(HINT));
         }
         let request =
             RegisterRequest { replace: options.replace, ..registration(node, run, folder.identity()) };
@@ -76,7 +76,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     check_with_workers(node, master)?;
     master.asked.store(true, Ordering::Relaxed);
     let starts = master.store.starts.load(Ordering::Relaxed);
-    let request = RegisterRequest { starts, ..registration(node, run, &identity) };
+    let request = RegisterRequest { start_count: starts, ..registration(node, run, &identity) };
     let mut watch = Watch::new(Arc::clone(node), request, options.clone())?;
     wait_until_known(node, master, &mut watch)?;
     spawn("master", move || watch.run())?;
@@ -84,19 +84,24 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
 }
 
 /// Makes this master the first of a recovered topology.
-fn begin_recovered(folder: &mut Folder, recovered: &Recovered, own: &str, master: &Master) -> Result<()> {
+fn begin_recovered(
+    folder: &mut DataDir,
+    recovered: &RecoveredTopology,
+    own: &str,
+    master: &Master,
+) -> Result<()> {
     let mut topology = recovered.topology.clone();
     let identity = folder.identity();
     let entry = NodeEntry {
         uuid: identity.uuid.clone(),
         address: own.to_owned(),
         data: folder.path().display().to_string(),
-        starts: identity.starts,
-        run: master.store.run.load(Ordering::Relaxed),
+        start_count: identity.start_count,
+        run_id: master.store.run.load(Ordering::Relaxed),
         ..NodeEntry::default()
     };
-    let index = topology.next_master;
-    topology.next_master += 1;
+    let index = topology.next_master_index;
+    topology.next_master_index += 1;
     topology.masters = vec![own.to_owned()];
     topology.master_nodes.insert(index, entry);
     recover_master(folder, &topology, index, &master.store.options)?;
@@ -106,14 +111,14 @@ fn begin_recovered(folder: &mut Folder, recovered: &Recovered, own: &str, master
 
 /// A folder that has its place already may be told to join its own masters, and no others. Those that do not answer
 /// say nothing against it.
-fn check_cluster(node: &Node, join: &[String], folder: &Folder) -> Result<()> {
+fn check_cluster(node: &Node, join: &[String], folder: &DataDir) -> Result<()> {
     let own = folder.identity().cluster.clone().unwrap_or_default();
     for master in join {
         let Ok(view) = node.wire.get::<ClusterView>(master, "/cluster", KNOWN) else { continue };
         if !view.cluster.is_empty() && own != view.cluster {
             let detail =
                 format!("{} belongs to cluster {own}, {master} to cluster {}", node.data(), view.cluster);
-            return Err(Error::new(Kind::Conflict, detail)
+            return Err(Error::new(ErrorCode::Conflict, detail)
                 .hint("use another --data for a new master of that cluster, or leave out --join"));
         }
     }
@@ -131,7 +136,7 @@ fn wait_until_known(node: &Node, master: &Master, watch: &mut Watch) -> Result<(
             return Err(error);
         }
         if *node.stopping.borrow() {
-            return Err(Error::new(Kind::Closed, "this master stops"));
+            return Err(Error::new(ErrorCode::Closed, "this master stops"));
         }
         master.refresh(node);
         let here = replica.topology_here()?;
@@ -145,7 +150,7 @@ fn wait_until_known(node: &Node, master: &Master, watch: &mut Watch) -> Result<(
         }
         if Instant::now() > deadline && !alone {
             let late =
-                Error::new(Kind::Unreachable, "the leading master sent no copy of the topology in time")
+                Error::new(ErrorCode::Unreachable, "the leading master sent no copy of the topology in time")
                     .hint("start this master again with the same options");
             return if joins { Err(late) } else { Ok(()) };
         }
@@ -165,19 +170,19 @@ const STEPS: u64 = 1000;
 ///
 /// Errors: `Conflict` if this folder has a topology, a master of the cluster lives, or the answers do not fit together;
 /// `Unreachable` if one that was named does not answer.
-pub fn survey(options: &MasterOptions) -> Result<Recovered> {
+pub fn survey(options: &MasterOptions) -> Result<RecoveredTopology> {
     options.node.check()?;
     check_empty(options, holds_stores(&options.node.data)?)?;
     let wire = HttpWire::new(&options.node);
     let told = gather(&options.recover, &wire)?;
     let masters: BTreeSet<&String> = told.iter().flat_map(|reply| &reply.topology.masters).collect();
     let masters: Vec<&String> = masters.into_iter().collect();
-    let views = at_once(&masters, |master| wire.get::<ClusterView>(master, "/cluster", CALL));
-    let ours = |view: &ClusterView| told.iter().all(|reply| reply.facts.cluster == view.cluster);
-    let is_master = |address: &str| told.iter().all(|reply| reply.facts.address != address);
+    let views = parallel_map(&masters, |master| wire.get::<ClusterView>(master, "/cluster", CALL));
+    let ours = |view: &ClusterView| told.iter().all(|reply| reply.report.cluster == view.cluster);
+    let is_master = |address: &str| told.iter().all(|reply| reply.report.address != address);
     for (master, view) in masters.iter().zip(views) {
         if is_master(master) && view.is_ok_and(|view| ours(&view)) {
-            return Err(Error::new(Kind::Conflict, format!("the master at {master} lives")).hint(
+            return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} lives")).hint(
                 "join it with --join; if a majority of the masters is lost for good, stop those that are left first",
             ));
         }
@@ -191,24 +196,25 @@ pub fn check_empty(options: &MasterOptions, holds_stores: bool) -> Result<()> {
         return Ok(());
     }
     let data = options.node.data.display();
-    Err(Error::new(Kind::Conflict, format!("{data} holds a topology already: nothing is to be recovered in it"))
+    Err(Error::new(ErrorCode::Conflict, format!("{data} holds a topology already: nothing is to be recovered in it"))
         .hint("start this master without --recover; if it is not the one you want, name an empty folder with --data"))
 }
 
 /// Asks `named`, who have to answer, then whoever the answers name.
-fn gather(named: &[String], wire: &HttpWire) -> Result<Vec<FactsReply>> {
+fn gather(named: &[String], wire: &HttpWire) -> Result<Vec<RecoveryReport>> {
     let mut asked: BTreeSet<String> = BTreeSet::new();
-    let mut told: Vec<FactsReply> = Vec::new();
+    let mut told: Vec<RecoveryReport> = Vec::new();
     let mut next: Vec<String> = named.to_vec();
     while !next.is_empty() {
-        let answers = at_once(&next, |address| wire.get::<FactsReply>(address, "/internal/facts", CALL));
+        let answers =
+            parallel_map(&next, |address| wire.get::<RecoveryReport>(address, "/internal/facts", CALL));
         for (address, answer) in next.iter().zip(answers) {
             match answer {
                 // One worker may have two addresses.
-                Ok(reply) if told.iter().any(|other| other.run == reply.run) => {}
+                Ok(reply) if told.iter().any(|other| other.run_id == reply.run_id) => {}
                 Ok(reply) => told.push(reply),
                 Err(error) if named.contains(address) => {
-                    return Err(Error::new(error.kind(), format!("{address}: {}", error.detail()))
+                    return Err(Error::new(error.code(), format!("{address}: {}", error.detail()))
                         .hint("--recover names workers that run; they serve without a master"));
                 }
                 Err(error) => log::debug!("{address}: {error}"),
@@ -223,7 +229,7 @@ fn gather(named: &[String], wire: &HttpWire) -> Result<Vec<FactsReply>> {
 
 /// The addresses of the workers.
 fn workers(topology: &Topology) -> Vec<String> {
-    let there = topology.workers.values().filter(|entry| entry.removed.is_none());
+    let there = topology.workers.values().filter(|entry| entry.removal_reason.is_none());
     there.map(|entry| entry.address.clone()).collect()
 }
 
@@ -235,34 +241,35 @@ fn workers(topology: &Topology) -> Vec<String> {
 pub fn check_with_workers(node: &Node, master: &Master) -> Result<()> {
     let topology = master.topology();
     let addresses = workers(&topology);
-    let told = at_once(&addresses, |address| node.wire.get::<FactsReply>(address, "/internal/facts", WORD));
+    let told =
+        parallel_map(&addresses, |address| node.wire.get::<RecoveryReport>(address, "/internal/facts", WORD));
     let told = told.into_iter().flatten().map(|reply| reply.topology);
     let told: Vec<Topology> = told.filter(|theirs| theirs.cluster == topology.cluster).collect();
     // Others may have heard from this master what it has not applied itself.
     let settled = master.store.replica().and_then(|replica| replica.topology_settled()).ok().flatten();
-    let (own, theirs) = (topology.rank().0, told.iter().map(Topology::rank).max().unwrap_or_default());
+    let (own, theirs) = (topology.version().0, told.iter().map(Topology::version).max().unwrap_or_default());
     if theirs.0 > own {
         let detail = format!(
             "the masters were recovered without this one: the workers follow incarnation {}, this is {own}",
             theirs.0
         );
-        return Err(Error::new(Kind::Conflict, detail).hint(
+        return Err(Error::new(ErrorCode::Conflict, detail).hint(
             "its folder may not come back; with an empty --data and --join it becomes one of the masters again",
         ));
     }
-    if let Some(now) = settled.filter(|now| theirs > now.rank()) {
+    if let Some(now) = settled.filter(|now| theirs > now.version()) {
         let detail = format!(
             "this master's folder is an old copy: it ends at epoch {}, and the workers have heard of epoch {}",
             now.epoch, theirs.1
         );
-        return Err(Error::new(Kind::Conflict, detail).hint(
+        return Err(Error::new(ErrorCode::Conflict, detail).hint(
             "what changed since then is not in it; begin with what the workers know: an empty --data, and --recover with the address of a worker",
         ));
     }
     let mut masters: BTreeSet<String> = told.into_iter().flat_map(|theirs| theirs.masters).collect();
     masters.extend(master.addresses(node, |index| Some(&index) == master.index.get()));
     let masters: Vec<String> = masters.into_iter().collect();
-    at_once(&masters, |address| status::check_copy(node, address)).into_iter().collect()
+    parallel_map(&masters, |address| status::check_copy(node, address)).into_iter().collect()
 }
 
 /// How often the topology is looked at.
@@ -348,7 +355,7 @@ impl Watch {
             let wire = &self.node.wire;
             let answer =
                 wire.post::<_, RegisterReply>(address, "/internal/register-master", &self.request, ANSWER);
-            let is_silent = answer.as_ref().is_err_and(|error| error.kind() == Kind::Unreachable);
+            let is_silent = answer.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
             if !is_silent && let Some(server) = status::server_at(&self.node, address, ANSWER) {
                 master.found(&self.node, &server.uuid, address);
                 let view = wire.get::<ClusterView>(address, "/cluster", ANSWER);
@@ -356,11 +363,11 @@ impl Watch {
             }
             answer
         };
-        let mut last = Error::new(Kind::NoMajority, "no master leads at the moment");
+        let mut last = Error::new(ErrorCode::NoQuorum, "no master leads at the moment");
         let mut asked = BTreeSet::from([self.request.address.clone()]);
         for _ in 0..2 {
             addresses.retain(|address| asked.insert(address.clone()));
-            for answer in at_once(&addresses, |address| tell(address)) {
+            for answer in parallel_map(&addresses, |address| tell(address)) {
                 match answer {
                     Ok(_) => return Ok(()),
                     Err(error) if !refuses(&last) => last = error,
@@ -380,9 +387,9 @@ impl Watch {
         if master.doubted.swap(false, Ordering::Relaxed) {
             check_with_workers(&self.node, master)?;
         }
-        if replica.starts() != self.request.starts {
+        if replica.starts() != self.request.start_count {
             // It was closed and opened again.
-            self.request.starts = replica.starts();
+            self.request.start_count = replica.starts();
             self.registered = false;
         }
         if !self.registered {
@@ -404,9 +411,9 @@ impl Watch {
         if master.check_listened().is_err() {
             return Ok(());
         }
-        for command in planning::commands(&master.topology(), &master.hear()) {
+        for command in planning::next_commands(&master.topology(), &master.hear()) {
             match self.submit(master, replica, command.clone())? {
-                TopologyReply::Refused { detail, .. } => log::debug!("{command:?} came too late: {detail}"),
+                TopologyReply::Rejected { detail, .. } => log::debug!("{command:?} came too late: {detail}"),
                 _ => log::info!("{command:?}"),
             }
         }
@@ -424,7 +431,7 @@ impl Watch {
             move_rate: move_rate.or(now.move_rate),
         };
         if !self.settled && wanted != now {
-            self.submit(master, replica, TopologyCommand::Settings(wanted))?;
+            self.submit(master, replica, TopologyCommand::UpdateSettings(wanted))?;
         }
         self.settled = true;
         Ok(())
@@ -442,8 +449,8 @@ impl Watch {
             changed(&mut self.workers, &topology.workers, limit, |index| beats.get(&index).copied());
         let masters =
             changed(&mut self.masters, &topology.master_nodes, limit, |index| own(index).then(Instant::now));
-        let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::Dead { index, dead });
-        let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::MasterDead { index, dead });
+        let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
+        let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         for command in workers.chain(masters) {
             log::warn!("not heard of for --dead-after, or back again: {command:?}");
             self.submit(master, replica, command)?;
@@ -472,7 +479,7 @@ fn changed(
     heard: impl Fn(u32) -> Option<Instant>,
 ) -> Vec<(u32, bool)> {
     let mut changed = Vec::new();
-    for (index, entry) in nodes.iter().filter(|(_, entry)| entry.removed.is_none()) {
+    for (index, entry) in nodes.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
         let last = seen.entry(*index).or_insert_with(Instant::now);
         *last = heard(*index).map_or(*last, |at| at.max(*last));
         let dead = last.elapsed() > if entry.dead { ALIVE } else { limit };

@@ -12,7 +12,7 @@
 //! If neither frees enough memory, the new scan is rejected. A client that abandons scans thus evicts its own
 //! cursors, not those of other clients.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::server::handler::Context;
 use crate::server::node::{Node, lock};
 use crate::server::params::number;
@@ -158,7 +158,7 @@ fn node_tag(address: &str) -> u64 {
 }
 
 fn unknown_cursor() -> Error {
-    Error::new(Kind::NotFound, "invalid cursor: it is unknown or has expired")
+    Error::new(ErrorCode::NotFound, "invalid cursor: it is unknown or has expired")
         .hint("restart the scan with cursor 0")
 }
 
@@ -181,7 +181,8 @@ pub(super) fn issue(
         return Ok(cursor);
     }
     let detail = format!("the unfinished scans of this token exceed {} MiB of cursors", QUOTA_BYTES >> 20);
-    Err(Error::new(Kind::Overloaded, detail).hint("retry later; unused cursors expire after ten minutes"))
+    Err(Error::new(ErrorCode::Overloaded, detail)
+        .hint("retry later; unused cursors expire after ten minutes"))
 }
 
 /// Returns the key after which the scan with this cursor resumes, whichever node issued it.
@@ -202,10 +203,10 @@ pub(super) async fn resume(context: &Context<'_>, tenant: Tenant, cursor: u64) -
     for address in others.filter(|address| node_tag(address) == cursor >> RANDOM_BITS) {
         match proxy::get(context, address, &path, LONGEST_KEY, Instant::now() + LOOKUP_TIMEOUT).await {
             Ok(after) => return Ok(after.to_vec()),
-            Err(error) if error.kind() == Kind::NotFound => {}
-            Err(error) if error.kind() == Kind::Overloaded => failure = error,
+            Err(error) if error.code() == ErrorCode::NotFound => {}
+            Err(error) if error.code() == ErrorCode::Overloaded => failure = error,
             Err(_) => {
-                failure = Error::new(Kind::NotFound, format!("cannot fetch the cursor from {address}"))
+                failure = Error::new(ErrorCode::NotFound, format!("cannot fetch the cursor from {address}"))
                     .hint("retry, or restart the scan with cursor 0");
             }
         }

@@ -1,6 +1,6 @@
 //! Redis glob patterns, matched with a bounded amount of work (see CVE-2024-31228).
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result};
 
 /// Matches patterns against texts. One match can take time proportional to the product of their lengths, so
 /// all matches of a `Matcher` share a budget.
@@ -26,7 +26,7 @@ impl Matcher {
         while !(pattern.is_empty() && text.is_empty()) {
             let (matched, length) = text.first().map_or((false, 1), |byte| first_element(pattern, *byte));
             self.steps_left = self.steps_left.checked_sub(length).ok_or_else(|| {
-                Error::new(Kind::TooLarge, "the pattern is too expensive to match")
+                Error::new(ErrorCode::RequestTooLarge, "the pattern is too expensive to match")
                     .hint("use a simpler pattern, or SCAN with a smaller COUNT")
             })?;
             match pattern {

@@ -7,9 +7,9 @@ use super::strings::{RespError, RespRequest, SYNTAX, printable, wrong_number};
 use super::table::{self, COMMANDS, RespCommand};
 use super::{RespSession, Silent, failure_of, scripts};
 use crate::cluster::membership::raft_id;
-use crate::cluster::slots::{SLOTS, slot};
+use crate::cluster::slots::{SLOT_COUNT, slot};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
-use crate::replica::wall_clock;
+use crate::replica::wall_clock_ms;
 use crate::server::admission::Caller;
 use crate::server::health;
 use crate::server::metrics::{peak_resident, resident};
@@ -81,7 +81,7 @@ pub(super) fn reset(session: &mut RespSession, _: &RespRequest<'_>) -> RespResul
 }
 
 pub(super) fn time(_: &mut RespSession, _: &RespRequest<'_>) -> RespResult {
-    let now = wall_clock();
+    let now = wall_clock_ms();
     Ok(array([(now / 1000).to_string(), (now % 1000 * 1000).to_string()]))
 }
 
@@ -377,7 +377,7 @@ fn cluster_info(view: &ClusterView, down: &BTreeSet<u32>) -> String {
     format!(
         "cluster_enabled:0\r\ncluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{}\r\n",
-        if ok == SLOTS { "ok" } else { "fail" },
+        if ok == SLOT_COUNT { "ok" } else { "fail" },
         assigned - ok,
         view.groups.iter().map(|group| group.members.len()).sum::<usize>(),
         u8::from(assigned > 0),
@@ -389,7 +389,7 @@ pub(super) fn cluster(session: &mut RespSession, request: &RespRequest<'_>) -> R
     let node = &session.handler.node;
     let (view, down) = (&node.view_for_others(), &node.workers_down());
     let members = shard_members(view, down);
-    let last_slot = i64::from(SLOTS - 1);
+    let last_slot = i64::from(SLOT_COUNT - 1);
     Ok(match (&request.option(1).to_ascii_lowercase()[..], request.words.len()) {
         ("keyslot", 3) => Integer(slot(request.word(2)).into()),
         ("myid", 2) => node_id(view, node.index().unwrap_or(u32::MAX)).into(),

@@ -9,9 +9,9 @@ use super::information::{self, RespResult};
 use super::reply::{OK, RespValue, array};
 use super::strings::{NOT_AN_INTEGER, RespRequest, SYNTAX};
 use super::{RespSession, failure_of};
-use crate::cluster::migrations::SlotSet;
-use crate::cluster::slots::{SLOTS, slot};
-use crate::error::{Error, Kind, Result};
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::{SLOT_COUNT, slot};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::{Command, Reply, Request as Write};
 use crate::replica::keyspace::DatabaseCounts;
 use crate::replica::operation::{Action, Operation, Operations, Outcome, integer};
@@ -103,14 +103,14 @@ impl RespSession {
                 slot_count += usize::from(counts.slots.count());
                 new_owners.extend(counts.gave_to);
             }
-            if covered.count() == SLOTS && slot_count == usize::from(SLOTS) {
+            if covered.count() == SLOT_COUNT && slot_count == usize::from(SLOT_COUNT) {
                 return Ok(totals);
             }
             if context.node.view().slots.ranges().is_empty() {
                 return Err(context.node.no_worker());
             }
             if Instant::now() + RETRY_BACKOFF + MARGIN >= deadline {
-                return Err(Error::new(Kind::Frozen, "slots migrated while their keys were counted")
+                return Err(Error::new(ErrorCode::Migrating, "slots migrated while their keys were counted")
                     .hint("retry in a moment"));
             }
             context.node.want_routes();
@@ -128,7 +128,7 @@ impl RespSession {
                 let cause = error.detail().split("; nothing was").next().unwrap_or_default();
                 let detail =
                     format!("partially applied: some keys were removed, others may remain ({cause})");
-                Err(failure_of(&Error::new(Kind::UnknownOutcome, detail).hint("repeat the command")))
+                Err(failure_of(&Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the command")))
             }
             Err(error) => Err(failure_of(&error)),
         }
@@ -147,7 +147,7 @@ impl RespSession {
             }
             *progressed = !emptied.is_empty();
         }
-        if emptied.count() == SLOTS {
+        if emptied.count() == SLOT_COUNT {
             return Ok(());
         }
         for database in database.map_or(0..DATABASE_COUNT, |database| database..database + 1) {
@@ -178,10 +178,10 @@ impl RespSession {
             match outcome {
                 Ok(Outcome::Done | Outcome::Absent) => *progressed = true,
                 Ok(other) => {
-                    failure = Some(Error::new(Kind::Conflict, format!("cannot delete a key: {other:?}")))
+                    failure = Some(Error::new(ErrorCode::Conflict, format!("cannot delete a key: {other:?}")))
                 }
                 Err(error) => {
-                    *progressed |= error.kind() == Kind::UnknownOutcome;
+                    *progressed |= error.code() == ErrorCode::UnknownOutcome;
                     failure = Some(error);
                 }
             }
@@ -192,11 +192,11 @@ impl RespSession {
     /// Checks whether a command that started at `began` may fetch another page.
     fn check_may_continue(&self, began: Instant) -> Result<()> {
         if *self.handler.node.stopping.borrow() {
-            return Err(Error::new(Kind::Closed, "the node is stopping").hint("connect to another node"));
+            return Err(Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node"));
         }
         if began.elapsed() > COMMAND_TIMEOUT {
             let detail = format!("the command did not finish within {} seconds", COMMAND_TIMEOUT.as_secs());
-            return Err(Error::new(Kind::TooLarge, detail).hint("use SCAN"));
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use SCAN"));
         }
         Ok(())
     }
@@ -210,7 +210,7 @@ impl RespSession {
             bytes += page.keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
             if bytes > MAX_KEYS_REPLY_BYTES {
                 let detail = format!("the matching keys exceed {} MiB", MAX_KEYS_REPLY_BYTES >> 20);
-                return Err(Error::new(Kind::TooLarge, detail).hint("use SCAN"));
+                return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use SCAN"));
             }
             found.extend(page.keys.into_iter().map(RespValue::Bulk));
             after = page.after;
@@ -279,8 +279,11 @@ impl RespSession {
     /// Fetches up to `limit` keys of the selected database and keeps those that match `pattern`.
     async fn matching_page(&self, pattern: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
         if pattern.len() > MAX_PATTERN_BYTES {
-            return Err(Error::new(Kind::TooLarge, format!("the pattern exceeds {MAX_PATTERN_BYTES} bytes"))
-                .hint("use a shorter pattern"));
+            return Err(Error::new(
+                ErrorCode::RequestTooLarge,
+                format!("the pattern exceeds {MAX_PATTERN_BYTES} bytes"),
+            )
+            .hint("use a shorter pattern"));
         }
         let prefix = fixed_prefix(pattern);
         if prefix.len() + database_prefix(self.database).len() > LONGEST_KEY {
@@ -293,7 +296,7 @@ impl RespSession {
         // Matching runs off the network thread, and shares the limit on concurrent lists.
         let permit = timeout(STEP_TIMEOUT, self.handler.node.lists.acquire_for(self.context().tenant)).await;
         let permit = permit.map_err(|_| {
-            Error::new(Kind::Overloaded, "too many scans are in progress").hint("retry in a moment")
+            Error::new(ErrorCode::Overloaded, "too many scans are in progress").hint("retry in a moment")
         })?;
         let pattern = pattern.to_vec();
         blocking(move || {

@@ -22,7 +22,7 @@ use super::metrics::UnderWay;
 use super::operate::{too_many_bytes, too_many_keys};
 use super::socket::Socket;
 use super::tokens::Grant;
-use crate::error::{Advice, Error, Kind, Result};
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::replica::operation::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use actix_web::HttpRequest;
 use actix_web::dev::Payload;
@@ -370,14 +370,16 @@ impl RespSession {
 
 /// An error of the store as clients understand it: the first word says whether they may ask again.
 pub(super) fn failure_of(error: &Error) -> RespError {
-    let word = match error.kind() {
-        Kind::CrossSlot => "CROSSSLOT",
-        Kind::DiskFull => "OOM",
-        Kind::Forbidden => "NOPERM",
-        Kind::NoWorker => "CLUSTERDOWN",
-        Kind::Overloaded => "TRYAGAIN",
-        Kind::UnknownOutcome => "ERR outcome unknown:",
-        kind if matches!(kind.advice(), Advice::Retry | Advice::Elsewhere) => "LOADING nothing was done:",
+    let word = match error.code() {
+        ErrorCode::CrossSlot => "CROSSSLOT",
+        ErrorCode::DiskFull => "OOM",
+        ErrorCode::Forbidden => "NOPERM",
+        ErrorCode::NoWorkers => "CLUSTERDOWN",
+        ErrorCode::Overloaded => "TRYAGAIN",
+        ErrorCode::UnknownOutcome => "ERR outcome unknown:",
+        kind if matches!(kind.retry_advice(), RetryAdvice::Later | RetryAdvice::OtherNode) => {
+            "LOADING nothing was done:"
+        }
         _ => "ERR",
     };
     format!("{word} {error}").into()

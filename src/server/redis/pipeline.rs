@@ -3,7 +3,7 @@
 use super::failure_of;
 use super::reply::RespValue;
 use super::strings::{KeyPlan, RespError, Wording};
-use crate::error::{Kind, Result};
+use crate::error::{ErrorCode, Result};
 use crate::replica::operation::{Operation, Operations, Outcome};
 use crate::server::handler::Context;
 use crate::server::node::Node;
@@ -132,7 +132,7 @@ impl Pipeline {
         let Some(results) = results else { return Ok(false) };
         let errors = results.iter().filter_map(|result| result.as_ref().err());
         if results.iter().all(Result::is_err)
-            && let Some(error) = errors.min_by_key(|error| error.kind() != Kind::UnknownOutcome)
+            && let Some(error) = errors.min_by_key(|error| error.code() != ErrorCode::UnknownOutcome)
         {
             return Err(error.clone());
         }

@@ -3,7 +3,7 @@
 use super::reply::{OK, RespValue, array};
 use super::scripts;
 use crate::replica::operation::{Action, ExpireWhen, Expiry, Operation, Outcome, Refusal, Ttl, integer};
-use crate::replica::{database_prefix, wall_clock};
+use crate::replica::{database_prefix, wall_clock_ms};
 use crate::server::route::LONGEST_KEY;
 use crate::server::tokens::Grant;
 use bytes::Bytes;
@@ -126,7 +126,7 @@ impl RespRequest<'_> {
     fn expiry(&self, place: usize, unit: &str) -> Result<Expiry, RespError> {
         let factor = if unit.starts_with('P') { 1 } else { 1000 };
         let time = self.integer(place)?.checked_mul(factor);
-        let from = if unit.ends_with("AT") { 0 } else { wall_clock() as i64 };
+        let from = if unit.ends_with("AT") { 0 } else { wall_clock_ms() as i64 };
         match time.filter(|time| time.checked_add(from).is_some()) {
             Some(time) => Ok(if from == 0 { Expiry::At(time) } else { Expiry::In(time) }),
             None => Err(format!("ERR invalid expire time in '{}' command", self.name()).into()),

@@ -10,7 +10,7 @@ use super::reply::{OK, RespValue};
 use super::strings::{RespError, RespRequest};
 use super::table::{RespCommand, Run, Transaction};
 use super::{NO_AUTH, RespSession, failure_of};
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorCode};
 use crate::replica::operation::{
     Action, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Operation, Operations, Outcome,
 };
@@ -160,7 +160,12 @@ impl RespSession {
         let failure = match self.run_queued(&commands, watched).await {
             Ok(Some(replies)) => return Ok(RespValue::Array(replies)),
             Ok(None) => Ok(RespValue::NilArray),
-            Err(error) if matches!(error.kind(), Kind::TooLarge | Kind::ValueTooLarge | Kind::BadRequest) => {
+            Err(error)
+                if matches!(
+                    error.code(),
+                    ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest
+                ) =>
+            {
                 Err(format!("EXECABORT Transaction discarded because of: {error}").into())
             }
             Err(error) => Err(failure_of(&error)),
@@ -186,7 +191,7 @@ impl RespSession {
             }
             let name = command.name.to_ascii_uppercase();
             let detail = format!("{name} cannot be atomic with WATCH or with other commands on keys");
-            return Err(Error::new(Kind::BadRequest, detail).hint("send it outside of MULTI"));
+            return Err(Error::new(ErrorCode::BadRequest, detail).hint("send it outside of MULTI"));
         }
 
         let mut reply_bytes = 0;

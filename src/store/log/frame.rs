@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 use std::io;
 
 /// Frames begin at multiples of it: what a disk writes as one.
-pub(super) const BLOCK: usize = 512;
+pub(super) const BLOCK_SIZE: usize = 512;
 const TAG: usize = 8;
 const HEAD: usize = TAG + 16;
 /// So many bytes are read first; the facts of most frames are shorter.
-const FIRST_READ: usize = BLOCK;
+const FIRST_READ: usize = BLOCK_SIZE;
 /// Facts are never longer: entries are taken together up to some thousand.
 const LONGEST_FACTS: usize = 64 << 20;
 
@@ -45,7 +45,7 @@ pub(super) struct LogState {
 
 /// An entry without its data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct EntryMeta {
     pub(super) term: u64,
     kind: u8,
     context: serde_bytes::ByteBuf,
@@ -55,21 +55,21 @@ pub(super) struct Head {
 
 /// What a frame says besides the data of its entries.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Facts {
+pub(super) struct FrameMeta {
     /// In the first frame of a segment, if the log goes on from another one: its number, how many bytes it has, and the last entry
     /// so far.
-    pub(super) previous: Option<(u32, u32, u64)>,
+    pub(super) previous_segment: Option<(u32, u32, u64)>,
     pub(super) state: LogState,
     /// The index of the first entry. It and those behind it take the place of what the log had there.
-    pub(super) first: u64,
-    pub(super) entries: Vec<Head>,
+    pub(super) first_index: u64,
+    pub(super) entries: Vec<EntryMeta>,
 }
 
 /// A frame that was found whole.
 pub(super) struct Frame {
-    pub(super) facts: Facts,
+    pub(super) meta: FrameMeta,
     /// Where in the file its data begins.
-    pub(super) data: u32,
+    pub(super) data_offset: u32,
     /// Where the next frame begins.
     pub(super) end: u32,
     checksum: u32,
@@ -98,9 +98,9 @@ impl LogState {
     }
 }
 
-impl Head {
-    pub(super) fn of(entry: &Entry) -> Head {
-        Head {
+impl EntryMeta {
+    pub(super) fn from_entry(entry: &Entry) -> EntryMeta {
+        EntryMeta {
             term: entry.term,
             kind: entry.get_entry_type() as u8,
             context: entry.context.to_vec().into(),
@@ -109,7 +109,7 @@ impl Head {
     }
 
     /// The entry at `index`. None if its kind is not known.
-    pub(super) fn entry(&self, index: u64, data: Vec<u8>) -> Option<Entry> {
+    pub(super) fn to_entry(&self, index: u64, data: Vec<u8>) -> Option<Entry> {
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
         let entry_type = kinds.into_iter().find(|kind| *kind as u8 == self.kind)?;
         let (data, context) = (data.into(), self.context.to_vec().into());
@@ -124,7 +124,7 @@ pub(super) struct Salt(u64, u32, u32);
 /// The salt of the frame at `offset` of `segment`.
 pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> Salt {
     #[cfg(test)]
-    let segment = if super::planted::SAME_SALT.get() { 0 } else { segment };
+    let segment = if super::injected_bugs::SAME_SALT.get() { 0 } else { segment };
     Salt(secret, segment, offset)
 }
 
@@ -158,7 +158,12 @@ impl Header {
 }
 
 /// Puts the beginning of a frame in place of what `buffer` holds, up to the data of the entries.
-pub(super) fn encode(buffer: &mut Vec<u8>, salt: Salt, facts: &Facts, entries: &[Entry]) -> io::Result<()> {
+pub(super) fn encode(
+    buffer: &mut Vec<u8>,
+    salt: Salt,
+    facts: &FrameMeta,
+    entries: &[Entry],
+) -> io::Result<()> {
     buffer.clear();
     buffer.resize(HEAD, 0);
     postcard::to_io(facts, &mut *buffer).map_err(io::Error::other)?;
@@ -190,20 +195,20 @@ pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<O
         return Ok(None);
     }
     let data = offset + (HEAD + facts) as u32;
-    let Some(end) = data.checked_add(length).and_then(|end| end.checked_next_multiple_of(BLOCK as u32))
+    let Some(end) = data.checked_add(length).and_then(|end| end.checked_next_multiple_of(BLOCK_SIZE as u32))
     else {
         return Ok(None);
     };
-    let facts: Option<Facts> = postcard::from_bytes(&bytes[HEAD..HEAD + facts]).ok();
-    Ok(facts.map(|facts| Frame { facts, data, end, checksum }))
+    let facts: Option<FrameMeta> = postcard::from_bytes(&bytes[HEAD..HEAD + facts]).ok();
+    Ok(facts.map(|facts| Frame { meta: facts, data_offset: data, end, checksum }))
 }
 
 impl Frame {
     /// The data of all entries. None if it is not what was written.
     pub(super) fn read_data(&self, file: &dyn DiskFile) -> io::Result<Option<Vec<u8>>> {
-        let length: usize = self.facts.entries.iter().map(|entry| entry.length as usize).sum();
+        let length: usize = self.meta.entries.iter().map(|entry| entry.length as usize).sum();
         let mut data = vec![0; length];
-        let read = file.read_at(&mut data, self.data.into())?;
+        let read = file.read_at(&mut data, self.data_offset.into())?;
         Ok((read == length && crc32c::crc32c(&data) == self.checksum).then_some(data))
     }
 }
@@ -213,15 +218,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn facts() -> Facts {
+    fn facts() -> FrameMeta {
         let membership = (ConfState { voters: vec![1, 2], ..ConfState::default() }, 5);
         let hard_state = HardState { term: 3, vote: 1, commit: 6, ..HardState::default() };
         let entry = Entry { term: 3, data: b"happy".to_vec().into(), ..Entry::default() };
-        Facts {
-            previous: Some((7, 1024, 6)),
+        FrameMeta {
+            previous_segment: Some((7, 1024, 6)),
             state: LogState::new(&hard_state, &membership, (4, 2), 9),
-            first: 7,
-            entries: vec![Head::of(&entry)],
+            first_index: 7,
+            entries: vec![EntryMeta::from_entry(&entry)],
         }
     }
 
@@ -229,14 +234,14 @@ mod tests {
         let (mut buffer, entry) = (Vec::new(), Entry { data: b"happy".to_vec().into(), ..Entry::default() });
         encode(&mut buffer, salt(9, 8, 512), &facts(), std::slice::from_ref(&entry)).unwrap();
         buffer.extend_from_slice(&entry.data);
-        buffer.resize(BLOCK, 0);
+        buffer.resize(BLOCK_SIZE, 0);
         buffer
     }
 
     #[test]
     fn golden_frame() {
         let frame = frame();
-        assert_eq!(frame.len(), BLOCK);
+        assert_eq!(frame.len(), BLOCK_SIZE);
         assert_eq!(&frame[HEAD..HEAD + 29], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05happy\x00");
     }
 
@@ -245,7 +250,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         file.write_at(&frame(), 512).unwrap();
         let found = read(&file, salt(9, 8, 512), 512).unwrap().unwrap();
-        assert_eq!((&found.facts, found.end), (&facts(), 1024));
+        assert_eq!((&found.meta, found.end), (&facts(), 1024));
         assert_eq!(found.read_data(&file).unwrap().as_deref(), Some(&b"happy"[..]));
         for (secret, segment, offset) in [(8, 8, 512), (9, 7, 512), (9, 8, 1024)] {
             assert!(read(&file, salt(secret, segment, offset), 512).unwrap().is_none());

@@ -6,11 +6,11 @@ mod segments;
 #[cfg(test)]
 mod tests;
 
-pub use segments::{MAX_ENTRY, SEGMENT, SegmentLog};
-pub(super) use segments::{name, remove_spares, retire};
+pub use segments::{MAX_ENTRY_SIZE, SEGMENT_SIZE, SegmentLog};
+pub(super) use segments::{recycle_or_remove, remove_recycled, segment_file_name};
 
-use super::values::Place;
-use crate::error::{Error, Kind, Result};
+use super::value_log::ValuePointer;
+use crate::error::{Error, ErrorCode, Result};
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 /// Everything that one `Ready` of Raft wants on disk; written atomically, and synced.
@@ -27,8 +27,8 @@ pub struct LogWrite {
 }
 
 /// Checks that `log` goes on from a state that has applied the entry `index` of this term. Errors: `Damaged`.
-pub fn check_follows(log: &dyn RaftLog, index: u64, term: u64) -> Result<()> {
-    let damaged = |what: String| Err(Error::new(Kind::Damaged, what).hint(super::KEEP));
+pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<()> {
+    let damaged = |what: String| Err(Error::new(ErrorCode::Corrupt, what).hint(super::CORRUPTION_HINT));
     let (last, needed) = (log.last_index(), index.max(log.hard_state().commit));
     if last < needed {
         return damaged(format!(
@@ -70,32 +70,32 @@ pub trait RaftLog: Send {
     fn write(&mut self, write: LogWrite) -> Result<()>;
 
     /// Forgets entries up to and including `index`. They must be applied and in tables. Their data stay where they are.
-    fn cut(&mut self, index: u64) -> Result<()>;
+    fn compact_to(&mut self, index: u64) -> Result<()>;
 
     /// Forgets every entry, starts behind (index, term), and writes the membership and which generation of the state is
     /// live, in one synced step: the install of a snapshot. Term and vote stay, the commit index is raised to `index` at least.
     fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()>;
 
     /// Where the data of the entry at `index` begin, while the log has that entry.
-    fn place(&self, index: u64) -> Option<Place>;
+    fn data_pointer(&self, index: u64) -> Option<ValuePointer>;
 
     /// The first segment that the log needs. Those before it hold nothing but values that rows may name.
     fn first_segment(&self) -> u32;
 
     /// How many syncs this log did since it was opened.
-    fn syncs(&self) -> u64;
+    fn sync_count(&self) -> u64;
 
     /// Bytes that the log takes on disk, about.
-    fn bytes(&self) -> u64;
+    fn size_bytes(&self) -> u64;
 
     /// Called now and then. Where nothing was written since the last time, it says in the log that all was synced: damage of the last
     /// entries cannot pass for a torn end then.
-    fn seal(&mut self) -> Result<()>;
+    fn seal_if_idle(&mut self) -> Result<()>;
 }
 
 /// Bugs that a test plants for its own thread, to show that it would find them.
 #[cfg(test)]
-pub(super) mod planted {
+pub(super) mod injected_bugs {
     use std::cell::Cell;
 
     thread_local! {

@@ -12,21 +12,21 @@
 //! damaged; else that is what a crash tore off. The last whole frame is written once more, in its place, and synced: a sync that
 //! failed leaves pages that are read back and are on no disk.
 
-use super::frame::{self, BLOCK, Facts, Frame, Head, Header, LogState, salt};
+use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, salt};
 use super::{LogWrite, RaftLog};
-use crate::error::{Error, Kind, Result};
-use crate::store::disk::{Disk, DiskFile, failed};
-use crate::store::files::damaged;
-use crate::store::values::Place;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::disk::{Disk, DiskFile, disk_error};
+use crate::store::fs_util::corruption_error;
+use crate::store::value_log::ValuePointer;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 /// The largest entry, in bytes of its data and context.
-pub const MAX_ENTRY: usize = 16 << 20;
+pub const MAX_ENTRY_SIZE: usize = 16 << 20;
 /// A segment is full after so many bytes.
-pub const SEGMENT: u32 = 64 << 20;
+pub const SEGMENT_SIZE: u32 = 64 << 20;
 /// So many dead files wait to be written again.
 const SPARES: usize = 2;
 /// A segment that holds nothing any more is left for a new one once it has this part of the bytes of a full one.
@@ -85,7 +85,7 @@ pub struct SegmentLog {
     failure: Option<Error>,
 }
 
-pub(in crate::store) fn name(number: u32) -> String {
+pub(in crate::store) fn segment_file_name(number: u32) -> String {
     format!("{number:08}.log")
 }
 
@@ -94,9 +94,9 @@ fn spares() -> impl Iterator<Item = String> {
 }
 
 /// Nobody needs this file any more: it is removed, or waits to be written again if it has `worth` bytes.
-pub(in crate::store) fn retire(disk: &dyn Disk, name: &str, worth: u64) -> io::Result<()> {
+pub(in crate::store) fn recycle_or_remove(disk: &dyn Disk, name: &str, worth: u64) -> io::Result<()> {
     let names = disk.list()?;
-    let is_worth = disk.open(name)?.length()? >= worth;
+    let is_worth = disk.open(name)?.size()? >= worth;
     match spares().find(|spare| is_worth && !names.contains(spare)) {
         Some(spare) => disk.rename(name, &spare),
         None => disk.remove(name),
@@ -104,7 +104,7 @@ pub(in crate::store) fn retire(disk: &dyn Disk, name: &str, worth: u64) -> io::R
 }
 
 /// Removes the files that wait to be written again. One that is taken meanwhile, or cannot be removed, stays.
-pub(in crate::store) fn remove_spares(disk: &dyn Disk) {
+pub(in crate::store) fn remove_recycled(disk: &dyn Disk) {
     for spare in spares() {
         if let Err(error) = disk.remove(&spare) {
             log::debug!("{spare} is not removed: {error}");
@@ -114,7 +114,7 @@ pub(in crate::store) fn remove_spares(disk: &dyn Disk) {
 
 /// The numbers of the segments, oldest first.
 fn numbers(disk: &dyn Disk) -> Result<Vec<u32>> {
-    let names = disk.list().map_err(|cause| failed(disk, "read", "", cause))?;
+    let names = disk.list().map_err(|cause| disk_error(disk, "read", "", cause))?;
     let mut numbers: Vec<u32> =
         names.iter().filter_map(|name| name.strip_suffix(".log")?.parse().ok()).collect();
     numbers.sort_unstable();
@@ -122,7 +122,7 @@ fn numbers(disk: &dyn Disk) -> Result<Vec<u32>> {
 }
 
 /// Where the entries of a frame are, whose data begin at `data`.
-fn places(segment: u32, frame: u32, data: u32, entries: &[Head]) -> impl Iterator<Item = At> {
+fn places(segment: u32, frame: u32, data: u32, entries: &[EntryMeta]) -> impl Iterator<Item = At> {
     entries.iter().scan(data, move |next, entry| {
         let data = std::mem::replace(next, *next + entry.length);
         Some(At { term: entry.term, segment, frame, data })
@@ -208,7 +208,7 @@ impl SegmentLog {
     /// Errors: [`Kind::Damaged`], naming the first file that is not as it was when the log was closed, or, if it was not, that no
     /// crash leaves like that.
     pub fn read_generation(disk: Arc<dyn Disk>, secret: u64) -> Result<u32> {
-        let mut log = SegmentLog::empty(disk, secret, SEGMENT);
+        let mut log = SegmentLog::empty(disk, secret, SEGMENT_SIZE);
         log.scan(false)?;
         Ok(log.generation)
     }
@@ -223,23 +223,25 @@ impl SegmentLog {
         let mut numbers = numbers(&*self.disk)?;
         let mut read: Vec<Read> = Vec::new();
         while read.is_empty() {
-            let missing = || damaged(&self.disk.path(&name(1)), "the log has no beginning");
+            let missing =
+                || corruption_error(&self.disk.path(&segment_file_name(1)), "the log has no beginning");
             let number = numbers.pop().ok_or_else(missing)?;
             read.extend(self.read_segment(number, true)?);
             // Its first frame was not synced: nothing was acknowledged from it.
             if read.is_empty() && mend && !numbers.is_empty() {
-                let removed = self.disk.remove(&name(number));
-                removed.map_err(|cause| failed(&*self.disk, "remove", &name(number), cause))?;
+                let removed = self.disk.remove(&segment_file_name(number));
+                removed
+                    .map_err(|cause| disk_error(&*self.disk, "remove", &segment_file_name(number), cause))?;
             }
         }
         let last = read[0].1.last();
-        let (begin, state) = last.map(|(at, frame)| (*at, frame.facts.state.clone())).unwrap_or_default();
+        let (begin, state) = last.map(|(at, frame)| (*at, frame.meta.state.clone())).unwrap_or_default();
         // Before the first entry that counts there is nothing to know. It may be one that replaced others, whose segment is gone.
         let previous = |read: &[Read]| {
             let frames = &read.last()?.1;
-            let entries = frames.iter().filter(|(_, frame)| !frame.facts.entries.is_empty());
-            let first = entries.map(|(_, frame)| frame.facts.first).min().unwrap_or(u64::MAX);
-            let previous = frames.first()?.1.facts.previous;
+            let entries = frames.iter().filter(|(_, frame)| !frame.meta.entries.is_empty());
+            let first = entries.map(|(_, frame)| frame.meta.first_index).min().unwrap_or(u64::MAX);
+            let previous = frames.first()?.1.meta.previous_segment;
             previous.filter(|(_, _, last)| *last > state.truncated.0 && first > state.truncated.0 + 1)
         };
         while let Some((number, end, _)) = previous(&read) {
@@ -249,8 +251,10 @@ impl SegmentLog {
                 segment.end = frames.last()?.1.end;
                 (segment.end == end).then_some((segment, frames))
             });
-            let path = self.disk.path(&name(number));
-            read.push(before.ok_or_else(|| damaged(&path, format!("its {end} bytes are not there")))?);
+            let path = self.disk.path(&segment_file_name(number));
+            read.push(
+                before.ok_or_else(|| corruption_error(&path, format!("its {end} bytes are not there")))?,
+            );
         }
         let mut first = 0;
         for (segment, frames) in read.into_iter().rev() {
@@ -259,7 +263,12 @@ impl SegmentLog {
             }
             self.segments.push_back(segment);
         }
-        let no_form = || damaged(&self.disk.path(&name(self.last().number)), "its membership has no form");
+        let no_form = || {
+            corruption_error(
+                &self.disk.path(&segment_file_name(self.last().number)),
+                "its membership has no form",
+            )
+        };
         self.membership = state.membership().ok_or_else(no_form)?;
         (self.hard_state, self.truncated, self.generation) =
             (state.hard_state(), state.truncated, state.generation);
@@ -268,7 +277,10 @@ impl SegmentLog {
         self.places.drain(..forgotten as usize);
         if !self.places.is_empty() && first + forgotten != behind {
             let reason = format!("entry {behind} is missing");
-            return Err(damaged(&self.disk.path(&name(self.segments[0].number)), reason));
+            return Err(corruption_error(
+                &self.disk.path(&segment_file_name(self.segments[0].number)),
+                reason,
+            ));
         }
         if mend { self.write_again(begin) } else { Ok(()) }
     }
@@ -276,7 +288,7 @@ impl SegmentLog {
     /// Takes the entries of the frame at `offset` of a segment, which may replace others. `first` is the index of the first entry that is
     /// known.
     fn take(&mut self, first: &mut u64, frame: &Frame, segment: u32, offset: u32) -> Result<()> {
-        let Facts { previous, first: index, entries, .. } = &frame.facts;
+        let FrameMeta { previous_segment: previous, first_index: index, entries, .. } = &frame.meta;
         if offset == 0 && previous.is_none() {
             self.places.clear();
         }
@@ -285,25 +297,28 @@ impl SegmentLog {
         }
         let kept = if self.places.is_empty() { 0 } else { index.saturating_sub(*first) as usize };
         if kept > self.places.len() {
-            return Err(damaged(&self.disk.path(&name(segment)), format!("entry {index} does not follow")));
+            return Err(corruption_error(
+                &self.disk.path(&segment_file_name(segment)),
+                format!("entry {index} does not follow"),
+            ));
         }
         if kept == 0 {
             *first = *index;
         }
         self.places.truncate(kept);
-        self.places.extend(places(segment, offset, frame.data, entries));
+        self.places.extend(places(segment, offset, frame.data_offset, entries));
         Ok(())
     }
 
     /// The frames of a segment and where they begin. None if there is none.
     fn read_segment(&self, number: u32, is_last: bool) -> Result<Option<Read>> {
-        let (disk, name) = (&*self.disk, name(number));
+        let (disk, name) = (&*self.disk, segment_file_name(number));
         let unreadable = |cause: io::Error| match cause.raw_os_error() {
-            Some(libc::EIO) => damaged(&disk.path(&name), &cause),
-            _ => failed(disk, "read", &name, cause),
+            Some(libc::EIO) => corruption_error(&disk.path(&name), &cause),
+            _ => disk_error(disk, "read", &name, cause),
         };
-        let file = disk.open(&name).map_err(|cause| failed(disk, "open", &name, cause))?;
-        let length = file.length().map_err(unreadable)?.min(u32::MAX.into()) as u32;
+        let file = disk.open(&name).map_err(|cause| disk_error(disk, "open", &name, cause))?;
+        let length = file.size().map_err(unreadable)?.min(u32::MAX.into()) as u32;
         let (mut end, mut frames) = (0, Vec::new());
         while let Some(frame) =
             frame::read(&*file, salt(self.secret, number, end), end).map_err(unreadable)?
@@ -321,7 +336,7 @@ impl SegmentLog {
         }
         if let Some(at) = self.is_followed(&*file, number, end, length).map_err(unreadable)? {
             let reason = format!("the bytes from {end} on are no frame, and one follows at {at}");
-            return Err(damaged(&disk.path(&name), reason));
+            return Err(corruption_error(&disk.path(&name), reason));
         }
         Ok((!frames.is_empty()).then_some((Segment { number, file, end, length }, frames)))
     }
@@ -335,12 +350,12 @@ impl SegmentLog {
         length: u32,
     ) -> io::Result<Option<u32>> {
         #[cfg(test)]
-        let length = if super::planted::ALWAYS_TORN.get() { 0 } else { length };
-        let (mut offset, mut bytes) = (end.saturating_add(BLOCK as u32), Vec::new());
+        let length = if super::injected_bugs::ALWAYS_TORN.get() { 0 } else { length };
+        let (mut offset, mut bytes) = (end.saturating_add(BLOCK_SIZE as u32), Vec::new());
         while offset < length {
             bytes.resize(SCANNED, 0);
             let read = file.read_at(&mut bytes, offset.into())?;
-            for (block, at) in bytes[..read].chunks(BLOCK).zip((offset..).step_by(BLOCK)) {
+            for (block, at) in bytes[..read].chunks(BLOCK_SIZE).zip((offset..).step_by(BLOCK_SIZE)) {
                 let salt = salt(self.secret, number, at);
                 if Header::parse(block, salt).is_some() && frame::read(file, salt, at)?.is_some() {
                     return Ok(Some(at));
@@ -356,14 +371,14 @@ impl SegmentLog {
     fn write_again(&mut self, begin: u32) -> Result<()> {
         let segment = self.last();
         let write = || {
-            let torn = segment.length.saturating_sub(segment.end).min(BLOCK as u32);
+            let torn = segment.length.saturating_sub(segment.end).min(BLOCK_SIZE as u32);
             let mut bytes = vec![0; (segment.end - begin + torn) as usize];
             segment.file.read_at(&mut bytes[..(segment.end - begin) as usize], begin.into())?;
             segment.file.write_at(&bytes, begin.into())?;
             segment.file.sync()?;
             self.disk.sync()
         };
-        write().map_err(|cause| failed(&*self.disk, "write", &name(segment.number), cause))
+        write().map_err(|cause| disk_error(&*self.disk, "write", &segment_file_name(segment.number), cause))
     }
 
     fn last(&self) -> &Segment {
@@ -381,14 +396,15 @@ impl SegmentLog {
         let Some(error) = &self.failure else { return Ok(()) };
         let folder = self.disk.path("");
         let detail = format!("{} failed earlier and is not written any more", folder.display());
-        Err(Error::new(Kind::Failed, detail).cause(error.clone()))
+        Err(Error::new(ErrorCode::StorageFailure, detail).cause(error.clone()))
     }
 
     /// Latches if `result` is an error.
     fn settle(&mut self, result: io::Result<()>) -> Result<()> {
         result.map_err(|cause| {
             let detail = format!("cannot write the log in {}: {cause}", self.disk.path("").display());
-            let error = Error::new(Kind::Failed, detail).hint("check the disk, then start again");
+            let error =
+                Error::new(ErrorCode::StorageFailure, detail).hint("check the disk, then start again");
             log::error!("{error}");
             self.failure = Some(error.clone());
             error
@@ -414,11 +430,11 @@ impl SegmentLog {
     fn append(&mut self, entries: &[Entry]) -> Result<()> {
         self.check_latch()?;
         let first = entries.first().map_or(0, |entry| entry.index);
-        let facts = Facts {
-            previous: None,
+        let facts = FrameMeta {
+            previous_segment: None,
             state: self.state(),
-            first,
-            entries: entries.iter().map(Head::of).collect(),
+            first_index: first,
+            entries: entries.iter().map(EntryMeta::from_entry).collect(),
         };
         let result = self.write_frame(&facts, entries);
         self.settle(result)?;
@@ -427,7 +443,7 @@ impl SegmentLog {
         Ok(())
     }
 
-    fn write_frame(&mut self, facts: &Facts, entries: &[Entry]) -> io::Result<()> {
+    fn write_frame(&mut self, facts: &FrameMeta, entries: &[Entry]) -> io::Result<()> {
         // Also a frame without entries says what would be missed: a vote, a cut, the live index.
         self.sealed = false;
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -447,7 +463,7 @@ impl SegmentLog {
                 buffer.extend_from_slice(&entry.data);
             }
         }
-        let end = (begin + buffer.len() as u32).next_multiple_of(BLOCK as u32);
+        let end = (begin + buffer.len() as u32).next_multiple_of(BLOCK_SIZE as u32);
         buffer.resize((end - begin) as usize, 0);
         if end > segment.length && end - offset <= SMALL as u32 && segment.length < self.full {
             buffer.resize(AHEAD.min((self.full - offset.min(self.full)) as usize).max(buffer.len()), 0);
@@ -469,7 +485,7 @@ impl SegmentLog {
     }
 
     fn try_begin_segment(&mut self, number: u32, previous: Option<(u32, u32, u64)>) -> io::Result<()> {
-        let name = name(number);
+        let name = segment_file_name(number);
         let file = match spares().find(|spare| self.disk.rename(spare, &name).is_ok()) {
             Some(_) => {
                 // A crash must not find new bytes under the old name.
@@ -478,9 +494,9 @@ impl SegmentLog {
             }
             None => self.disk.create(&name)?,
         };
-        let length = file.length()?.min(u32::MAX.into()) as u32;
+        let length = file.size()?.min(u32::MAX.into()) as u32;
         self.segments.push_back(Segment { number, file, end: 0, length });
-        let facts = Facts { previous, state: self.state(), ..Facts::default() };
+        let facts = FrameMeta { previous_segment: previous, state: self.state(), ..FrameMeta::default() };
         self.write_frame(&facts, &[])?;
         self.disk.sync()
     }
@@ -502,13 +518,16 @@ impl SegmentLog {
         if !follows {
             let (first, folder) = (first.index, self.disk.path(""));
             let detail = format!("entries from {first} on do not follow the log in {}", folder.display());
-            return Err(Error::new(Kind::Failed, format!("{detail}, which has {begin} to {last}")));
+            return Err(Error::new(
+                ErrorCode::StorageFailure,
+                format!("{detail}, which has {begin} to {last}"),
+            ));
         }
         for entry in entries {
             let size = entry.data.len() + entry.context.len();
-            if size > MAX_ENTRY {
-                let detail = format!("an entry of {size} bytes is larger than {MAX_ENTRY}");
-                return Err(Error::new(Kind::TooLarge, detail));
+            if size > MAX_ENTRY_SIZE {
+                let detail = format!("an entry of {size} bytes is larger than {MAX_ENTRY_SIZE}");
+                return Err(Error::new(ErrorCode::RequestTooLarge, detail));
             }
         }
         Ok(())
@@ -529,8 +548,12 @@ impl SegmentLog {
                     Some((_, found)) => found,
                     None => self.read_entries(place)?,
                 };
-            let missing =
-                || damaged(&self.disk.path(&name(place.segment)), format!("it lacks entry {index}"));
+            let missing = || {
+                corruption_error(
+                    &self.disk.path(&segment_file_name(place.segment)),
+                    format!("it lacks entry {index}"),
+                )
+            };
             let entry = found.iter().find(|entry| entry.index == index).ok_or_else(missing)?.clone();
             frame = Some((place, found));
             bytes += entry.data.len() as u64 + 16;
@@ -544,8 +567,8 @@ impl SegmentLog {
 
     /// All entries of a frame.
     fn read_entries(&self, At { segment: number, frame: offset, .. }: At) -> Result<Vec<Entry>> {
-        let path = self.disk.path(&name(number));
-        let rotten = || damaged(&path, format!("the frame at {offset} does not match its checksum"));
+        let path = self.disk.path(&segment_file_name(number));
+        let rotten = || corruption_error(&path, format!("the frame at {offset} does not match its checksum"));
         let segment = self.segments.iter().find(|segment| segment.number == number).ok_or_else(rotten)?;
         let read = || -> io::Result<Option<(Frame, Vec<u8>)>> {
             let frame = frame::read(&*segment.file, salt(self.secret, number, offset), offset)?;
@@ -553,16 +576,16 @@ impl SegmentLog {
             Ok(frame.read_data(&*segment.file)?.map(|data| (frame, data)))
         };
         let found = read().map_err(|cause| {
-            Error::new(Kind::Failed, format!("cannot read {}", path.display())).cause(cause)
+            Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path.display())).cause(cause)
         })?;
         let (frame, data) = found.ok_or_else(rotten)?;
         let mut rest = &data[..];
-        (frame.facts.first..)
-            .zip(&frame.facts.entries)
+        (frame.meta.first_index..)
+            .zip(&frame.meta.entries)
             .map(|(index, head)| {
                 let (data, behind) = rest.split_at(head.length as usize);
                 rest = behind;
-                head.entry(index, data.to_vec()).ok_or_else(rotten)
+                head.to_entry(index, data.to_vec()).ok_or_else(rotten)
             })
             .collect()
     }
@@ -625,7 +648,7 @@ impl RaftLog for SegmentLog {
         Ok(())
     }
 
-    fn cut(&mut self, index: u64) -> Result<()> {
+    fn compact_to(&mut self, index: u64) -> Result<()> {
         self.check_latch()?;
         let index = index.min(self.last_index());
         let Some(term) = self.term(index)?.filter(|_| index > self.truncated.0) else { return Ok(()) };
@@ -654,27 +677,27 @@ impl RaftLog for SegmentLog {
         Ok(())
     }
 
-    fn place(&self, index: u64) -> Option<Place> {
-        self.at(index).map(|at| Place { file: at.segment, offset: at.data })
+    fn data_pointer(&self, index: u64) -> Option<ValuePointer> {
+        self.at(index).map(|at| ValuePointer { file: at.segment, offset: at.data })
     }
 
     fn first_segment(&self) -> u32 {
         self.places.front().map_or(self.last().number, |place| place.segment)
     }
 
-    fn syncs(&self) -> u64 {
+    fn sync_count(&self) -> u64 {
         self.syncs
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| u64::from(segment.end)).sum()
     }
 
-    fn seal(&mut self) -> Result<()> {
+    fn seal_if_idle(&mut self) -> Result<()> {
         if std::mem::take(&mut self.busy) || self.sealed {
             return Ok(());
         }
-        let facts = Facts { state: self.state(), ..Facts::default() };
+        let facts = FrameMeta { state: self.state(), ..FrameMeta::default() };
         match self.write_frame(&facts, &[]) {
             // Nothing is lost by it: a log that rests has all that it needs.
             Err(cause) if cause.kind() == io::ErrorKind::StorageFull => Ok(()),

@@ -1,11 +1,11 @@
 //! The log in a folder and on a simulated disk, crashed at each of its steps, cut, and with flipped bits.
 
-use super::{LogWrite, MAX_ENTRY, RaftLog, SegmentLog};
-use crate::error::{Kind, Result};
+use super::{LogWrite, MAX_ENTRY_SIZE, RaftLog, SegmentLog};
+use crate::error::{ErrorCode, Result};
 use crate::store::disk::SystemDisk;
-use crate::store::doubles::{Disk, Random};
+use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::state::Batch;
-use crate::store::suite_test::{all, append, entries, entry};
+use crate::store::suite_test::{all_entries, append, entries, entry};
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::fs;
 use std::path::Path;
@@ -34,7 +34,7 @@ fn both_logs(sessions: &[Session<'_>]) {
     for session in sessions {
         session(&mut open(folder.path(), 2048));
     }
-    let disk = Disk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     for session in sessions {
         session(&mut disk.open().0);
     }
@@ -66,16 +66,16 @@ fn what_was_written_is_there_after_reopening() {
             };
             log.write(write).unwrap();
             append(log, entries(4..6, 2));
-            assert_eq!(log.syncs(), 2);
+            assert_eq!(log.sync_count(), 2);
         },
         &|log: &mut dyn RaftLog| {
-            assert_eq!(all(log), [entries(1..4, 1), entries(4..6, 2)].concat());
+            assert_eq!(all_entries(log), [entries(1..4, 1), entries(4..6, 2)].concat());
             assert_eq!((log.hard_state(), log.membership()), (hard_state.clone(), membership.clone()));
             assert_eq!(
                 (3..7).map(|index| log.term(index).unwrap()).collect::<Vec<_>>(),
                 [Some(1), Some(2), Some(2), None]
             );
-            assert_eq!(log.syncs(), 0);
+            assert_eq!(log.sync_count(), 0);
         },
     ]);
 }
@@ -86,14 +86,14 @@ fn an_overlapping_append_deletes_the_tail_for_good() {
         &|log: &mut dyn RaftLog| {
             append(log, entries(1..11, 1));
             append(log, entries(4..6, 2));
-            assert_eq!(all(log), [entries(1..4, 1), entries(4..6, 2)].concat());
+            assert_eq!(all_entries(log), [entries(1..4, 1), entries(4..6, 2)].concat());
             assert_eq!((log.last_index(), log.term(6).unwrap()), (5, None));
         },
         &|log: &mut dyn RaftLog| {
-            assert_eq!(all(log), [entries(1..4, 1), entries(4..6, 2)].concat());
+            assert_eq!(all_entries(log), [entries(1..4, 1), entries(4..6, 2)].concat());
             append(log, entries(1..2, 3));
         },
-        &|log: &mut dyn RaftLog| assert_eq!(all(log), entries(1..2, 3)),
+        &|log: &mut dyn RaftLog| assert_eq!(all_entries(log), entries(1..2, 3)),
     ]);
 }
 
@@ -104,14 +104,14 @@ fn a_segment_may_go_once_all_its_entries_were_replaced() {
     let next = |log: &mut SegmentLog| {
         let index = log.last_index() + 1;
         append(log, entries(index..index + 1, 1));
-        log.place(index).unwrap().file
+        log.data_pointer(index).unwrap().file
     };
     while next(&mut log) == 1 {}
     append(&mut log, entries(1..3, 2));
     assert_eq!(log.first_segment(), 2);
     drop(log);
     fs::remove_file(folder.path().join("00000001.log")).unwrap();
-    assert_eq!(all(&open(folder.path(), 2048)), entries(1..3, 2));
+    assert_eq!(all_entries(&open(folder.path(), 2048)), entries(1..3, 2));
 }
 
 #[test]
@@ -119,22 +119,22 @@ fn a_cut_keeps_the_term_before_the_first_entry() {
     both_logs(&[
         &|log: &mut dyn RaftLog| {
             append(log, [entries(1..6, 1), entries(6..11, 2)].concat());
-            log.cut(7).unwrap();
-            log.cut(3).unwrap();
+            log.compact_to(7).unwrap();
+            log.compact_to(3).unwrap();
             assert_eq!((log.truncated(), log.last_index()), ((7, 2), 10));
             assert_eq!((log.term(6).unwrap(), log.term(7).unwrap()), (None, Some(2)));
             assert_eq!(log.entries(7, 9, 1000).unwrap(), []);
         },
         &|log: &mut dyn RaftLog| {
-            assert_eq!((log.truncated(), all(log)), ((7, 2), entries(8..11, 2)));
-            log.cut(99).unwrap();
+            assert_eq!((log.truncated(), all_entries(log)), ((7, 2), entries(8..11, 2)));
+            log.compact_to(99).unwrap();
             assert_eq!((log.truncated(), log.last_index()), ((10, 2), 10));
         },
         &|log: &mut dyn RaftLog| {
             assert_eq!((log.truncated(), log.last_index(), log.term(10).unwrap()), ((10, 2), 10, Some(2)));
             append(log, entries(11..13, 4));
         },
-        &|log: &mut dyn RaftLog| assert_eq!(all(log), entries(11..13, 4)),
+        &|log: &mut dyn RaftLog| assert_eq!(all_entries(log), entries(11..13, 4)),
     ]);
 }
 
@@ -149,16 +149,22 @@ fn a_reset_forgets_every_entry_before_and_behind() {
                 let write = LogWrite { entries: entries(1..21, 1), hard_state, ..LogWrite::default() };
                 log.write(write).unwrap();
                 log.reset(index, 6, membership.clone(), 1).unwrap();
-                assert_eq!((log.truncated(), log.last_index(), all(log).len()), ((index, 6), index, 0));
+                assert_eq!(
+                    (log.truncated(), log.last_index(), all_entries(log).len()),
+                    ((index, 6), index, 0)
+                );
             },
             &|log: &mut dyn RaftLog| {
-                assert_eq!((log.truncated(), log.last_index(), all(log).len()), ((index, 6), index, 0));
+                assert_eq!(
+                    (log.truncated(), log.last_index(), all_entries(log).len()),
+                    ((index, 6), index, 0)
+                );
                 assert_eq!(log.hard_state(), HardState { commit, ..hard_state.clone() });
                 assert_eq!(log.membership(), membership);
                 append(log, entries(index + 1..index + 4, 7));
-                assert_eq!(all(log), entries(index + 1..index + 4, 7));
+                assert_eq!(all_entries(log), entries(index + 1..index + 4, 7));
             },
-            &|log: &mut dyn RaftLog| assert_eq!(all(log), entries(index + 1..index + 4, 7)),
+            &|log: &mut dyn RaftLog| assert_eq!(all_entries(log), entries(index + 1..index + 4, 7)),
         ]);
     }
 }
@@ -167,23 +173,24 @@ fn a_reset_forgets_every_entry_before_and_behind() {
 fn what_does_not_fit_is_refused_and_changes_nothing() {
     both_logs(&[&|log: &mut dyn RaftLog| {
         append(log, entries(1..6, 1));
-        log.cut(2).unwrap();
+        log.compact_to(2).unwrap();
         for wrong in [entries(7..8, 1), entries(2..4, 1), vec![entry(6, 1, b""), entry(8, 1, b"")]] {
             let write = LogWrite { entries: wrong, ..LogWrite::default() };
-            assert_eq!(log.write(write).unwrap_err().kind(), Kind::Failed);
+            assert_eq!(log.write(write).unwrap_err().code(), ErrorCode::StorageFailure);
         }
         append(log, entries(6..7, 1));
-        assert_eq!(all(log), entries(3..7, 1));
+        assert_eq!(all_entries(log), entries(3..7, 1));
     }]);
 }
 
 #[test]
 fn the_largest_entry_works_and_a_larger_one_is_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let large = vec![7; MAX_ENTRY];
+    let large = vec![7; MAX_ENTRY_SIZE];
     let mut log = open(folder.path(), 1 << 20);
-    let too_large = LogWrite { entries: vec![entry(1, 1, &vec![7; MAX_ENTRY + 1])], ..LogWrite::default() };
-    assert_eq!(log.write(too_large).unwrap_err().kind(), Kind::TooLarge);
+    let too_large =
+        LogWrite { entries: vec![entry(1, 1, &vec![7; MAX_ENTRY_SIZE + 1])], ..LogWrite::default() };
+    assert_eq!(log.write(too_large).unwrap_err().code(), ErrorCode::RequestTooLarge);
     append(&mut log, vec![entry(1, 1, &large), entry(2, 1, &large)]);
     append(&mut log, entries(3..4, 1));
     assert_eq!(log.entries(1, 4, 1).unwrap(), [entry(1, 1, &large)]);
@@ -200,15 +207,15 @@ fn what_is_cut_is_forgotten() {
     for index in 1..=300 {
         append(&mut log, vec![entry(index, index / 100 + 1, &data)]);
         if index % 40 == 0 {
-            log.cut(index - 20).unwrap();
+            log.compact_to(index - 20).unwrap();
         }
     }
-    assert!(log.bytes() <= 8 << 20, "{} bytes", log.bytes());
+    assert!(log.size_bytes() <= 8 << 20, "{} bytes", log.size_bytes());
     log.close().unwrap();
     for _ in 0..2 {
         let mut log = open(folder.path(), 1 << 20);
         assert_eq!((log.truncated(), log.last_index()), ((260, 3), 300));
-        let kept = all(&log);
+        let kept = all_entries(&log);
         assert_eq!(kept.len(), 40);
         assert!(kept.iter().all(|entry| entry.data == data));
         append(&mut log, vec![entry(300, 4, &data)]);
@@ -241,17 +248,17 @@ fn a_torn_end_is_cut_off_and_written_over() {
         bytes[end - cut.min(400)..].fill(0);
         fs::write(&file, &bytes).unwrap();
         let mut log = open(&path, 1 << 20);
-        assert_eq!(all(&log), entries(1..4, 1));
+        assert_eq!(all_entries(&log), entries(1..4, 1));
         append(&mut log, entries(4..6, 2));
         drop(log);
-        assert_eq!(all(&open(&path, 1 << 20)), [entries(1..4, 1), entries(4..6, 2)].concat());
+        assert_eq!(all_entries(&open(&path, 1 << 20)), [entries(1..4, 1), entries(4..6, 2)].concat());
     }
 }
 
 #[test]
 fn damage_is_named_unless_it_may_be_a_torn_end() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut named, mut shorter, mut random) = (0, 0, Random::new(3));
+    let (mut named, mut shorter, mut random) = (0, 0, SeededRng::new(3));
     for sealed in [true, false] {
         let (good, bad) = (folder.path().join(format!("{sealed}")), folder.path().join("bad"));
         filled(&good, sealed);
@@ -286,7 +293,7 @@ fn damage_is_named_unless_it_may_be_a_torn_end() {
                     shorter += u32::from(found.len() < 60);
                 }
                 Err(error) => {
-                    assert_eq!(error.kind(), Kind::Damaged, "{error}");
+                    assert_eq!(error.code(), ErrorCode::Corrupt, "{error}");
                     assert!(error.detail().contains(bad.to_str().unwrap()), "{error}");
                     named += 1;
                 }
@@ -317,7 +324,7 @@ impl Model {
 }
 
 /// Does something to a log, and to what it must hold.
-fn step(log: &mut SegmentLog, model: &mut Model, random: &mut Random) -> Result<()> {
+fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Result<()> {
     let (first, last) = (model.truncated.0, model.last());
     let some = first + random.up_to((last - first) as usize) as u64;
     model.term += 1;
@@ -326,7 +333,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut Random) -> Result<
             model.truncated = (some, model.entries[(some - first - 1) as usize].term);
             model.entries.drain(..(some - first) as usize);
             model.term -= 1;
-            log.cut(some)
+            log.compact_to(some)
         }
         1 if random.up_to(3) == 0 => {
             let index = last + random.up_to(5) as u64;
@@ -342,7 +349,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut Random) -> Result<
         }
         2 => {
             model.term -= 1;
-            log.seal()
+            log.seal_if_idle()
         }
         3 => {
             model.term -= 1;
@@ -352,7 +359,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut Random) -> Result<
         choice => {
             let from = if choice < 5 { some + 1 } else { last + 1 };
             let count = 1 + random.up_to(4) as u64;
-            let data = vec![random.draw() as u8; random.up_to(900)];
+            let data = vec![random.next_u64() as u8; random.up_to(900)];
             let new: Vec<Entry> = (from..from + count).map(|index| entry(index, model.term, &data)).collect();
             model.entries.truncate((from - first - 1) as usize);
             model.entries.extend_from_slice(&new);
@@ -365,8 +372,8 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut Random) -> Result<
 /// Lives and dies some times; a start may die too. True if each life found what the one before was told is there, and at most the
 /// step more that a crash has hit.
 fn survives(seed: u64, ignores_syncs: bool) -> bool {
-    let mut random = Random::new(seed);
-    let disk = Disk::new(seed, ConfState::default(), &Batch::default());
+    let mut random = SeededRng::new(seed);
+    let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     disk.ignore_syncs(ignores_syncs);
     let (mut before, mut after) = (Model::default(), Model::default());
     for _ in 0..8 {
@@ -378,8 +385,8 @@ fn survives(seed: u64, ignores_syncs: bool) -> bool {
             tries += 1;
             match disk.try_open() {
                 Ok((log, _)) => break log,
-                Err(error) if error.kind() == Kind::Damaged || tries > 9 => return false,
-                Err(_) if random.up_to(1) == 0 => disk.crash(random.draw()),
+                Err(error) if error.code() == ErrorCode::Corrupt || tries > 9 => return false,
+                Err(_) if random.up_to(1) == 0 => disk.crash(random.next_u64()),
                 Err(_) => disk.kill(),
             }
         };
@@ -400,7 +407,7 @@ fn survives(seed: u64, ignores_syncs: bool) -> bool {
             }
             before.clone_from(&after);
         }
-        if random.up_to(2) > 0 { disk.crash(random.draw()) } else { disk.kill() }
+        if random.up_to(2) > 0 { disk.crash(random.next_u64()) } else { disk.kill() }
     }
     true
 }
@@ -414,13 +421,13 @@ fn what_was_written_survives_crashes_at_every_step_also_of_a_start() {
 
 /// True if a log loses synced entries without a word, after a bit of its newest segment has rotted.
 fn loses_to_rot(seed: u64) -> bool {
-    let (mut random, mut model) = (Random::new(seed), Model::default());
-    let disk = Disk::new(seed, ConfState::default(), &Batch::default());
+    let (mut random, mut model) = (SeededRng::new(seed), Model::default());
+    let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     let (mut log, _) = disk.open();
     (0..20).for_each(|_| step(&mut log, &mut model, &mut random).unwrap());
     log.close().unwrap();
-    disk.crash(random.draw());
-    disk.rot_newest(".log", &mut random);
+    disk.crash(random.next_u64());
+    disk.corrupt_newest_file(".log", &mut random);
     let found = disk.try_open().and_then(|(log, _)| Model::of(&log));
     found.is_ok_and(|found| found != model)
 }
@@ -428,6 +435,6 @@ fn loses_to_rot(seed: u64) -> bool {
 #[test]
 fn rot_is_not_taken_for_a_torn_end_and_the_planted_bug_is_found() {
     assert_eq!((0..2000).find(|seed| loses_to_rot(*seed)), None);
-    super::planted::ALWAYS_TORN.set(true);
+    super::injected_bugs::ALWAYS_TORN.set(true);
     assert!((0..2000).any(loses_to_rot));
 }

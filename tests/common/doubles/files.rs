@@ -1,7 +1,7 @@
 //! The files of a simulated disk. Power losses take, sector by sector, some of what was not synced; a sync that fails leaves
 //! pages that are read back and are not on the disk.
 
-use super::{Contents, Disk, Fault, Random};
+use super::{DiskState, Fault, SeededRng, SimDisk};
 use catstore::store::disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,9 +19,9 @@ pub(super) struct Files {
     /// The names as they were after each change since the last sync of the folder, and at that sync.
     earlier: Vec<BTreeMap<String, u64>>,
     /// Plants a bug: syncs of files whose names end like this do nothing.
-    pub(super) unsynced: Option<String>,
+    pub(super) ignored_sync_suffix: Option<String>,
     /// Plants a bug: to write what is read there already does nothing.
-    pub(super) ignores_equal_writes: bool,
+    pub(super) ignore_identical_writes: bool,
 }
 
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl File {
     }
 
     /// A sync; one that `fails` writes some sectors.
-    fn sync(&mut self, fails: Option<&mut Random>) {
+    fn sync(&mut self, fails: Option<&mut SeededRng>) {
         let dirty = std::mem::take(&mut self.dirty);
         match fails {
             None => dirty.into_iter().for_each(|sector| self.persist(sector)),
@@ -60,7 +60,7 @@ impl File {
         }
     }
 
-    fn lose_power(&mut self, random: &mut Random) {
+    fn lose_power(&mut self, random: &mut SeededRng) {
         self.sync(Some(random));
         self.lost.clear();
         self.cached.clone_from(&self.durable);
@@ -68,7 +68,7 @@ impl File {
 }
 
 impl Files {
-    pub(super) fn lose_power(&mut self, random: &mut Random) {
+    pub(super) fn lose_power(&mut self, random: &mut SeededRng) {
         if !self.earlier.is_empty() {
             let kept = random.up_to(self.earlier.len());
             if kept < self.earlier.len() {
@@ -80,7 +80,7 @@ impl Files {
     }
 
     /// Another process begins: what has no name is gone.
-    pub(super) fn forget_unnamed(&mut self) {
+    pub(super) fn remove_unlinked(&mut self) {
         let Files { files, names, earlier, .. } = self;
         let named =
             |number: &u64| earlier.iter().chain([&*names]).any(|names| names.values().any(|it| it == number));
@@ -93,9 +93,9 @@ impl Files {
     }
 }
 
-impl Disk {
+impl SimDisk {
     /// Flips a synced bit near the beginning of a sector, where frames begin, in the last file whose name ends like this.
-    pub fn rot_newest(&self, end: &str, random: &mut Random) {
+    pub fn corrupt_newest_file(&self, end: &str, random: &mut SeededRng) {
         let Files { files, names, .. } = &mut self.lock().files;
         let (_, number) = names.iter().rfind(|(name, _)| name.ends_with(end)).expect("such a file");
         let file = files.get_mut(number).expect("its bytes");
@@ -107,12 +107,12 @@ impl Disk {
 
 /// The files as a process sees them until the next crash.
 pub(super) struct MemoryFiles {
-    pub(super) disk: Disk,
+    pub(super) disk: SimDisk,
     pub(super) epoch: u64,
 }
 
 struct MemoryFile {
-    disk: Disk,
+    disk: SimDisk,
     epoch: u64,
     number: u64,
 }
@@ -123,9 +123,9 @@ fn crashed() -> io::Error {
 
 /// Does a step: whether it happens where a fault hits it is up to chance.
 fn step<T: Default>(
-    disk: &Disk,
+    disk: &SimDisk,
     epoch: u64,
-    change: impl FnOnce(&mut Contents, Option<Fault>) -> T,
+    change: impl FnOnce(&mut DiskState, Option<Fault>) -> T,
 ) -> io::Result<T> {
     let mut disk = disk.lock();
     let step = disk.step(epoch).map_err(|error| io::Error::other(error.to_string()))?;
@@ -186,7 +186,7 @@ impl disk::Disk for MemoryFiles {
 
     fn sync(&self) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, _| {
-            if disk.files.unsynced.as_deref() != Some("") {
+            if disk.files.ignored_sync_suffix.as_deref() != Some("") {
                 disk.files.earlier.clear();
             }
         })
@@ -206,7 +206,7 @@ impl MemoryFile {
 }
 
 impl disk::DiskFile for MemoryFile {
-    fn length(&self) -> io::Result<u64> {
+    fn size(&self) -> io::Result<u64> {
         self.with(|file| file.cached.len() as u64)
     }
 
@@ -221,10 +221,10 @@ impl disk::DiskFile for MemoryFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, fault| {
-            let Contents { files, random, .. } = disk;
+            let DiskState { files, random, .. } = disk;
             let Some(file) = files.files.get_mut(&self.number) else { return };
             let same = file.cached.get(offset as usize..offset as usize + bytes.len()) == Some(bytes);
-            if files.ignores_equal_writes && same {
+            if files.ignore_identical_writes && same {
                 return;
             }
             // What a fault hits is written up to some place.
@@ -239,9 +239,10 @@ impl disk::DiskFile for MemoryFile {
     fn sync(&self) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, fault| {
             disk.syncs += 1;
-            let Contents { files, random, .. } = disk;
+            let DiskState { files, random, .. } = disk;
             let is_this = |(name, number): (&String, &u64)| {
-                *number == self.number && files.unsynced.as_ref().is_some_and(|end| name.ends_with(end))
+                *number == self.number
+                    && files.ignored_sync_suffix.as_ref().is_some_and(|end| name.ends_with(end))
             };
             let ignored = files.names.iter().any(is_this);
             if let Some(file) = files.files.get_mut(&self.number).filter(|_| !ignored) {

@@ -9,31 +9,31 @@
 mod files;
 mod state;
 
-use catstore::error::{Error, Kind, Result};
+use catstore::error::{Error, ErrorCode, Result};
 use catstore::store::disk;
 use catstore::store::log::SegmentLog;
 use catstore::store::state::Batch;
-use catstore::store::values::Values;
+use catstore::store::value_log::ValueLog;
 use files::{Files, MemoryFiles};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
-use state::Image;
-pub use state::{MemoryBuilding, MemoryGenerations};
+use state::GenerationImage;
+pub use state::{MemoryBuilder, MemoryGenerations};
 
 /// What tells the frames of the logs here from others.
 const SECRET: u64 = 0x00c0_ffee;
 
 /// A disk with one member's log and state. Clones share it.
 #[derive(Clone)]
-pub struct Disk(Arc<Mutex<Contents>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 /// Values for rows in which all of them stand.
-pub fn no_values() -> &'static Arc<Values> {
-    static NONE: LazyLock<Arc<Values>> = LazyLock::new(|| {
-        let files = Disk::new(0, ConfState::default(), &Batch::default()).files(0);
-        Arc::new(Values::new(files, 0, usize::MAX).expect("an undamaged disk"))
+pub fn empty_value_log() -> &'static Arc<ValueLog> {
+    static NONE: LazyLock<Arc<ValueLog>> = LazyLock::new(|| {
+        let files = SimDisk::new(0, ConfState::default(), &Batch::default()).files(0);
+        Arc::new(ValueLog::new(files, 0, usize::MAX).expect("an undamaged disk"))
     });
     &NONE
 }
@@ -41,16 +41,16 @@ pub fn no_values() -> &'static Arc<Values> {
 /// A source of random numbers that replays: SplitMix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom Number
 /// Generators, 2014).
 #[derive(Debug, Clone)]
-pub struct Random(u64);
+pub struct SeededRng(u64);
 
-impl Random {
+impl SeededRng {
     /// The numbers of `seed`.
-    pub fn new(seed: u64) -> Random {
-        Random(seed)
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
     /// The next number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -60,7 +60,7 @@ impl Random {
 
     /// A number from 0 to `limit` inclusive.
     pub fn up_to(&mut self, limit: usize) -> usize {
-        (self.draw() % (limit as u64 + 1)) as usize
+        (self.next_u64() % (limit as u64 + 1)) as usize
     }
 }
 
@@ -82,8 +82,8 @@ struct Step {
     happened: bool,
 }
 
-struct Contents {
-    random: Random,
+struct DiskState {
+    random: SeededRng,
     /// Raised by every crash and every open: what was opened before is dead.
     epoch: u64,
     fault: Option<(u64, Fault)>,
@@ -91,7 +91,7 @@ struct Contents {
     struck: bool,
     failure: Option<Error>,
     files: Files,
-    generations: BTreeMap<u32, Image>,
+    generations: BTreeMap<u32, GenerationImage>,
     live: u32,
     next: u32,
     batches_per_log: usize,
@@ -100,20 +100,20 @@ struct Contents {
     syncs: u64,
 }
 
-impl Disk {
+impl SimDisk {
     /// A disk with an empty log of `membership` (of nobody, for a member that joins) and a first generation that holds
     /// `rows`. Memtables are full after a small number of batches that depends on `seed`.
-    pub fn new(seed: u64, membership: ConfState, rows: &Batch) -> Disk {
-        let mut random = Random::new(seed);
+    pub fn new(seed: u64, membership: ConfState, rows: &Batch) -> SimDisk {
+        let mut random = SeededRng::new(seed);
         let batches_per_log = 1 + random.up_to(7);
-        let disk = Disk(Arc::new(Mutex::new(Contents {
+        let disk = SimDisk(Arc::new(Mutex::new(DiskState {
             random,
             epoch: 0,
             fault: None,
             struck: false,
             failure: None,
             files: Files::default(),
-            generations: [(1, Image::of(rows))].into(),
+            generations: [(1, GenerationImage::from_rows(rows))].into(),
             live: 1,
             next: 2,
             batches_per_log,
@@ -147,7 +147,7 @@ impl Disk {
         disk.epoch += 1;
         disk.failure = None;
         disk.struck = false;
-        disk.files.forget_unnamed();
+        disk.files.remove_unlinked();
         let epoch = disk.epoch;
         drop(disk);
         let log = SegmentLog::open(self.files(epoch), SECRET, self.segment())?;
@@ -156,11 +156,11 @@ impl Disk {
         let trust_logs = disk.trust_logs;
         disk.generations.retain(|number, _| *number == log.generation());
         let Some(live) = disk.generations.get_mut(&log.generation()) else {
-            return Err(Error::new(Kind::Damaged, "the live generation is missing"));
+            return Err(Error::new(ErrorCode::Corrupt, "the live generation is missing"));
         };
         live.open(trust_logs);
         drop(disk);
-        let values = Arc::new(Values::new(self.files(epoch), self.segment(), self.inline())?);
+        let values = Arc::new(ValueLog::new(self.files(epoch), self.segment(), self.inline())?);
         Ok((log, MemoryGenerations { disk: self.clone(), epoch, values }))
     }
 
@@ -171,17 +171,17 @@ impl Disk {
 
     /// Plants a bug: syncs of files do nothing from now on.
     pub fn ignore_syncs(&self, ignores: bool) {
-        self.lock().files.unsynced = ignores.then(String::new);
+        self.lock().files.ignored_sync_suffix = ignores.then(String::new);
     }
 
     /// Plants a bug: syncs of files whose names end with `end` do nothing.
     pub fn ignore_syncs_of(&self, end: &str) {
-        self.lock().files.unsynced = Some(end.to_owned());
+        self.lock().files.ignored_sync_suffix = Some(end.to_owned());
     }
 
     /// Plants a bug: to write what is read there already does nothing.
-    pub fn ignore_equal_writes(&self, ignores: bool) {
-        self.lock().files.ignores_equal_writes = ignores;
+    pub fn ignore_identical_writes(&self, ignores: bool) {
+        self.lock().files.ignore_identical_writes = ignores;
     }
 
     /// A digest of the rows of the live generation as a reader sees them: equal rows have equal digests, and others, as
@@ -198,24 +198,24 @@ impl Disk {
     }
 
     /// How many syncs of files there were.
-    pub fn syncs(&self) -> u64 {
+    pub fn sync_count(&self) -> u64 {
         self.lock().syncs
     }
 
     /// Plants a bug: the state takes a batch as two, the counters apart from the rest.
-    pub fn apply_apart(&self, apart: bool) {
+    pub fn split_batches(&self, apart: bool) {
         self.lock().apply_apart = apart;
     }
 
     /// Plants a bug: [`Disk::open`] replays what is left of the write-ahead logs.
-    pub fn trust_logs(&self, trust: bool) {
+    pub fn replay_wal_on_open(&self, trust: bool) {
         self.lock().trust_logs = trust;
     }
 
     /// The power fails: of what was not synced, some is lost, as `seed` says.
     pub fn crash(&self, seed: u64) {
         let mut disk = self.lock();
-        let mut random = Random::new(seed);
+        let mut random = SeededRng::new(seed);
         disk.files.lose_power(&mut random);
         for generation in disk.generations.values_mut() {
             for log in &mut generation.logs {
@@ -248,16 +248,16 @@ impl Disk {
     }
 
     /// Whether a planned fault has happened since the stores were opened, perhaps to something that nobody waited for.
-    pub fn was_struck(&self) -> bool {
+    pub fn fault_triggered(&self) -> bool {
         self.lock().struck
     }
 
-    fn lock(&self) -> MutexGuard<'_, Contents> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Contents {
+impl DiskState {
     fn die(&mut self) {
         self.epoch += 1;
         self.fault = None;
@@ -266,7 +266,7 @@ impl Contents {
 
     fn check(&self, epoch: u64) -> Result<()> {
         if epoch != self.epoch {
-            return Err(Error::new(Kind::Failed, "crashed"));
+            return Err(Error::new(ErrorCode::StorageFailure, "crashed"));
         }
         Ok(())
     }
@@ -275,7 +275,9 @@ impl Contents {
     fn step(&mut self, epoch: u64) -> Result<Step> {
         self.check(epoch)?;
         if let Some(error) = &self.failure {
-            return Err(Error::new(Kind::Failed, "the store failed earlier").cause(error.clone()));
+            return Err(
+                Error::new(ErrorCode::StorageFailure, "the store failed earlier").cause(error.clone())
+            );
         }
         let fault = match &mut self.fault {
             Some((steps, _)) if *steps > 1 => {
@@ -294,10 +296,10 @@ impl Contents {
             None => Ok(()),
             Some(Fault::Crash) => {
                 self.epoch += 1;
-                Err(Error::new(Kind::Failed, "crashed"))
+                Err(Error::new(ErrorCode::StorageFailure, "crashed"))
             }
             Some(Fault::Error) => {
-                let error = Error::new(Kind::Failed, "the disk returned an error");
+                let error = Error::new(ErrorCode::StorageFailure, "the disk returned an error");
                 self.failure = Some(error.clone());
                 Err(error)
             }

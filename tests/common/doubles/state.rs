@@ -1,11 +1,11 @@
 //! The state on a simulated disk: generations of rows, each with its tables and write-ahead logs.
 
-use super::{Contents, Disk};
+use super::{DiskState, SimDisk};
 use catstore::error::{Error, Result};
 use catstore::store::keys::COUNTERS_ROW;
 use catstore::store::record;
-use catstore::store::state::{Batch, Building, Generations, State, View, Visit};
-use catstore::store::values::{Pin, ValueWriter, Values};
+use catstore::store::state::{Batch, GenerationBuilder, Generations, State, View, Visitor};
+use catstore::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Bound, ControlFlow};
@@ -40,13 +40,13 @@ impl Rows {
 /// The same in every process of one build: the hasher has fixed keys.
 fn digest_of(row: &[u8], value: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (row, record::lasting(row, value)).hash(&mut hasher);
+    (row, record::digest_bytes(row, value)).hash(&mut hasher);
     hasher.finish()
 }
 
 /// What lies on the disk of a generation.
 #[derive(Clone, Default)]
-pub(super) struct Image {
+pub(super) struct GenerationImage {
     /// What lies in tables.
     tables: Rows,
     /// Batches that lie only in write-ahead logs, oldest log first.
@@ -55,12 +55,12 @@ pub(super) struct Image {
     pub(super) rows: Rows,
 }
 
-impl Image {
+impl GenerationImage {
     /// One whose rows all lie in tables.
-    pub(super) fn of(rows: &Batch) -> Image {
+    pub(super) fn from_rows(rows: &Batch) -> GenerationImage {
         let mut tables = Rows::default();
         tables.apply(rows);
-        Image { rows: tables.clone(), tables, logs: Vec::new() }
+        GenerationImage { rows: tables.clone(), tables, logs: Vec::new() }
     }
 
     /// What an open finds: the tables. Who trusts the logs replays what is left of each, in order.
@@ -83,9 +83,9 @@ impl Image {
 
 /// Generations on a [`Disk`].
 pub struct MemoryGenerations {
-    pub(super) disk: Disk,
+    pub(super) disk: SimDisk,
     pub(super) epoch: u64,
-    pub(super) values: Arc<Values>,
+    pub(super) values: Arc<ValueLog>,
 }
 
 impl MemoryGenerations {
@@ -95,41 +95,41 @@ impl MemoryGenerations {
 }
 
 impl Generations for MemoryGenerations {
-    type Building = MemoryBuilding;
+    type Builder = MemoryBuilder;
 
     fn live(&self) -> Arc<dyn State> {
         let number = self.disk.lock().live;
         Arc::new(self.state(number))
     }
 
-    fn begin(&mut self) -> Result<MemoryBuilding> {
+    fn begin(&mut self) -> Result<MemoryBuilder> {
         let mut disk = self.disk.lock();
         let step = disk.step(self.epoch)?;
         let number = disk.next;
         disk.next += 1;
-        disk.generations.insert(number, Image::default());
+        disk.generations.insert(number, GenerationImage::default());
         disk.end(step)?;
-        Ok(MemoryBuilding { state: self.state(number), values: self.values.writer(), kept: false })
+        Ok(MemoryBuilder { state: self.state(number), values: self.values.writer(), kept: false })
     }
 
-    fn switch(&mut self, built: MemoryBuilding) -> Arc<dyn State> {
+    fn activate(&mut self, built: MemoryBuilder) -> Arc<dyn State> {
         self.disk.lock().live = built.state.number;
         self.live()
     }
 }
 
 /// A generation that is filled, on a [`Disk`]. Each batch is a step, and so is the end.
-pub struct MemoryBuilding {
+pub struct MemoryBuilder {
     state: MemoryState,
-    values: ValueWriter,
+    values: ValueLogWriter,
     kept: bool,
 }
 
-impl Building for MemoryBuilding {
+impl GenerationBuilder for MemoryBuilder {
     fn write(&mut self, batch: &Batch) -> Result<()> {
         let mut placed = Batch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
-            placed.put(row.clone(), self.values.place(row, value)?.into_owned());
+            placed.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
         self.state.write(&placed)
     }
@@ -139,14 +139,14 @@ impl Building for MemoryBuilding {
         self.state.flush()
     }
 
-    fn keep(&mut self) -> u32 {
-        self.values.install();
+    fn persist(&mut self) -> u32 {
+        self.values.commit_for_install();
         self.kept = true;
         self.state.number
     }
 }
 
-impl Drop for MemoryBuilding {
+impl Drop for MemoryBuilder {
     fn drop(&mut self) {
         let mut disk = self.state.disk.lock();
         if !self.kept && disk.check(self.state.epoch).is_ok() {
@@ -157,14 +157,14 @@ impl Drop for MemoryBuilding {
 
 /// A generation on a [`Disk`]. One that was replaced stays readable until the next open.
 struct MemoryState {
-    disk: Disk,
+    disk: SimDisk,
     epoch: u64,
     number: u32,
-    values: Arc<Values>,
+    values: Arc<ValueLog>,
 }
 
 impl MemoryState {
-    fn with<T>(&self, change: impl FnOnce(&mut Contents, &mut Image) -> Result<T>) -> Result<T> {
+    fn with<T>(&self, change: impl FnOnce(&mut DiskState, &mut GenerationImage) -> Result<T>) -> Result<T> {
         let mut disk = self.disk.lock();
         disk.check(self.epoch)?;
         let mut generation = disk.generations.remove(&self.number).unwrap_or_default();
@@ -202,7 +202,7 @@ impl State for MemoryState {
         self.with(|_, generation| Ok(generation.rows.map.get(row).cloned()))
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.view()?.scan(from, to, visit)
     }
 
@@ -237,22 +237,22 @@ impl State for MemoryState {
         self.disk.lock().failure.clone()
     }
 
-    fn values(&self) -> &Arc<Values> {
+    fn value_log(&self) -> &Arc<ValueLog> {
         &self.values
     }
 }
 
 /// The rows of a generation as of one moment. It is dead after the next crash or open.
 struct MemoryView {
-    disk: Disk,
+    disk: SimDisk,
     epoch: u64,
     rows: Rows,
-    _pin: Pin,
-    values: Arc<Values>,
+    _pin: ValueLogPin,
+    values: Arc<ValueLog>,
 }
 
 impl View for MemoryView {
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.disk.lock().check(self.epoch)?;
         if from >= to {
             return Ok(());
@@ -266,7 +266,7 @@ impl View for MemoryView {
         Ok(())
     }
 
-    fn values(&self) -> &Arc<Values> {
+    fn value_log(&self) -> &Arc<ValueLog> {
         &self.values
     }
 }

@@ -1,9 +1,9 @@
 //! Random HTTP requests with extreme sizes and counts.
 
 use super::{extreme, pick};
-use crate::common::http::{connect_within, read_reply, request};
+use crate::common::http_client::{connect_with_timeout, encode_request, read_reply};
 use crate::common::tenants::Token;
-use crate::common::{Dice, Session, encode};
+use crate::common::{Rng, Session, percent_encode};
 use std::io::{BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -29,7 +29,7 @@ impl Request {
 }
 
 /// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it is left unread.
-pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<TcpStream> {
+pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
     let mut chosen = match dice.below(16) {
         0..=2 => put(dice),
         3..=5 => get(dice),
@@ -44,11 +44,11 @@ pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<T
     }
     chosen.headers.push(("Authorization", token.bearer()));
     let headers: Vec<(&str, &str)> = chosen.headers.iter().map(|(name, value)| (*name, &value[..])).collect();
-    let bytes = request(port, &chosen.method, &chosen.path, &headers, chosen.body.as_deref());
+    let bytes = encode_request(port, &chosen.method, &chosen.path, &headers, chosen.body.as_deref());
     let copies = pick(dice, &[1, 1, 1, 20, 1000]).min(MIB / bytes.len()).max(1);
     let bytes = bytes.repeat(copies);
 
-    let mut stream = connect_within(port, TIMEOUT).ok()?;
+    let mut stream = connect_with_timeout(port, TIMEOUT).ok()?;
     let is_cut = dice.below(10) == 0;
     let length = if is_cut { dice.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
@@ -69,33 +69,33 @@ pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<T
 }
 
 /// One of a few keys, so that reads and deletes find values; sometimes a very long one.
-fn key(dice: &mut Dice) -> String {
+fn key(dice: &mut Rng) -> String {
     let key = format!("t/{{t}}{}", dice.below(8));
     let length = if dice.below(6) == 0 { extreme(dice, MAX_KEY) } else { 0 };
     format!("{key:k<length$}")
 }
 
 /// Random bytes, or zeros, which take six times the space in JSON.
-fn value(dice: &mut Dice, limit: usize) -> Vec<u8> {
+fn value(dice: &mut Rng, limit: usize) -> Vec<u8> {
     let length = extreme(dice, limit);
     if dice.below(2) == 0 { vec![0; length] } else { dice.bytes(length) }
 }
 
-fn number(dice: &mut Dice) -> &'static str {
+fn number(dice: &mut Rng) -> &'static str {
     let numbers = "0 0 1 2 15 16 10000 10001 1048576 4294967294 4294967295 18446744073709551615 18446744073709551616 -1";
     pick(dice, &numbers.split(' ').collect::<Vec<_>>())
 }
 
-fn ttl(dice: &mut Dice) -> &'static str {
+fn ttl(dice: &mut Rng) -> &'static str {
     pick(dice, &["1ms", "1s", "36500d", "36500d", "18446744073709551615d"])
 }
 
-fn header(dice: &mut Dice) -> (&'static str, String) {
+fn header(dice: &mut Rng) -> (&'static str, String) {
     match dice.below(9) {
         0 => ("Content-Type", "x".repeat(extreme(dice, 255))),
         1 => ("Catstore-Request-Id", "i".repeat(extreme(dice, 128))),
         2 => ("Catstore-Request-Id", format!("{:032x}:{}", dice.below(4), number(dice))),
-        3 => ("Catstore-Request-Id", dice.throw().to_string()),
+        3 => ("Catstore-Request-Id", dice.next_u64().to_string()),
         4 => {
             let limit = pick(dice, &[2048, 32_000]);
             (pick(dice, &["If-Match", "If-None-Match", "If-Range"]), "\"1\",".repeat(extreme(dice, limit)))
@@ -110,8 +110,8 @@ fn header(dice: &mut Dice) -> (&'static str, String) {
     }
 }
 
-fn put(dice: &mut Dice) -> Request {
-    let key = encode(key(dice));
+fn put(dice: &mut Rng) -> Request {
+    let key = percent_encode(key(dice));
     let query = if dice.below(4) == 0 { format!("?ttl={}", ttl(dice)) } else { String::new() };
     match dice.below(8) {
         0 => Request::new("GET", format!("/put/{key}/{}{query}", "v".repeat(extreme(dice, 65_000))), None),
@@ -128,12 +128,16 @@ fn put(dice: &mut Dice) -> Request {
     }
 }
 
-fn get(dice: &mut Dice) -> Request {
+fn get(dice: &mut Rng) -> Request {
     let (path, query) = (pick(dice, &["kv", "get"]), pick(dice, &["", "", "?consistency=stale"]));
-    Request::new(pick(dice, &["GET", "GET", "HEAD"]), format!("/{path}/{}{query}", encode(key(dice))), None)
+    Request::new(
+        pick(dice, &["GET", "GET", "HEAD"]),
+        format!("/{path}/{}{query}", percent_encode(key(dice))),
+        None,
+    )
 }
 
-fn upload(dice: &mut Dice) -> Request {
+fn upload(dice: &mut Rng) -> Request {
     let path = format!("/kv/t/upload?upload={}", "u".repeat(extreme(dice, 128)));
     match dice.below(6) {
         0 => Request::new(pick(dice, &["GET", "DELETE"]), path, None),
@@ -143,7 +147,7 @@ fn upload(dice: &mut Dice) -> Request {
 }
 
 /// A valid batch whose operation count or size is near its limit.
-fn batch(dice: &mut Dice) -> Request {
+fn batch(dice: &mut Rng) -> Request {
     let count = pick(dice, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
     let bytes_each = (pick(dice, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
     let (kind, is_distinct, ttl, base) = (dice.below(4), dice.below(2) == 0, ttl(dice), dice.below(8));
@@ -162,7 +166,7 @@ fn batch(dice: &mut Dice) -> Request {
 }
 
 /// JSON that is expensive to parse or to quote in an error.
-fn malformed_batch(dice: &mut Dice) -> Request {
+fn malformed_batch(dice: &mut Rng) -> Request {
     let shapes = [
         (r#"{"ops":[{"op":"put","key":["#, "[0],", "0]}]}"),
         (r#"{"ops":[{"op":"put","key":"#, "[", ""),
@@ -175,17 +179,17 @@ fn malformed_batch(dice: &mut Dice) -> Request {
     Request::new("POST", "/batch".to_owned(), Some(body.into_bytes()))
 }
 
-fn list(dice: &mut Dice) -> Request {
+fn list(dice: &mut Rng) -> Request {
     let (limit, values) = (extreme(dice, 10_000), dice.below(3) > 0);
-    let bound = format!("&{}={}", pick(dice, &["prefix", "after"]), encode(key(dice)));
+    let bound = format!("&{}={}", pick(dice, &["prefix", "after"]), percent_encode(key(dice)));
     let more = pick(dice, &["", "", "&consistency=stale", "&prefix=t/absent", &bound]);
     Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)
 }
 
 /// Any endpoint that the node documents, so that new ones are covered, or an internal one.
-fn any_endpoint(dice: &mut Dice, port: u16, token: Token) -> Option<Request> {
+fn any_endpoint(dice: &mut Rng, port: u16, token: Token) -> Option<Request> {
     let headers = [("Authorization", &token.bearer()[..])];
-    let reply = Session::patient(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
+    let reply = Session::with_timeout(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
     let document = Some(reply).filter(|reply| reply.status == 200)?.json();
     let mut endpoints =
         vec![("post", "/internal/raft"), ("post", "/internal/operate/slot/0"), ("options", "/kv")];
@@ -197,7 +201,7 @@ fn any_endpoint(dice: &mut Dice, port: u16, token: Token) -> Option<Request> {
     let may_clear = token.role == "write" && token.prefix.is_empty();
     let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(dice) };
     let filler = "x".repeat(extreme(dice, 20_000));
-    let path = template.replace("{key}", &encode(key(dice))).replace("{index}", index);
+    let path = template.replace("{key}", &percent_encode(key(dice))).replace("{index}", index);
     let path = path.replace("{value}", &filler).replace("{path}", &filler);
     let body = (dice.below(3) == 0).then(|| value(dice, MIB));
     Some(Request::new(&method.to_uppercase(), path, body))

@@ -6,12 +6,12 @@
 mod http;
 mod redis;
 
-use crate::common::control_group::ControlGroup;
-use crate::common::redis::{Redis, Value};
+use crate::common::cgroup::Cgroup;
+use crate::common::redis_client::{Redis, Value};
 use crate::common::tenants::{
     BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status,
 };
-use crate::common::{Dice, Launch, Session, listed, pause, peak_resident};
+use crate::common::{NodeSpec, Rng, Session, listed_keys, peak_resident, sleep_ms};
 use std::collections::VecDeque;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -25,24 +25,24 @@ const MAX_STALLED: usize = 50;
 
 /// Sends a random request with a token to the node on a port. It may fail in any way, but must only change keys under `t/`.
 /// Returns the connection if it should stay open without being read.
-type Attack = fn(&mut Dice, u16, Token) -> Option<TcpStream>;
+type Attack = fn(&mut Rng, u16, Token) -> Option<TcpStream>;
 
 /// One entry per protocol.
 const ATTACKS: &[Attack] = &[http::send_random_request, redis::send_random_request];
 
 /// A random element of `choices`.
-fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
+fn pick<T: Copy>(dice: &mut Rng, choices: &[T]) -> T {
     choices[dice.below(choices.len() as u64) as usize]
 }
 
 /// A size or count for a quantity that is limited to `limit`: often at or next to the limit, sometimes far beyond it.
-fn extreme(dice: &mut Dice, limit: usize) -> usize {
+fn extreme(dice: &mut Rng, limit: usize) -> usize {
     let within = dice.below(limit as u64) as usize;
     pick(dice, &[0, 1, within, within, limit - 1, limit, limit, limit + 1, 3 * limit])
 }
 
 /// Attacks random nodes until `end`; returns the number of attacks.
-fn attack(mut dice: Dice, ports: &[u16], token: Token, end: Instant) -> usize {
+fn attack(mut dice: Rng, ports: &[u16], token: Token, end: Instant) -> usize {
     let (mut stalled, mut count) = (VecDeque::new(), 0);
     while Instant::now() < end {
         let (send, port) = (pick(&mut dice, ATTACKS), pick(&mut dice, ports));
@@ -56,7 +56,7 @@ fn attack(mut dice: Dice, ports: &[u16], token: Token, end: Instant) -> usize {
 }
 
 /// Writes, reads and lists through every node in turn until `end`; returns the number of rounds.
-fn run_bystander(mut dice: Dice, ports: &[u16], end: Instant) -> usize {
+fn run_bystander(mut dice: Rng, ports: &[u16], end: Instant) -> usize {
     let mut sessions: Vec<Session> = ports.iter().map(|port| Session::new(*port)).collect();
     let mut clients: Vec<Redis> = ports.iter().map(|port| Redis::connect(*port).unwrap()).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["AUTH", BYSTANDER.secret]), Value::ok()));
@@ -66,35 +66,35 @@ fn run_bystander(mut dice: Dice, ports: &[u16], end: Instant) -> usize {
         let size = pick(&mut dice, &[10, 10, 10, 1000, 200_000, 1_500_000]);
         let (path, value) = (format!("/kv/{key}"), dice.bytes(size));
         let writer = &mut sessions[round % ports.len()];
-        BYSTANDER.ask(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value)).must_be(201);
+        BYSTANDER.ask(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value)).assert_status(201);
         let reader = &mut sessions[dice.below(ports.len() as u64) as usize];
         assert!(
-            BYSTANDER.ask(reader, "GET", &path, &[], None).must_be(200).body == value,
+            BYSTANDER.ask(reader, "GET", &path, &[], None).assert_status(200).body == value,
             "{key} has another value"
         );
         let page = BYSTANDER.ask(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
-        assert_eq!(listed(&page.must_be(200).json()), [key]);
+        assert_eq!(listed_keys(&page.assert_status(200).json()), [key]);
         let client = &mut clients[dice.below(ports.len() as u64) as usize];
         let replies = client.pipeline(&["INCR b/rounds", "GET b/rounds"]);
         assert_eq!(replies, [Value::Integer(round as i64 + 1), Value::Bulk((round + 1).to_string().into())]);
         round += 1;
-        pause(10);
+        sleep_ms(10);
     }
     round
 }
 
 #[test]
 fn extreme_requests_do_not_disturb_the_group() {
-    let mut dice = Dice::fresh();
+    let mut dice = Rng::from_env();
     let seconds =
         std::env::var("CATSTORE_EXTREME_SECONDS").map_or(DEFAULT_SECONDS, |text| text.parse().unwrap());
     // Without cgroups the peak memory is still checked below.
-    let cgroups = [(); 3].map(|()| ControlGroup::new("memory"));
-    cgroups.iter().flatten().for_each(|cgroup| cgroup.limit(&MEMORY_LIMIT.to_string()));
+    let cgroups = [(); 3].map(|()| Cgroup::new("memory"));
+    cgroups.iter().flatten().for_each(|cgroup| cgroup.set_limit(&MEMORY_LIMIT.to_string()));
     let mut cluster = TenantCluster::start_with(3, |index, launch| {
-        let group = cgroups[index].as_ref().map(ControlGroup::door);
+        let group = cgroups[index].as_ref().map(Cgroup::procs_file);
         // Return freed memory to the system, as the allocator of a release build does.
-        Launch { group, ..launch }.env("MALLOC_MMAP_THRESHOLD_", "131072")
+        NodeSpec { cgroup_procs: group, ..launch }.env("MALLOC_MMAP_THRESHOLD_", "131072")
     });
     let terms = |cluster: &TenantCluster| -> Vec<u64> {
         cluster.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
@@ -105,10 +105,10 @@ fn extreme_requests_do_not_disturb_the_group() {
     let end = Instant::now() + Duration::from_secs(seconds);
     std::thread::scope(|scope| {
         let attackers = ATTACKERS.map(|token| {
-            let dice = Dice::new(dice.throw());
+            let dice = Rng::new(dice.next_u64());
             scope.spawn(move || attack(dice, ports, token, end))
         });
-        let rounds = run_bystander(Dice::new(dice.throw()), ports, end);
+        let rounds = run_bystander(Rng::new(dice.next_u64()), ports, end);
         println!("{rounds} bystander rounds; attacks: {:?}", attackers.map(|thread| thread.join().unwrap()));
     });
 
@@ -118,7 +118,7 @@ fn extreme_requests_do_not_disturb_the_group() {
         println!("port {}: peak memory {} MiB", node.port, peak >> 20);
         assert!(peak < MEMORY_LIMIT);
         // A replica can fail while its process keeps running.
-        BYSTANDER.get(node, "/health").must_be(200);
+        BYSTANDER.get(node, "/health").assert_status(200);
         assert_eq!(BYSTANDER.put(node, "/kv/b/last", b"x").status / 100, 2);
     }
     assert_eq!(terms(&cluster), terms_before, "an election took place");

@@ -1,9 +1,9 @@
 //! Random Redis commands with extreme sizes and counts.
 
 use super::{extreme, pick};
-use crate::common::Dice;
-use crate::common::http::connect_within;
-use crate::common::redis::{Redis, Value, request};
+use crate::common::Rng;
+use crate::common::http_client::connect_with_timeout;
+use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::Token;
 use std::io::BufReader;
 use std::net::TcpStream;
@@ -45,9 +45,9 @@ const SCRIPT: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
 /// Sends a random command, possibly many times in a pipeline or a transaction. Returns the connection if it is left unread.
-pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<TcpStream> {
-    let mut client = Redis(BufReader::new(connect_within(port, TIMEOUT).ok()?));
-    client.ask(&format!("AUTH {}", token.secret)).ok()?;
+pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
+    let mut client = Redis(BufReader::new(connect_with_timeout(port, TIMEOUT).ok()?));
+    client.query(&format!("AUTH {}", token.secret)).ok()?;
     let (name, pattern) = match dice.below(3) {
         0 => (any_command(dice, &mut client)?, pick(dice, &["", "k", "v", "n n", "k v n", "p ...", "n ..."])),
         _ => {
@@ -66,7 +66,13 @@ pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<T
         commands += 1;
     }
     if dice.below(3) == 0 {
-        bytes = [request(&["MULTI"]), bytes, request(&["INCR", "t/count"]), request(&["EXEC"])].concat();
+        bytes = [
+            encode_command(&["MULTI"]),
+            bytes,
+            encode_command(&["INCR", "t/count"]),
+            encode_command(&["EXEC"]),
+        ]
+        .concat();
         commands += 3;
     }
 
@@ -84,14 +90,14 @@ pub fn send_random_request(dice: &mut Dice, port: u16, token: Token) -> Option<T
 }
 
 /// The name of a random command from the node's own table.
-fn any_command(dice: &mut Dice, client: &mut Redis) -> Option<String> {
-    let Value::Array(names) = client.ask("COMMAND LIST").ok()? else { return None };
+fn any_command(dice: &mut Rng, client: &mut Redis) -> Option<String> {
+    let Value::Array(names) = client.query("COMMAND LIST").ok()? else { return None };
     let Value::Bulk(name) = &names[dice.below(names.len() as u64) as usize] else { return None };
     String::from_utf8(name.clone()).ok()
 }
 
 /// Encodes one command. If `is_small`, it is short on the wire, though it may still be expensive to execute.
-fn command(dice: &mut Dice, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
+fn command(dice: &mut Rng, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
     let kinds: Vec<&str> = pattern.split_whitespace().filter(|kind| *kind != "...").collect();
     let repeats = if pattern.ends_with("...") && !is_small { extreme(dice, MAX_KEYS) } else { 1 };
     let is_small = is_small || repeats > 100 && dice.below(4) > 0;
@@ -106,10 +112,10 @@ fn command(dice: &mut Dice, name: &str, pattern: &str, is_small: bool) -> Vec<u8
             break;
         }
     }
-    request(&words)
+    encode_command(&words)
 }
 
-fn argument(dice: &mut Dice, kind: &str, is_small: bool) -> Vec<u8> {
+fn argument(dice: &mut Rng, kind: &str, is_small: bool) -> Vec<u8> {
     let mut length = |limit| if is_small { 1 } else { extreme(dice, limit).min(MAX_SENT) };
     match kind {
         "k" => {

@@ -1,0 +1,107 @@
+//! A Redis client, as little as the tests need: RESP2 over a plain socket.
+
+use super::http_client::{connect, invalid_data, read_line};
+use std::io::{self, BufReader, Read, Write};
+use std::net::TcpStream;
+
+/// One reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Value {
+    Nil,
+    Simple(String),
+    Error(String),
+    Integer(i64),
+    Bulk(Vec<u8>),
+    Array(Vec<Value>),
+}
+
+impl Value {
+    /// The `OK` status reply.
+    pub fn ok() -> Value {
+        Value::Simple("OK".into())
+    }
+
+    /// Asserts that this is an error that contains `text`.
+    #[track_caller]
+    pub fn assert_error(&self, text: &str) {
+        let shown = || format!("{self:?}").chars().take(300).collect::<String>();
+        assert!(
+            matches!(self, Value::Error(error) if error.contains(text)),
+            "expected {text:?}: {}",
+            shown()
+        );
+    }
+}
+
+/// A connection to one node.
+pub struct Redis(pub BufReader<TcpStream>);
+
+impl Redis {
+    /// Connects to the node on `port`; nothing is sent yet.
+    pub fn connect(port: u16) -> io::Result<Redis> {
+        Ok(Redis(BufReader::new(connect(port)?)))
+    }
+
+    /// Sends a command, its words between spaces, and reads the reply.
+    pub fn query(&mut self, command: &str) -> io::Result<Value> {
+        let words: Vec<&str> = command.split(' ').collect();
+        self.send(&encode_command(&words))?;
+        self.read()
+    }
+
+    /// Sends one command and returns its reply.
+    pub fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Value {
+        self.send(&encode_command(words)).unwrap();
+        self.read().unwrap()
+    }
+
+    /// Sends commands (words separated by spaces) in one write, and returns their replies.
+    pub fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<Value> {
+        let encode = |command: &str| encode_command(&command.split(' ').collect::<Vec<_>>());
+        self.send(&commands.iter().flat_map(|command| encode(command.as_ref())).collect::<Vec<_>>()).unwrap();
+        commands.iter().map(|_| self.read().unwrap()).collect()
+    }
+
+    /// Runs commands between `MULTI` and `EXEC`, and returns the reply to `EXEC`.
+    pub fn transaction(&mut self, commands: &[impl AsRef<str>]) -> Value {
+        let commands = ["MULTI"].into_iter().chain(commands.iter().map(AsRef::as_ref)).chain(["EXEC"]);
+        self.pipeline(&commands.collect::<Vec<_>>()).pop().unwrap()
+    }
+
+    /// Sends bytes as they are.
+    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.get_mut().write_all(bytes)
+    }
+
+    /// Reads one reply.
+    pub fn read(&mut self) -> io::Result<Value> {
+        let line = read_line(&mut self.0)?;
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_data("an empty line"))?;
+        let number = || rest.parse().map_err(|_| invalid_data(&format!("not a number: {line:?}")));
+        Ok(match kind {
+            "+" => Value::Simple(rest.to_owned()),
+            "-" => Value::Error(rest.to_owned()),
+            ":" => Value::Integer(number()?),
+            "$" | "*" if number()? < 0 => Value::Nil,
+            "$" => {
+                let mut bytes = vec![0; number()? as usize + 2];
+                self.0.read_exact(&mut bytes)?;
+                bytes.truncate(bytes.len() - 2);
+                Value::Bulk(bytes)
+            }
+            "*" => Value::Array((0..number()?).map(|_| self.read()).collect::<io::Result<_>>()?),
+            _ => return Err(invalid_data(&format!("not a reply: {line:?}"))),
+        })
+    }
+}
+
+/// The bytes of a command.
+pub fn encode_command(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
+    for word in words.iter().map(AsRef::as_ref) {
+        bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+        bytes.extend_from_slice(word);
+        bytes.extend_from_slice(b"\r\n");
+    }
+    bytes
+}

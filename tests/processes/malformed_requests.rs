@@ -1,0 +1,136 @@
+//! "Somebody sends rubbish and it falls over." Bad input of every kind gets a clear error, changes nothing, and leaves
+//! the node serving everybody else.
+
+use crate::common::http_client::{connect, encode_request, read_reply};
+use crate::common::{Cluster, Node, Session, listed_keys, rss_bytes, wait_until};
+use rustix::process::{Resource, getrlimit};
+use std::io::{BufReader, ErrorKind, Write};
+use std::net::Shutdown;
+
+#[test]
+fn rubbish_is_refused_and_changes_nothing() {
+    let cluster = Cluster::start();
+    for (name, node) in [("worker", &cluster.worker), ("master", &cluster.master)] {
+        println!("at the {name}");
+        what_is_not_there(node);
+        what_is_no_request(node);
+        other_hosts(node);
+        heads_without_end(node);
+        assert!(listed_keys(&node.get("/kv").assert_status(200).json()).is_empty(), "something was stored");
+        assert!(rss_bytes(node.pid()) < 300 << 20, "{} bytes resident", rss_bytes(node.pid()));
+    }
+}
+
+fn what_is_not_there(node: &Node) {
+    node.get("/cat").assert_problem(404, "not_found");
+    node.request("PATCH", "/kv/A", &[], Some(b"x")).assert_problem(405, "method_not_allowed");
+    for path in ["/kv/%zz", "/kv/A%4", "/put/A/100%", "/kv?prefix=%zz"] {
+        node.get(path).assert_problem(400, "bad_request");
+    }
+    for body in ["", "{\"ops\":7}", "{\"ops\":[{\"op\":\"fly\",\"key\":\"A\"}]}", &"[".repeat(200_000)] {
+        node.request("POST", "/batch", &[], Some(body.as_bytes())).assert_problem(400, "bad_request");
+    }
+}
+
+/// An answer or none is what these get, but never success.
+fn what_is_no_request(node: &Node) {
+    let put = "PUT /kv/A HTTP/1.1\r\nHost: 127.0.0.1\r\n";
+    let batch = "{\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"v\"}]}";
+    for text in [
+        "GET /kv/A\r\n\r\n".to_owned(),
+        "GET /kv/A HTTP/9.9\r\nHost: 127.0.0.1\r\n\r\n".to_owned(),
+        "GET /kv/A HTTP/1.1\r\nHo st: 127.0.0.1\r\n\r\n".to_owned(),
+        format!("{put}Content-Length: -1\r\n\r\nv"),
+        format!("{put}Content-Length: 1\r\nContent-Length: 2\r\n\r\nvv"),
+        format!("{put}Transfer-Encoding: chunked\r\n\r\nzz\r\nhappy\r\n0\r\n\r\n"),
+        format!("{put}Transfer-Encoding: cat\r\n\r\nv"),
+        // Bodies that end too early are no values.
+        format!("{put}Content-Length: 10\r\n\r\nnine byte"),
+        format!("{put}Content-Length: 1048576\r\n\r\n{}", "v".repeat(1 << 19)),
+        format!("{put}Transfer-Encoding: chunked\r\n\r\n5\r\nhappy\r\n"),
+        format!("POST /batch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 99\r\n\r\n{batch}"),
+    ] {
+        let mut stream = connect(node.port).unwrap();
+        stream.write_all(text.as_bytes()).unwrap();
+        let _ = stream.shutdown(Shutdown::Write);
+        if let Ok(reply) = read_reply(&mut BufReader::new(stream), false) {
+            assert!(
+                (400..500).contains(&reply.status),
+                "{:?}: {}",
+                &text[..text.len().min(200)],
+                reply.status
+            );
+        }
+    }
+}
+
+/// A name that is not ours may be another site's. The URL counts, not the header beside it (RFC 9112, 3.2.2).
+fn other_hosts(node: &Node) {
+    let port = node.port;
+    let send = |target: &str, hosts: &str| {
+        node.send_raw(format!("GET {target} HTTP/1.1\r\n{hosts}\r\n").as_bytes()).expect("an answer")
+    };
+    let ours = format!("Host: 127.0.0.1:{port}\r\n");
+    send("http://evil.example/put/A/evil", &ours).assert_problem(403, "forbidden");
+    for hosts in [format!("{ours}Host: evil.example\r\n"), String::new()] {
+        assert!((400..500).contains(&send("/put/A/evil", &hosts).status), "{hosts:?}");
+    }
+    send(&format!("http://127.0.0.1:{port}/put/A/new"), &ours).assert_status(200);
+    node.send_raw(b"GET /delete/A HTTP/1.0\r\n\r\n").expect("an answer").assert_status(200);
+}
+
+fn heads_without_end(node: &Node) {
+    let put = "PUT /kv/A HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n";
+    let many: String = (0..20_000).map(|number| format!("X-{number}: cat, cat, and more cats\r\n")).collect();
+    let large = "x".repeat(1 << 20);
+    for text in [
+        format!("{put}X-Large: {large}\r\n\r\nv"),
+        format!("{put}{many}\r\nv"),
+        format!("GET /put/A/{large} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"),
+    ] {
+        // Who still sends when the connection is closed may not see the answer.
+        if let Ok(reply) = node.send_raw(text.as_bytes()) {
+            assert_eq!(reply.status, 431);
+        }
+    }
+}
+
+#[test]
+fn connections_that_say_nothing_keep_nobody_from_being_served() {
+    let cluster = Cluster::start();
+    // As many as this process may hold beside those of other tests.
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(20_000);
+    let count = (limit as usize / 8).min(2_000);
+    for node in [&cluster.worker, &cluster.master] {
+        let mut idle = Vec::new();
+        for number in 0..count {
+            let mut stream =
+                connect(node.port).unwrap_or_else(|error| panic!("connection {number}: {error}"));
+            // Half of them say nothing, half of them begin and stop.
+            if number % 2 == 0 {
+                let _ = stream.write_all(&encode_request(
+                    node.port,
+                    "PUT",
+                    "/kv/idle",
+                    &[("Content-Length", "5")],
+                    Some(b"ha"),
+                ));
+            }
+            idle.push(stream);
+        }
+        // Each request on a connection of its own.
+        (0..20).for_each(|number| drop(node.put("busy", number.to_string())));
+        // Whoever does not end his body is told, or cut off; who comes later is served.
+        match read_reply(&mut BufReader::new(idle.swap_remove(0)), false) {
+            Ok(reply) => assert_eq!(reply.error_code(), "too_slow", "{}", reply.text()),
+            Err(error) => {
+                assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}")
+            }
+        }
+        Session::new(node.port).request("GET", "/kv/busy", &[], None).assert_status(200);
+        drop(idle);
+        let files = || std::fs::read_dir(format!("/proc/{}/fd", node.pid())).map_or(0, Iterator::count);
+        wait_until("the connections are closed", || (files() < count / 2).then_some(()));
+        assert_eq!(node.value("idle"), None);
+    }
+}
