@@ -1,9 +1,10 @@
 //! Files that may be replaced while a process runs: tokens, certificates, certificate authorities.
 
 use crate::error::{Error, ErrorCode, Result};
+use parking_lot::{Mutex, RwLock};
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// What some files said when they last made sense.
 pub struct Reloadable<T> {
@@ -36,7 +37,7 @@ impl<T> Reloadable<T> {
 
     /// The current value. Touches no file.
     pub fn get(&self) -> Arc<T> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// Reads the files again. Files that are missing or make no sense change nothing, and are logged once.
@@ -48,7 +49,7 @@ impl<T> Reloadable<T> {
     /// on every call, because the result may depend on the time or on other files.
     pub fn reload_checked(&self, check: impl Fn(&T) -> Result<()>) {
         let warn = |error| log::warn!("{self:?} not reloaded, what was read before stays in use: {error}");
-        let mut last = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_read.lock();
         let text = read(&self.paths);
         let changed = text.as_ref().ok() != last.text.as_ref();
         let candidate = if changed {
@@ -60,7 +61,7 @@ impl<T> Reloadable<T> {
         let Some(candidate) = candidate else { return };
         match check(&candidate) {
             Ok(()) => {
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(candidate);
+                *self.current.write() = Arc::new(candidate);
                 log::info!("reloaded {self:?}");
             }
             Err(error) => {

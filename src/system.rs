@@ -1,9 +1,10 @@
 //! What the system gives to a process, and what to do where it gives little: memory and threads.
 
 use crate::error::{Error, ErrorCode, Result};
+use parking_lot::Mutex;
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread::{self, Builder};
 
 /// With so much memory every budget has its full size; with less each has as much less.
@@ -60,7 +61,7 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 
 /// Starts the threads that could not be made before.
 pub fn retry_pending_spawns() {
-    let later = std::mem::take(&mut *lock(&LATER));
+    let later = std::mem::take(&mut *LATER.lock());
     later.into_iter().for_each(|(name, work)| begin(name, work));
 }
 
@@ -68,11 +69,11 @@ fn begin(name: String, work: Work) {
     // A thread that is not made drops what it was given.
     let work = Arc::new(Mutex::new(Some(work)));
     let given = Arc::clone(&work);
-    let take = |work: &Mutex<Option<Work>>| lock(work).take();
+    let take = |work: &Mutex<Option<Work>>| work.lock().take();
     let spawned = Builder::new().name(name.clone()).spawn(move || take(&given).map(|work| work()));
     if let Err(error) = spawned {
         log::debug!("the thread {name} has to wait: {error}");
-        lock(&LATER).extend(take(&work).map(|work| (name, work)));
+        LATER.lock().extend(take(&work).map(|work| (name, work)));
     }
 }
 
@@ -99,10 +100,6 @@ pub fn parallel_map_while<T: Sync, R: Send>(
         };
         begun.into_iter().map(end).collect()
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The line `MemTotal` of `/proc/meminfo` (proc_meminfo(5)), in bytes.

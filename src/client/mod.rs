@@ -29,10 +29,11 @@ pub use upload::ReadSeek;
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::CaBundle;
+use parking_lot::Mutex;
 use retry::{RetryCallback, SessionPool};
 use routes::RoutingTable;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::Agent;
 

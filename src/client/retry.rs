@@ -10,7 +10,8 @@ use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::routes::{Candidates, Target};
 use super::{Client, Result};
 use crate::error::{Error, ErrorCode, RetryAdvice};
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
@@ -253,7 +254,7 @@ pub(super) struct SessionPool(Mutex<Vec<WriteSession>>);
 impl SessionPool {
     /// A session for the next write. Errors: `System` if there are no random numbers.
     pub fn acquire(&self) -> Result<WriteSession> {
-        let idle = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.0.lock().pop();
         if let Some(WriteSession { name, number }) = idle {
             return Ok(WriteSession { name, number: number + 1 });
         }
@@ -265,7 +266,7 @@ impl SessionPool {
     }
 
     pub fn release(&self, session: WriteSession) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(session);
+        self.0.lock().push(session);
     }
 }
 

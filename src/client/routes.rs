@@ -4,7 +4,8 @@ use super::Client;
 use super::http::{AttemptError, NodeRequest};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::error::{Error, ErrorCode, Result};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use parking_lot::MutexGuard;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
@@ -167,7 +168,7 @@ impl Client {
 
     /// A poisoned lock only means that another thread panicked: routes are a cache and always whole.
     fn routes(&self) -> MutexGuard<'_, RoutingTable> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock()
     }
 }
 

@@ -4,9 +4,10 @@ use super::{Client, Condition, MAX_BUFFERED_BYTES, PutOptions, Result, ResumePoi
 use crate::cluster::slots::SlotTable;
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::error::ErrorCode;
+use parking_lot::Mutex;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 mod downloads;
@@ -65,12 +66,12 @@ impl MockNode {
                     MockAction::RespondAsForeignNode(text) => text,
                     MockAction::Disconnect => String::new(),
                     MockAction::Hang => {
-                        list.lock().unwrap().push(request);
+                        list.lock().push(request);
                         kept.push(stream);
                         continue;
                     }
                 };
-                list.lock().unwrap().push(request);
+                list.lock().push(request);
                 let _ = (&stream).write_all(text.as_bytes());
             }
         });
@@ -79,7 +80,7 @@ impl MockNode {
 
     /// The requests other than `GET /cluster`.
     fn seen(&self) -> Vec<RecordedRequest> {
-        let seen = self.seen.lock().unwrap();
+        let seen = self.seen.lock();
         seen.iter().filter(|request| !request.line.starts_with("GET /cluster")).cloned().collect()
     }
 }
@@ -363,15 +364,15 @@ fn a_read_that_nobody_answers_says_for_how_long() {
     let told = Arc::new(Mutex::new(Vec::new()));
     let list = told.clone();
     let builder = Client::builder(&owner.address).timeout(Duration::from_millis(7500));
-    let builder = builder.on_retry(move |text| list.lock().unwrap().push(text.map(str::to_owned)));
+    let builder = builder.on_retry(move |text| list.lock().push(text.map(str::to_owned)));
     let client = builder.connect().unwrap();
     let error = client.get("A").unwrap_err();
     assert_eq!(error.code(), ErrorCode::Unreachable);
     assert!(error.to_string().contains("did not answer within 3 s"), "{error}");
-    told.lock().unwrap().clear();
+    told.lock().clear();
     let error = client.get("B").unwrap_err();
     assert_eq!((error.code(), error.detail()), (ErrorCode::NoQuorum, "said no_majority"));
-    let told = told.lock().unwrap();
+    let told = told.lock();
     assert!(told[0].as_ref().is_some_and(|text| text.starts_with("said no_majority; trying again")));
     assert_eq!(told.last(), Some(&None), "{told:?}");
 }
@@ -501,7 +502,7 @@ fn tokens_travel_and_strangers_are_named() {
     let node = MockNode::start(|_| respond("200 OK", "", "<html>"));
     let error = Client::builder(&node.address).token(Some("secret".into())).connect().err().unwrap();
     assert!(error.to_string().contains("does not answer like catstore"), "{error}");
-    assert!(node.seen.lock().unwrap()[0].head.to_ascii_lowercase().contains("authorization: bearer secret"));
+    assert!(node.seen.lock()[0].head.to_ascii_lowercase().contains("authorization: bearer secret"));
     let refused = Client::builder("3000").token(Some("a b".into())).connect();
     assert_eq!(refused.err().map(|error| error.code()), Some(ErrorCode::Usage));
 }

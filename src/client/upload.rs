@@ -10,9 +10,9 @@ use super::routes::Target;
 use super::{Client, retry::WriteSession};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::parallel_map;
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeSet;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::sync::{Condvar, Mutex, PoisonError};
 use ureq::http::Method;
 
 /// Longer values go in parts of so many bytes.
@@ -96,12 +96,12 @@ impl Client {
         options: &PutOptions<'_>,
     ) -> Result<u32> {
         let (parts, answered) = (Mutex::new(parts), Condvar::new());
-        let lock = || parts.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || parts.lock();
         let send = |_: &()| {
             loop {
                 let is_too_far = |parts: &mut PartReader<'_>| parts.is_too_far();
-                let mut sending =
-                    answered.wait_while(lock(), is_too_far).unwrap_or_else(PoisonError::into_inner);
+                let mut sending = lock();
+                answered.wait_while(&mut sending, is_too_far);
                 let next = sending.next();
                 let Some((number, part)) = next.inspect_err(|_| sending.failed = true)? else {
                     return Ok(());
@@ -122,7 +122,7 @@ impl Client {
             }
         };
         parallel_map(&[(); AT_ONCE], send).into_iter().collect::<Result<()>>()?;
-        let sent = parts.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let sent = parts.into_inner();
         Ok(sent.checksum.finalize())
     }
 }

@@ -13,15 +13,16 @@ use crate::server::backup::{BackupRow, before_keys, before_parts, read_chunk};
 use crate::server::database_prefix;
 use crate::server::params::LONGEST_TTL;
 use crate::system::{lower_thread_priority, parallel_map_while};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 /// So often a group is read anew, because its leader went away.
@@ -326,7 +327,7 @@ impl RestoreArgs {
         let (taken, failed, done) = (Mutex::new(taken), OnceLock::new(), AtomicU64::new(0));
         let put = |_: &()| {
             loop {
-                let next = taken.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                let next = taken.lock().recv();
                 let Ok(PendingPut { key, value, content_type, ttl }) = next else { return Ok(()) };
                 if failed.get().is_some() {
                     continue;

@@ -6,7 +6,6 @@ use super::handle::Replica;
 use super::inbox::Job;
 use super::keyspace::Keyspace;
 use super::reader::Reader;
-use super::shared::lock;
 use super::snapshot::{self, Offer, SnapshotName};
 use crate::cluster::view::BackupView;
 use crate::error::{Error, ErrorCode, Result};
@@ -20,7 +19,7 @@ const MOST: usize = 8;
 impl Replica<Keyspace> {
     /// Lets go of the rows of backup `id`.
     pub fn end_backup(&self, id: u64) {
-        lock(&self.shared.snapshots).remove(&id);
+        self.shared.snapshots.lock().remove(&id);
     }
 
     /// Holds all rows as they are now, under the number `id`, for as long as somebody asks for them. Errors: as [`Reader::list`];
@@ -29,7 +28,7 @@ impl Replica<Keyspace> {
         let (view, published) = (reader.view()?, &reader.published);
         let (counters, name) = (&published.counters, SnapshotName { id, index: 0, term: 0 });
         let clock = self.clock()?;
-        let mut held = lock(&self.shared.snapshots);
+        let mut held = self.shared.snapshots.lock();
         if held.len() >= MOST {
             return Err(Error::new(ErrorCode::Overloaded, "too many backups are being made")
                 .hint("a backup that was broken off is forgotten after a minute"));

@@ -13,7 +13,7 @@ use super::envelope;
 use super::inbox::{INBOX, Inbox, Job, Submitted, overloaded};
 use super::machine::Machine;
 use super::member::{Host, Member, NOBODY, Outputs, Ticket};
-use super::shared::{Live, SHIFTING, Shared, as_refusal, lock};
+use super::shared::{Live, SHIFTING, Shared, as_refusal};
 use super::space::Space;
 use super::transport::{Transport, Wire};
 use crate::cluster::membership::index_of;
@@ -25,9 +25,9 @@ use crate::store::state::Generations;
 use raft::eraftpb::Message;
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -237,14 +237,14 @@ where
             // A client that asks again at once must not keep the thread from its work.
             next = if taken < INBOX { self.jobs.try_recv().ok() } else { None };
         }
-        let submitted = lock(&self.inbox.shared.commands).submitted.as_mut().map(std::mem::take);
+        let submitted = self.inbox.shared.commands.lock().submitted.as_mut().map(std::mem::take);
         submitted.into_iter().flatten().for_each(|command| self.accept(command));
         Ok(close)
     }
 
     /// True if there are commands that this member can take now; if it can and there are none, the next one wakes the thread.
     fn wants_commands(&self) -> bool {
-        let mut commands = lock(&self.inbox.shared.commands);
+        let mut commands = self.inbox.shared.commands.lock();
         let takes = self.member.takes_commands(IN_FLIGHT);
         let waits = commands.submitted.as_ref().is_some_and(|submitted| !submitted.is_empty());
         commands.wanted = takes && !waits;
@@ -352,7 +352,7 @@ where
         for (_, reader) in self.readers.drain() {
             let _ = reader.send(Err(refusal.clone()));
         }
-        let submitted = lock(&self.inbox.shared.commands).submitted.take();
+        let submitted = self.inbox.shared.commands.lock().submitted.take();
         for command in submitted.into_iter().flatten() {
             let _ = command.reply.send(Err(refusal.clone()));
         }
@@ -415,7 +415,7 @@ where
         }
         if self.ticks % TICKS_PER_LOOK == 1 {
             let bytes = self.member.look_at_log(free.map(|free| free.bytes), self.world.reserve)?;
-            lock(&self.inbox.shared.numbers).log_bytes = bytes;
+            self.inbox.shared.numbers.lock().log_bytes = bytes;
             self.reclaim(free.map(|free| free.bytes), bytes);
         }
         self.mend();
@@ -428,7 +428,7 @@ where
         let (member, shared) = (&self.member, &*self.inbox.shared);
         let core = member.core();
         {
-            let mut numbers = lock(&shared.numbers);
+            let mut numbers = shared.numbers.lock();
             (numbers.last, numbers.last_term) = (core.last_index(), core.last_term());
             (numbers.applied, numbers.syncs) = (member.machine().position().index, core.log().sync_count());
             numbers.entries += outputs.entries;
@@ -437,7 +437,7 @@ where
         }
         if outputs.entries > 0 || outputs.installed {
             let live = Live { state: member.state(), published: member.machine().publish() };
-            let before = shared.live.write().unwrap_or_else(PoisonError::into_inner).replace(live);
+            let before = shared.live.write().replace(live);
             // Whoever lets go of a generation last closes it, and readers do not wait for that.
             drop(before);
             shared.shifts.store(member.machine().shifts(), Ordering::SeqCst);
@@ -459,7 +459,7 @@ where
             indices.sort_unstable();
             indices
         };
-        let mut numbers = lock(&self.inbox.shared.numbers);
+        let mut numbers = self.inbox.shared.numbers.lock();
         numbers.voters = indices(&core.membership().voters);
         numbers.outgoing = indices(&core.membership().voters_outgoing);
         numbers.learners = indices(&core.membership().learners);
@@ -478,13 +478,13 @@ where
             }
         }
         for id in outputs.released {
-            let released = lock(&self.inbox.shared.snapshots).remove(&id);
+            let released = self.inbox.shared.snapshots.lock().remove(&id);
             // Dropped outside of the lock: it may close a generation.
             drop(released);
         }
         for offer in outputs.offers {
             log::info!("snapshot {:016x} at entry {} is offered", offer.name.id, offer.name.index);
-            lock(&self.inbox.shared.snapshots).insert(offer.name.id, offer);
+            self.inbox.shared.snapshots.lock().insert(offer.name.id, offer);
         }
         if let Some(fetch) = outputs.fetch {
             self.pull(fetch);

@@ -179,7 +179,7 @@ fn a_failing_disk_leaves_an_unknown_outcome_and_stops_the_node() {
     }
     assert_eq!(ask(&inbox, put("after")).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(!inbox.shared.may_read());
-    assert!(inbox.shared.live.read().unwrap().is_none(), "nothing is read after a failure");
+    assert!(inbox.shared.live.read().is_none(), "nothing is read after a failure");
     assert!(inbox.close(Duration::from_secs(20)).unwrap().is_none(), "there is nothing to close");
 }
 
@@ -190,7 +190,7 @@ fn what_is_published_after_a_failure_is_not_read() {
     let shared = &inbox.shared;
     let live = shared.applied_here().unwrap();
     shared.fail(Error::new(ErrorCode::Corrupt, "a row"));
-    *shared.live.write().unwrap() = Some(live);
+    *shared.live.write() = Some(live);
     assert_eq!(shared.applied_here().map(drop).unwrap_err().code(), ErrorCode::StorageFailure);
 }
 
@@ -227,7 +227,7 @@ fn an_expired_request_is_not_proposed() {
     let inbox = start_on(&disk(), plenty());
     let late = inbox.send(put("A"), Instant::now()).unwrap().blocking_recv().unwrap();
     assert_eq!(late.unwrap_err().code(), ErrorCode::NoQuorum);
-    assert_eq!(lock(&inbox.shared.numbers).commands, 0);
+    assert_eq!(inbox.shared.numbers.lock().commands, 0);
 }
 
 #[test]

@@ -5,12 +5,12 @@
 //! messages as protobuf; then the CRC-32 of all before it, big-endian.
 
 use crate::error::{Error, ErrorCode, Result};
+use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 const VERSION: u8 = 4;
 /// The masters' own group; workers' groups have the index of their founder.
@@ -139,7 +139,7 @@ impl Gate {
             };
             return refuse(format!("this is {}, not {}", name(own, own.id), name(sender, to)));
         }
-        let mut seen = super::shared::lock(&self.seen);
+        let mut seen = self.seen.lock();
         let last = seen.entry(sender.id).or_insert((sender.starts, sender.run));
         if sender.starts < last.0 || sender.starts == last.0 && sender.run != last.1 {
             return refuse(format!(

@@ -1,13 +1,12 @@
 //! Pulling a snapshot: chunk by chunk into a new generation, in constant memory. A connection that breaks is taken up where it was, as
 //! long as the leader holds the snapshot.
 
-use super::shared::lock;
 use super::snapshot::{self, Chunk, Fetch, SnapshotName};
 use super::transport::Wire;
 use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::GenerationBuilder;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{Builder, sleep};
@@ -45,7 +44,7 @@ pub fn pull<B: GenerationBuilder>(
         drop(receiver);
         built
     })?;
-    if let Some(copied) = &mut *lock(progress) {
+    if let Some(copied) = &mut *progress.lock() {
         copied.done = true;
     }
     Ok(building)
@@ -107,7 +106,7 @@ fn write_chunks<B: GenerationBuilder>(
 ) -> Result<()> {
     let mut copied = SnapshotProgress { bytes: 0, total_bytes: 0, rows: 0, done: false };
     loop {
-        *lock(progress) = Some(copied);
+        *progress.lock() = Some(copied);
         let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot ended early");
         let chunk = receiver.recv().map_err(lost)??;
         building.write(&chunk.rows)?;
@@ -116,7 +115,7 @@ fn write_chunks<B: GenerationBuilder>(
         copied.bytes += chunk.rows.changes.iter().map(size).sum::<usize>() as u64;
         copied.total_bytes = chunk.bytes.max(copied.bytes);
         if chunk.last {
-            *lock(progress) = Some(copied);
+            *progress.lock() = Some(copied);
             return Ok(());
         }
     }

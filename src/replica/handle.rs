@@ -10,7 +10,7 @@ use super::machine::Machine;
 use super::member::{Member, Setup};
 use super::reader::Reader;
 pub use super::shared::Numbers;
-use super::shared::{Live, Shared, lock};
+use super::shared::{Live, Shared};
 use super::topology::TopologyMachine;
 use super::transport::Wire;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
@@ -23,9 +23,10 @@ use crate::store::data_dir::{Stores, available_space};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::identity::random_u64;
 use crate::store::log::SegmentLog;
+use parking_lot::Mutex;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A close waits so long for the thread to finish what it accepted.
@@ -122,7 +123,7 @@ impl<M: Machine> Replica<M> {
             // Who starts it is told why, and not only that it stopped.
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_alone = || {
-                let (numbers, own) = (lock(&self.shared.numbers), index_of(self.shared.id));
+                let (numbers, own) = (self.shared.numbers.lock(), index_of(self.shared.id));
                 numbers.voters == [own.unwrap_or_default()] && numbers.outgoing.is_empty()
             };
             if self.shared.started.load(Ordering::Acquire) && (self.shared.may_read() || !is_alone()) {
@@ -187,7 +188,7 @@ impl<M: Machine> Replica<M> {
         self.shared.check_open()?;
         self.inbox.post(Job::SnapshotUsed { id, peer });
         let Some(after) = after else { return Ok(Vec::new()) };
-        let offer = lock(&self.shared.snapshots).get(&id).cloned();
+        let offer = self.shared.snapshots.lock().get(&id).cloned();
         let missing = || Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not held here"));
         let offer = offer.ok_or_else(missing)?;
         // A backup is no member, and in no hurry: short chunks hold nobody up.
@@ -207,7 +208,7 @@ impl<M: Machine> Replica<M> {
 
     /// The copy of a snapshot into this member: under way, or the last one.
     pub fn copying(&self) -> Option<SnapshotProgress> {
-        *lock(&self.shared.copying)
+        *self.shared.copying.lock()
     }
 
     /// Whether this member is receiving a snapshot, or has not yet caught up with a leader since it was opened.
@@ -218,7 +219,7 @@ impl<M: Machine> Replica<M> {
 
     /// How often the folder was opened, this time included; 0 once it is closed.
     pub fn starts(&self) -> u64 {
-        lock(&self.folder).as_ref().map_or(0, |folder| folder.identity().start_count)
+        self.folder.lock().as_ref().map_or(0, |folder| folder.identity().start_count)
     }
 
     /// Why the replica stopped by itself, if it did. `Damaged` asks for exit code 5.
@@ -237,7 +238,7 @@ impl<M: Machine> Replica<M> {
     pub fn close(&self) -> Result<DataDir> {
         self.shared.closing.store(true, Ordering::Release);
         self.shared.withdraw(&super::core::Status::default());
-        let folder = lock(&self.folder).take().ok_or_else(|| self.shared.closed_error())?;
+        let folder = self.folder.lock().take().ok_or_else(|| self.shared.closed_error())?;
         match self.inbox.close(CLOSE_PATIENCE)? {
             Some((log, state)) => folder.close_stores(Stores { log, state })?,
             None => log::warn!("closed as after a crash: {}", self.shared.closed_error()),
@@ -257,12 +258,12 @@ impl<M: Machine> Replica<M> {
 
     /// Counts a start again that is confirmed late: [`Folder::count_again`]. Blocks for a sync.
     pub fn count_again(&self) -> Result<Option<u64>> {
-        lock(&self.folder).as_mut().map_or(Ok(None), DataDir::bump_start_count)
+        self.folder.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
     }
 
     /// Notes that a master has confirmed this start: [`Folder::confirm_start`]. Blocks for a sync.
     pub fn confirm_start(&self) -> Result<()> {
-        lock(&self.folder).as_mut().map_or(Ok(()), DataDir::confirm_start)
+        self.folder.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
     }
 
     /// The numbers that do not depend on the state machine.
@@ -274,7 +275,7 @@ impl<M: Machine> Replica<M> {
             leader: index_of(status.leader).filter(|_| !stalled),
             incarnation: self.incarnation,
             queue: self.shared.waiting.load(Ordering::Relaxed),
-            ..lock(&self.shared.numbers).clone()
+            ..self.shared.numbers.lock().clone()
         }
     }
 }
@@ -284,7 +285,7 @@ impl<M: Machine> Drop for Replica<M> {
     fn drop(&mut self) {
         // Its other threads end too.
         self.shared.closing.store(true, Ordering::Release);
-        if lock(&self.folder).is_some() {
+        if self.folder.lock().is_some() {
             let _ = self.inbox.close(CLOSE_PATIENCE);
         }
     }
@@ -418,7 +419,7 @@ impl Replica<Keyspace> {
 
     /// The digest of the order `id`, once it is taken here.
     pub fn digest(&self, id: u64) -> Option<Digest> {
-        let digests = lock(&self.shared.digests);
+        let digests = self.shared.digests.lock();
         digests.iter().find(|(taken, _)| *taken == id).map(|(_, digest)| digest.clone())
     }
 

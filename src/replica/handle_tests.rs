@@ -23,7 +23,7 @@ impl Wire for Giver {
     }
 
     fn ask(&self, _to: u64, _envelope: &[u8]) -> Result<Vec<u8>> {
-        lock(&self.0).clone().ok_or_else(|| Error::new(ErrorCode::Unreachable, "nobody is there"))
+        self.0.lock().clone().ok_or_else(|| Error::new(ErrorCode::Unreachable, "nobody is there"))
     }
 }
 
@@ -93,10 +93,10 @@ async fn a_damaged_value_comes_from_another_member() {
         }
         // What is not the same value is not taken.
         let other = Meta { checksum: checksum(b"another"), ..Meta::default() };
-        *lock(&wire.0) = Some(record::encode(&other, b"another"));
+        *wire.0.lock() = Some(record::encode(&other, b"another"));
         assert_eq!(read(&handle).unwrap_err().code(), ErrorCode::ValueUnrecoverable);
         handle.applied().unwrap().state.value_log().clear_unrecoverable();
-        *lock(&wire.0) = Some(whole);
+        *wire.0.lock() = Some(whole);
         assert_eq!(read(&handle).unwrap(), value);
         // It is counted right after it can be read.
         let began = Instant::now();

@@ -2,7 +2,7 @@
 //! finished. What waits is bounded; callers are told when it is too much, members send again.
 
 use super::machine::Machine;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::gc::Relocation;
@@ -101,7 +101,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
             self.shared.command_bytes.fetch_sub(size, Ordering::Relaxed);
         })?;
         let (reply, receiver) = oneshot::channel();
-        let mut commands = lock(&self.shared.commands);
+        let mut commands = self.shared.commands.lock();
         let Some(submitted) = &mut commands.submitted else { return Err(self.shared.closed_error()) };
         submitted.push(Submitted { command, size, deadline, reply });
         let wanted = std::mem::take(&mut commands.wanted);

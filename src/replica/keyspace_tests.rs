@@ -8,9 +8,10 @@ use crate::replica::operation::{Action, Expiry, Operations, Outcome, Refusal, Tt
 use crate::store::doubles::empty_value_log;
 use crate::store::state::{View, Visitor};
 use crate::store::value_log::ValueLog;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Rows in memory, without values of their own.
 #[derive(Default)]
@@ -18,11 +19,11 @@ pub struct Rows(pub Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl State for Rows {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        Ok(self.0.lock().unwrap().get(row).cloned())
+        Ok(self.0.lock().get(row).cloned())
     }
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let rows: Vec<_> = {
-            let rows = self.0.lock().unwrap();
+            let rows = self.0.lock();
             rows.range(from.to_vec()..to.to_vec()).map(|(row, value)| (row.clone(), value.clone())).collect()
         };
         for (row, value) in rows {
@@ -33,7 +34,7 @@ impl State for Rows {
         Ok(())
     }
     fn write(&self, batch: &Batch) -> Result<()> {
-        let mut rows = self.0.lock().unwrap();
+        let mut rows = self.0.lock();
         for (row, value) in &batch.changes {
             match value {
                 Some(value) => rows.insert(row.clone(), value.clone()),
@@ -46,7 +47,7 @@ impl State for Rows {
         Ok(())
     }
     fn view(&self) -> Result<Arc<dyn View>> {
-        Ok(Arc::new(Copy(Rows(Mutex::new(self.0.lock().unwrap().clone())))))
+        Ok(Arc::new(Copy(Rows(Mutex::new(self.0.lock().clone())))))
     }
     fn failure(&self) -> Option<Error> {
         None
@@ -90,7 +91,7 @@ impl Fixture {
         match applied.effect {
             Effect::Write(batch) => self.rows.write(&batch).unwrap(),
             Effect::Replace(batch) => {
-                self.rows.0.lock().unwrap().clear();
+                self.rows.0.lock().clear();
                 self.rows.write(&batch).unwrap();
             }
         }
@@ -108,7 +109,7 @@ impl Fixture {
 
     fn fill_session_quota(&self, tenant: Tenant) {
         let count = tenant.max_sessions().to_le_bytes().to_vec();
-        self.rows.0.lock().unwrap().insert(keys::session_count(tenant.0), count);
+        self.rows.0.lock().insert(keys::session_count(tenant.0), count);
     }
 
     fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
@@ -119,7 +120,7 @@ impl Fixture {
 
     /// What is counted is what is there, and what is loaded again is what was in memory.
     fn check_counts(&self) {
-        let rows = self.rows.0.lock().unwrap();
+        let rows = self.rows.0.lock();
         let (mut count, mut bytes, mut expiring) = (0, 0, 0);
         for (row, value) in rows.iter() {
             if let Some(key) = keys::record_key(row) {
@@ -592,7 +593,7 @@ proptest! {
         let single: Vec<Reply> = requests.iter().map(|request| apart.entry(std::slice::from_ref(request)).remove(0)).collect();
         prop_assert_eq!(replies, single);
         let strip = |fixture: &Fixture| {
-            let mut rows = fixture.rows.0.lock().unwrap().clone();
+            let mut rows = fixture.rows.0.lock().clone();
             rows.remove(&keys::COUNTERS_ROW[..]);
             rows
         };

@@ -44,7 +44,7 @@ impl Group {
         match effect {
             Effect::Write(batch) => self.rows.write(&batch).unwrap(),
             Effect::Replace(batch) => {
-                self.rows.0.lock().unwrap().clear();
+                self.rows.0.lock().clear();
                 self.rows.write(&batch).unwrap();
             }
         }
@@ -62,7 +62,7 @@ impl Group {
 
     /// Another copy takes the place of what is here.
     fn go_back_to(&mut self, rows: BTreeMap<Vec<u8>, Vec<u8>>) {
-        *self.rows.0.lock().unwrap() = rows;
+        *self.rows.0.lock() = rows;
         self.machine = Keyspace::load(&self.rows).unwrap();
     }
 
@@ -83,7 +83,7 @@ impl Group {
 
     fn records(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let (from, to) = keys::RECORDS;
-        let rows = self.rows.0.lock().unwrap();
+        let rows = self.rows.0.lock();
         rows.range(from.to_vec()..to.to_vec()).map(|(row, value)| (row.clone(), value.clone())).collect()
     }
 
@@ -100,7 +100,7 @@ impl Group {
         assert_eq!((counters.keys, counters.bytes, counters.expiring), (keys, bytes, expiring));
         let owned = self.published().databases[0];
         assert_eq!((owned.keys as u64, owned.expiring as u64), (keys, expiring));
-        let rows = self.rows.0.lock().unwrap();
+        let rows = self.rows.0.lock();
         let kind = |kind: u8| rows.keys().filter(|row| row[0] == kind).count() as u64;
         assert_eq!(kind(11), 0, "no outbox is left");
         assert_eq!(kind(8), expiring);
@@ -312,7 +312,7 @@ impl Pair {
         let Some(Incoming { at: TransferPosition::Changes(received), .. }) = migrations.incoming else {
             return Vec::new();
         };
-        let rows = self.source.rows.0.lock().unwrap();
+        let rows = self.source.rows.0.lock();
         let named = rows.range(keys::outbox(received)..keys::outbox(u64::MAX)).map(|(_, row)| row.clone());
         named.filter(|row| keys::record_key(row).is_some() && rows.contains_key(row)).collect()
     }
@@ -441,7 +441,7 @@ fn a_source_that_forgot_its_migration_gives_up_what_the_target_took() {
         let mut pair = Pair::new(11);
         pair.lossy = false;
         (0..100).for_each(|_| pair.write());
-        let copy = pair.source.rows.0.lock().unwrap().clone();
+        let copy = pair.source.rows.0.lock().clone();
         pair.order(1, half());
         pair.run(false, |pair| pair.target.published().slots.count(1) > 0);
         pair.source.go_back_to(copy);
@@ -470,7 +470,7 @@ fn a_source_that_lost_the_end_of_its_migration_has_it_refused() {
             pair.run(true, |pair| pair.source.published().migrations.outgoing.is_some());
         }
         let (copy, model, versions) =
-            (pair.source.rows.0.lock().unwrap().clone(), pair.model.clone(), pair.versions.clone());
+            (pair.source.rows.0.lock().clone(), pair.model.clone(), pair.versions.clone());
         let complete = |pair: &Pair| {
             let migrations = pair.target.published().migrations;
             migrations
@@ -515,14 +515,14 @@ fn a_rotten_record_does_not_keep_requests_waiting_for_ever() {
         let over = |pair: &Pair| pair.source.published().migrations.done() == 1;
         pair.run(true, |pair| frozen(pair) || over(pair));
         let in_parts = |row: &Vec<u8>| {
-            let rows = pair.source.rows.0.lock().unwrap();
+            let rows = pair.source.rows.0.lock();
             record::decode_meta(&rows[row]).unwrap().0.chunks.is_some()
         };
         let row = pair.on_their_way().pop().filter(|row| frozen(&pair) && !in_parts(row));
         let Some(row) = row else { continue };
         tried += 1;
         let flip = |pair: &Pair| {
-            let mut rows = pair.source.rows.0.lock().unwrap();
+            let mut rows = pair.source.rows.0.lock();
             *rows.get_mut(&row).unwrap().last_mut().unwrap() ^= 1;
         };
         flip(&pair);

@@ -247,7 +247,7 @@ impl World {
     }
 
     fn keep_a_copy(&mut self, group: usize) {
-        let rows = self.groups[group].rows.0.lock().unwrap().clone();
+        let rows = self.groups[group].rows.0.lock().clone();
         self.copies[group].push(rows);
     }
 
@@ -391,7 +391,7 @@ fn what_came_is_served_if_the_source_has_removed_it() {
     let mut copy = None;
     while world.migrations(0).done() == 0 || world.migrations(0).has_leftovers() {
         if world.has_received(1) {
-            copy = Some(world.groups[1].rows.0.lock().unwrap().clone());
+            copy = Some(world.groups[1].rows.0.lock().clone());
         }
         world.act(0);
     }

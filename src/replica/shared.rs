@@ -11,10 +11,10 @@ use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
 use crate::store::state::State;
-pub(super) use crate::store::value_log::lock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 /// No number of changes of what a group serves.
 pub(super) const SHIFTING: u64 = u64::MAX;
@@ -162,7 +162,7 @@ impl<M: Machine> Shared<M> {
 
     /// What is applied here, however old that is. Errors: `Closed`, `Failed`.
     pub(super) fn applied_here(&self) -> Result<Live<M>> {
-        let live = self.live.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let live = self.live.read().clone();
         // After a failure the replica thread may publish once more what it had begun.
         let has_failed = || self.closing.load(Ordering::Acquire) && self.failure().is_some();
         live.filter(|_| !has_failed()).ok_or_else(|| self.closed_error())
@@ -170,7 +170,7 @@ impl<M: Machine> Shared<M> {
 
     /// True if readers find this state, and no other that replaced it.
     fn is_live(&self, state: &Arc<dyn State>) -> bool {
-        let live = self.live.read().unwrap_or_else(PoisonError::into_inner);
+        let live = self.live.read();
         live.as_ref().is_some_and(|live| Arc::ptr_eq(&live.state, state))
     }
 
@@ -195,13 +195,13 @@ impl<M: Machine> Shared<M> {
 
     /// What is known of this member's place in its group.
     pub fn status(&self) -> Status {
-        *self.status.read().unwrap_or_else(PoisonError::into_inner)
+        *self.status.read()
     }
 
     /// What changed while the member runs: a lease may end here. It begins only after readers see what was applied meanwhile.
     pub(super) fn withdraw(&self, status: &Status) {
         self.lease.fetch_min(status.lease, Ordering::AcqRel);
-        *self.status.write().unwrap_or_else(PoisonError::into_inner) = *status;
+        *self.status.write() = *status;
     }
 
     /// True if this member leads.
@@ -211,7 +211,7 @@ impl<M: Machine> Shared<M> {
 
     /// Remembers the digest that the order `id` asked for.
     pub(super) fn note_digest(&self, id: u64, digest: Digest) {
-        let mut digests = lock(&self.digests);
+        let mut digests = self.digests.lock();
         digests.push_back((id, digest));
         if digests.len() > DIGESTS {
             digests.pop_front();
@@ -220,7 +220,7 @@ impl<M: Machine> Shared<M> {
 
     /// Why the thread stopped by itself.
     pub fn failure(&self) -> Option<Error> {
-        lock(&self.failure).clone()
+        self.failure.lock().clone()
     }
 
     pub(super) fn closed_error(&self) -> Error {
@@ -231,9 +231,9 @@ impl<M: Machine> Shared<M> {
     /// Nobody reads at all from here on.
     pub(super) fn stop_reads(&self) {
         self.withdraw(&Status::default());
-        *self.live.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.live.write() = None;
         // Dropped outside of the lock: it may close a generation.
-        let snapshots = std::mem::take(&mut *lock(&self.snapshots));
+        let snapshots = std::mem::take(&mut *self.snapshots.lock());
         drop(snapshots);
     }
 
@@ -249,7 +249,7 @@ impl<M: Machine> Shared<M> {
 
     /// Stops serving because of `error`; the first one counts.
     pub(super) fn fail(&self, error: Error) {
-        lock(&self.failure).get_or_insert_with(|| {
+        self.failure.lock().get_or_insert_with(|| {
             log::error!("this node stops serving: {error}");
             error
         });

@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::error::{Error, ErrorCode};
-use crate::replica::shared::lock;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::Instant;
 
 /// A wire that hands envelopes to the test and waits for its word.
@@ -14,8 +13,8 @@ struct Scripted {
 
 impl Wire for Scripted {
     fn deliver(&self, to: u64, envelope: &[u8]) -> Result<()> {
-        lock(&self.envelopes).send((to, envelope.len())).unwrap();
-        match lock(&self.answers).recv() {
+        self.envelopes.lock().send((to, envelope.len())).unwrap();
+        match self.answers.lock().recv() {
             Ok(true) => Ok(()),
             _ => Err(Error::new(ErrorCode::Unreachable, "no answer")),
         }
@@ -46,7 +45,7 @@ fn bench() -> Bench {
     let own = Sender { cluster: "c".into(), group: 0, incarnation: 1, id: 1, starts: 1, run: 1 };
     let wire = Arc::new(Scripted { envelopes: Mutex::new(envelope), answers: Mutex::new(answers) });
     let tell = Mutex::new(tell);
-    let transport = Transport::new(own, wire, move |peer| lock(&tell).send(peer).unwrap_or(()));
+    let transport = Transport::new(own, wire, move |peer| tell.lock().send(peer).unwrap_or(()));
     Bench { transport, envelopes, answer, lost }
 }
 

@@ -3,13 +3,12 @@
 
 use super::handle::Replica;
 use super::keyspace::Keyspace;
-use super::shared::lock;
 use crate::cluster::verification::VerificationStats;
 use crate::error::{ErrorCode, Result};
 use crate::store::record::Record;
 use crate::store::{inspect, keys};
 use crate::system::lower_thread_priority;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// A page has so many rows.
@@ -44,7 +43,7 @@ impl Replica<Keyspace> {
             if !read.as_ref().is_err_and(|error| error.code() == ErrorCode::Migrating)
                 || began.elapsed() > PATIENCE
             {
-                lock(findings).repaired += u64::from(waited && matches!(read, Ok(Some(_))));
+                findings.lock().repaired += u64::from(waited && matches!(read, Ok(Some(_))));
                 return read;
             }
             waited = true;

@@ -11,16 +11,16 @@
 //! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
 //! that reconnects in a loop mainly displaces itself.
 
-use super::node::lock;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -137,7 +137,7 @@ impl Admission {
             aborted: AtomicBool::new(false),
             task: AtomicWaker::new(),
         });
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.insert_pending(Arc::clone(&connection));
         self.notify_if_over_limit(&table);
         connection
@@ -159,7 +159,7 @@ impl Admission {
 
     fn expire(&self, now: Instant) {
         let Some(timeout) = self.auth_timeout else { return };
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let queues = table.pending.values();
         let overdue = queues.flat_map(|queue| queue.iter().take_while(|(since, _)| *since + timeout <= now));
         for id in overdue.map(|(_, id)| *id).collect::<Vec<_>>() {
@@ -171,7 +171,7 @@ impl Admission {
     fn evict(&self, now: Instant) -> Option<Instant> {
         loop {
             // Locked once per victim, so that the network threads are not kept waiting.
-            let mut table = lock(&self.table);
+            let mut table = self.table.lock();
             if !self.is_over_limit(&table) {
                 return None;
             }
@@ -264,7 +264,7 @@ impl Connection {
             return Ok(());
         }
         let token = if let Caller::Client(token) = caller { token } else { None };
-        let mut table = lock(&self.admission.table);
+        let mut table = self.admission.table.lock();
         let free = self.admission.slots_for(caller).saturating_sub(table.admitted);
         let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
         if held < TOKEN_SLOT_RATIO * free
@@ -288,7 +288,7 @@ impl Connection {
     /// Makes an admitted connection pending again because it is no longer authenticated.
     pub fn demote(&self) {
         if self.is_admitted() {
-            let mut table = lock(&self.admission.table);
+            let mut table = self.admission.table.lock();
             if let Some(connection) = table.remove(self.id) {
                 table.insert_pending(connection);
             }
@@ -300,7 +300,7 @@ impl Connection {
         if self.is_admitted() {
             return;
         }
-        let mut table = lock(&self.admission.table);
+        let mut table = self.admission.table.lock();
         if let Some((_, State::Pending { bytes, .. })) = table.entries.get_mut(&self.id) {
             let more = more.min(MAX_PENDING_CHARGE - *bytes);
             *bytes += more;
@@ -316,7 +316,7 @@ impl Connection {
 
     /// Frees whatever the connection holds.
     pub fn release(&self) {
-        lock(&self.admission.table).remove(self.id);
+        self.admission.table.lock().remove(self.id);
     }
 
     /// Records whether an HTTP request is in flight.

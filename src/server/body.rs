@@ -3,7 +3,7 @@
 //! seconds, or next to nothing for longer, is cut off. A body that ends early changes nothing.
 
 use super::handler::Context;
-use super::node::{Node, lock};
+use super::node::Node;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use actix_web::dev::Payload;
@@ -11,9 +11,10 @@ use actix_web::error::PayloadError;
 use actix_web::http::header::CONTENT_LENGTH;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -60,7 +61,7 @@ impl Budget {
     /// The view of this budget for the token with `quota_id`; the budget itself for a token without a quota.
     pub fn for_token(self: &Arc<Budget>, quota_id: Option<u64>) -> Arc<Budget> {
         let Some(id) = quota_id else { return Arc::clone(self) };
-        let mut views = lock(&self.views);
+        let mut views = self.views.lock();
         if let Some(view) = views.get(&id) {
             return Arc::clone(view);
         }

@@ -1,8 +1,7 @@
 //! Rate-limited logging of failed logins. The rejected credentials are never passed to this module.
 
-use super::node::lock;
+use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The period to which the limits apply.
@@ -27,7 +26,7 @@ struct Window {
 impl FailedLogins {
     /// Logs that `peer` presented an unknown token over `protocol`, or only counts it if a limit is reached.
     pub fn record(&self, protocol: &'static str, peer: Option<SocketAddr>) {
-        let mut window = lock(&self.0);
+        let mut window = self.0.lock();
         let window =
             window.get_or_insert_with(|| Window { start: Instant::now(), logged: Vec::new(), suppressed: 0 });
         let source = (peer.map(|peer| peer.ip()), protocol);
@@ -43,7 +42,7 @@ impl FailedLogins {
 
     /// Ends the window if it has elapsed, and reports the failures that were only counted. Call this periodically.
     pub fn tick(&self) {
-        let ended = lock(&self.0).take_if(|window| window.start.elapsed() >= WINDOW);
+        let ended = self.0.lock().take_if(|window| window.start.elapsed() >= WINDOW);
         if let Some(Window { suppressed: count @ 1.., .. }) = ended {
             log::warn!("{count} more failed logins in the last {WINDOW:?} were not logged");
         }

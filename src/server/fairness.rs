@@ -3,10 +3,10 @@
 //! A [`Quota`] is for resources that are held for a long time and rejects requests beyond it. [`TenantWindows`] and
 //! [`FairSemaphore`] are for queues: a tenant's excess requests wait in a queue of their own instead of ahead of everybody else's.
 
-use super::node::lock;
 use crate::replica::tenant::Tenant;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limit on a resource, with a guaranteed share for each tenant.
@@ -40,12 +40,12 @@ impl Quota {
 
     /// The amount that all tenants hold.
     pub fn held(&self) -> usize {
-        lock(&self.usage).total
+        self.usage.lock().total
     }
 
     /// Takes `amount`, unless that exceeds the limit and `tenant` already has its guaranteed share.
     pub fn try_take(self: &Arc<Quota>, tenant: Tenant, amount: usize) -> Option<QuotaShare> {
-        let mut usage = lock(&self.usage);
+        let mut usage = self.usage.lock();
         let shares = if tenant == Tenant::ADMIN { 4 } else { 32 + usage.tenants.len() };
         let is_guaranteed =
             usage.tenants.get(&tenant).is_none_or(|held| held + amount <= self.limit / shares);
@@ -60,7 +60,7 @@ impl Quota {
 
 impl Drop for QuotaShare {
     fn drop(&mut self) {
-        let mut usage = lock(&self.quota.usage);
+        let mut usage = self.quota.usage.lock();
         usage.total -= self.amount;
         let held = usage.tenants.entry(self.tenant).or_default();
         *held -= self.amount;
@@ -86,7 +86,7 @@ impl TenantWindows {
     /// because the semaphores are never closed.
     pub async fn enter(&self, tenant: Tenant, group: u32, cost: usize) -> Option<OwnedSemaphorePermit> {
         let window = {
-            let mut windows = lock(&self.windows);
+            let mut windows = self.windows.lock();
             if !windows.contains_key(&(tenant, group)) {
                 windows.retain(|_, window| Arc::strong_count(window) > 1);
             }
@@ -141,7 +141,7 @@ mod tests {
         }
         assert!(quota.held() < 35_000);
         drop(shares);
-        assert_eq!((quota.held(), lock(&quota.usage).tenants.len()), (0, 0));
+        assert_eq!((quota.held(), quota.usage.lock().tenants.len()), (0, 0));
     }
 
     #[test]

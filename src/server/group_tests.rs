@@ -2,8 +2,9 @@
 //! lines of test; real ones are tested with whole processes.
 
 use super::wire_tests::{self, Answer, Owner, Running, master, owner};
+use parking_lot::Mutex;
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const CREATED: Owner = Owner::Answers(wire_tests::CREATED);
@@ -37,7 +38,7 @@ fn put(node: &Running, headers: &str) -> Answer {
 }
 
 fn counts(seen: &[Seen]) -> Vec<usize> {
-    seen.iter().map(|seen| seen.lock().unwrap().len()).collect()
+    seen.iter().map(|seen| seen.lock().len()).collect()
 }
 
 #[test]
@@ -48,9 +49,9 @@ fn a_member_that_is_down_is_passed_over_and_remembered() {
     for _ in 0..3 {
         assert_eq!(put(&master, "").status, 201);
     }
-    assert_eq!(seen.lock().unwrap().len(), 3);
+    assert_eq!(seen.lock().len(), 3);
     assert_eq!(master.node.next_member(0, &[]).map(|target| target.index), Some(1));
-    assert!(seen.lock().unwrap()[0].to_ascii_lowercase().contains("catstore-forwarded: 1\r\n"));
+    assert!(seen.lock()[0].to_ascii_lowercase().contains("catstore-forwarded: 1\r\n"));
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use super::node::{Node, NodeRole, lock};
+use super::node::{Node, NodeRole};
 use super::proxy::WAY_OUT;
 use super::route::Call;
 use super::routing::Route;
@@ -44,7 +44,7 @@ pub fn check(node: &Node) -> Result<()> {
                 .hint("use another node; catstore status shows the progress"));
         }
     }
-    if lock(&node.upstream_seen).is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
+    if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
         let detail = "this node cannot reach a worker that is able to serve its requests";
         return Err(Error::new(ErrorCode::NoQuorum, detail).hint(WAY_OUT));
     }
@@ -84,7 +84,7 @@ fn probe_upstream(node: &Node) {
     let responds =
         |address: &String| node.wire.get_bytes(address, "/internal/ready", UPSTREAM_PROBE_TIMEOUT).is_ok();
     let mut last_good = None;
-    *lock(&node.upstream_seen) = Some(Instant::now());
+    *node.upstream_seen.lock() = Some(Instant::now());
     while !*node.stopping.borrow() {
         let reachable = upstream(node).is_none_or(|mut addresses| {
             // Otherwise every round would wait for the same unresponsive nodes first.
@@ -93,7 +93,7 @@ fn probe_upstream(node: &Node) {
             last_good.is_some()
         });
         if reachable {
-            *lock(&node.upstream_seen) = Some(Instant::now());
+            *node.upstream_seen.lock() = Some(Instant::now());
         }
         sleep(if reachable { UPSTREAM_PROBE_INTERVAL } else { UPSTREAM_RETRY_INTERVAL });
     }

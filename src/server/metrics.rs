@@ -1,15 +1,15 @@
 //! What a node counts, and `GET /metrics`, which prints it for Prometheus.
 
-use super::node::{NodeRole, lock};
+use super::node::NodeRole;
 use super::respond;
 use super::route::Call;
 use crate::error::Result;
 use crate::replica::handle::Numbers;
 use actix_web::HttpResponse;
 use actix_web::http::header::{CONTENT_TYPE, HeaderValue};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl Metrics {
     /// Counts so many answers of a route, which took as long.
     pub fn finish(&self, many: u64, route: &'static str, status: u16, took: Duration) {
         let bucket = BUCKETS.iter().position(|(end, _)| took.as_micros() <= *end).unwrap_or_default();
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock();
         let route = routes.entry(route).or_default();
         *route.statuses.entry(status).or_default() += many;
         route.buckets[bucket] += many;
@@ -83,7 +83,7 @@ impl Metrics {
 
     /// The answers by route, as Prometheus text.
     fn print_routes(&self, text: &mut String) -> std::fmt::Result {
-        let routes = lock(&self.routes);
+        let routes = self.routes.lock();
         writeln!(text, "# TYPE catstore_requests_total counter")?;
         for (name, route) in &*routes {
             for (status, count) in &route.statuses {

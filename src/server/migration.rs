@@ -4,7 +4,7 @@
 //! The other side of the wire is here too: `POST /internal/move`, by which the leader of the target is asked to propose a
 //! step. Strangers (another cluster, another group, an older incarnation of either) are refused.
 
-use super::node::{Node, Wakeup, lock};
+use super::node::{Node, Wakeup};
 use super::proxy::{does_not_lead, starting};
 use super::route::Call;
 use super::worker::{Registered, Worker};
@@ -20,8 +20,9 @@ use crate::replica::migrations::{MigrationStep, TargetWord};
 use crate::replica::migrator::{Act, CHUNK_BYTES, Migrator, Sight};
 use crate::replica::shared::Live;
 use actix_web::HttpResponse;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
@@ -60,7 +61,7 @@ impl Migration {
 
     /// How far the migration is that this worker drives.
     pub fn facts(&self) -> Option<MigrationProgress> {
-        lock(&self.facts).clone()
+        self.facts.lock().clone()
     }
 }
 
@@ -88,7 +89,7 @@ fn run(node: &Node, runtime: &Runtime) {
             }
             None => {
                 migrator = Migrator::default();
-                *lock(&worker.migration.facts) = None;
+                *worker.migration.facts.lock() = None;
                 LOOK
             }
         };
@@ -185,7 +186,7 @@ impl<'a> MigrationDriver<'a> {
         let facts = migrator.facts(migrations, counters.bytes * moving / owned.max(moving).max(1));
         let phase = |facts: &Option<MigrationProgress>| facts.as_ref().map(|facts| (facts.id, facts.phase));
         let (now, before) =
-            (phase(&facts), std::mem::replace(&mut *lock(&self.worker.migration.facts), facts));
+            (phase(&facts), std::mem::replace(&mut *self.worker.migration.facts.lock(), facts));
         if let Some((id, step)) = now.filter(|_| now != phase(&before)) {
             log::info!("migration {id}: {step:?}");
             if matches!(step, MigrationPhase::Cleanup | MigrationPhase::Done) {

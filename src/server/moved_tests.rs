@@ -13,12 +13,13 @@ use crate::cluster::view::{ClusterView, HeartbeatReply, RegisterReply};
 use crate::replica::command::{Command, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
 use crate::replica::migrations::MigrationStep;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub(super) type Seen = Arc<Mutex<Vec<String>>>;
@@ -45,10 +46,10 @@ pub(super) fn scripted(act: impl FnMut(&str) -> String + Send + 'static) -> (Str
                         continue;
                     }
                     bytes.clear();
-                    let answer = (act.lock().unwrap())(&text);
+                    let answer = (act.lock())(&text);
                     let is_asked = !text.starts_with("GET /cluster") && !text.starts_with("POST /internal/");
                     if is_asked || text.starts_with("POST /internal/operate/") {
-                        list.lock().unwrap().push(text);
+                        list.lock().push(text);
                     }
                     let (first, rest) = answer.split_once("\r\n").unwrap();
                     let _ = stream.write_all(format!("{first}\r\nCatstore-Cluster: c\r\n{rest}").as_bytes());
@@ -116,7 +117,7 @@ fn put(node: &Running, headers: &str) -> Answer {
 }
 
 fn count(seen: &Seen) -> usize {
-    seen.lock().unwrap().len()
+    seen.lock().len()
 }
 
 #[test]
@@ -128,8 +129,8 @@ fn who_names_the_new_owner_is_believed() {
     master.node.learn(view(1, &addresses, SlotTable::with_single_owner(0)));
     assert_eq!(put(&master, "").status, 201);
     assert_eq!((count(&asked_one), count(&asked_two)), (1, 1));
-    assert!(asked_two.lock().unwrap()[0].contains("happy"), "the body is kept");
-    assert!(asked_two.lock().unwrap()[0].to_ascii_lowercase().contains("catstore-forwarded: 1\r\n"));
+    assert!(asked_two.lock()[0].contains("happy"), "the body is kept");
+    assert!(asked_two.lock()[0].to_ascii_lowercase().contains("catstore-forwarded: 1\r\n"));
     // Stale reads go the same way.
     assert_eq!(master.get("/kv/A?consistency=stale", "").status, 200);
     assert_eq!((count(&asked_one), count(&asked_two)), (2, 2));
@@ -243,7 +244,7 @@ fn a_list_is_made_of_pages_of_all_groups() {
     master.node.learn(view(1, &[one, two], halves()));
     let answer = master.get("/kv?prefix=%20x%26&after=y&limit=7&values=true", "");
     assert_eq!(keys(&answer), (vec!["a".into(), "b".into(), "c".into()], Some("c".into())));
-    let request = asked_two.lock().unwrap()[0].clone();
+    let request = asked_two.lock()[0].clone();
     let line = "GET /internal/list?group=1&limit=7&values=true&prefix=%20x%26&after=y HTTP/1.1\r\n";
     assert!(request.starts_with(line), "{request}");
     assert_eq!((count(&asked_one), count(&asked_two)), (1, 1));
@@ -268,7 +269,7 @@ fn pages_between_which_slots_changed_hands_are_asked_for_again() {
     assert!(answer.head.contains("catstore-applied-lag: 0"), "{}", answer.head);
     assert_eq!(count(&asked_two), 3);
     let lines: Vec<bool> =
-        asked_two.lock().unwrap().iter().map(|request| request.contains("&consistency=stale")).collect();
+        asked_two.lock().iter().map(|request| request.contains("&consistency=stale")).collect();
     assert_eq!(lines, [true, false, false], "copies that contradict each other are not asked for long");
 
     let (one, _) = scripted(|_| page(&["a"], None, &[(0, 99)]));
@@ -304,7 +305,7 @@ fn workers(count: usize, others: &[String]) -> (Vec<Source>, Routes) {
     let routes = Routes::default();
     let (known, mut next) = (routes.clone(), 0);
     let (master, _) = scripted(move |request| {
-        let topology = known.lock().unwrap().clone();
+        let topology = known.lock().clone();
         if request.starts_with("POST /internal/register") {
             let slots =
                 if next == 0 { SlotTable::with_single_owner(0).ranges().to_vec() } else { Vec::new() };
@@ -334,7 +335,7 @@ fn workers(count: usize, others: &[String]) -> (Vec<Source>, Routes) {
     let sources: Vec<(Source, WorkerOptions)> = (0..count).map(|_| Source::new(&master)).collect();
     let own = sources.iter().map(|(source, _)| format!("127.0.0.1:{}", source.node.port));
     let addresses: Vec<String> = own.chain(others.iter().cloned()).collect();
-    *routes.lock().unwrap() = topology(1, &addresses, SlotTable::with_single_owner(0));
+    *routes.lock() = topology(1, &addresses, SlotTable::with_single_owner(0));
     for (source, options) in &sources {
         worker::start(&source.node.node, options, source.node.port).unwrap();
     }
@@ -405,7 +406,7 @@ fn a_source_lets_requests_wait_and_sends_them_on() {
     assert_eq!(put(node, "").status, 201);
     assert_eq!(node.get("/put/B/x", "").status, 200);
     assert_eq!(keys(&node.get("/kv", "")).0, ["A", "B"]);
-    assert!(seen.lock().unwrap().is_empty());
+    assert!(seen.lock().is_empty());
 
     source.begin();
     let cleared = node.get("/clear/0", "Catstore-Deadline: 500\r\n");
@@ -497,7 +498,7 @@ fn lists(nodes: &[&Running], expected: &[String], stop: &AtomicBool) -> usize {
 fn half_of_the_slots_move_and_nobody_notices_though_the_masters_never_hear_of_it() {
     let (sources, routes) = workers(2, &[]);
     let outside = master(None);
-    outside.node.learn(routes.lock().unwrap().view());
+    outside.node.learn(routes.lock().view());
     let expected: Vec<String> = (0..200).map(|number| format!("k{number:03}")).collect();
     for key in &expected {
         assert_eq!(outside.get(&format!("/put/{key}/{key}"), "").status, 200);
@@ -515,7 +516,7 @@ fn half_of_the_slots_move_and_nobody_notices_though_the_masters_never_hear_of_it
         std::thread::sleep(Duration::from_millis(300));
         let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
         {
-            let mut routes = routes.lock().unwrap();
+            let mut routes = routes.lock();
             let order = MigrationTask { id: 1, slots, from: 0, to: 1, cancelled: false, switched: false };
             routes.migrations.insert(1, order);
             (routes.epoch, routes.next_migration_id) = (2, 2);

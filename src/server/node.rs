@@ -24,12 +24,13 @@ use crate::replica::handle::{Handle, Lead, Numbers, Options, Replica};
 use crate::replica::machine::Machine;
 use crate::system::scale_to_memory;
 use actix_web::http::header::HeaderValue;
+use parking_lot::{Condvar, Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -131,20 +132,16 @@ pub struct Wakeup {
 
 impl Wakeup {
     pub fn wake(&self) {
-        *lock(&self.wanted) = true;
+        *self.wanted.lock() = true;
         self.changed.notify_all();
     }
 
     /// Waits until somebody wakes this thread, or has since the last pause; for `time` at most.
     pub fn pause(&self, time: Duration) {
-        let waited = self.changed.wait_timeout_while(lock(&self.wanted), time, |wanted| !*wanted);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+        let mut wanted = self.wanted.lock();
+        self.changed.wait_while_for(&mut wanted, |wanted| !*wanted, time);
+        *wanted = false;
     }
-}
-
-/// Locks `mutex`, also after a thread has panicked with it.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Node {
@@ -188,12 +185,12 @@ impl Node {
 
     /// The routes as this node knows them.
     pub fn view(&self) -> Arc<ClusterView> {
-        Arc::clone(&self.view.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.view.read())
     }
 
     /// Takes `view` if it is newer than the one that is known; true if it was.
     pub fn learn(&self, mut view: ClusterView) -> bool {
-        let mut known = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.view.write();
         let newer = known.cluster.is_empty() || view.version() > known.version();
         if newer {
             view.set_leaders(&known.leaders());
@@ -204,7 +201,7 @@ impl Node {
 
     /// Takes over who leads each group, as a master has heard.
     pub fn learn_leaders(&self, leaders: &BTreeMap<u32, u32>) {
-        let mut known = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.view.write();
         if known.leaders() != *leaders {
             Arc::make_mut(&mut known).set_leaders(leaders);
         }
@@ -353,23 +350,23 @@ impl<M: Machine> Store<M> {
 
     /// The replica. Errors with why there is none: `NoMajority` (it starts), `Closed`, or what it failed of.
     pub fn replica(&self) -> Result<Handle<M>> {
-        self.replica.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.replica.read().clone()
     }
 
     fn set(&self, replica: Result<Handle<M>>) {
-        *self.replica.write().unwrap_or_else(PoisonError::into_inner) = replica;
+        *self.replica.write() = replica;
     }
 
     /// Starts for the first time. Blocks.
     pub fn start(&self, folder: DataDir) -> Result<()> {
-        let mut own = lock(&self.folder);
+        let mut own = self.folder.lock();
         *own = Some(folder);
         self.open_folder(&mut own).map(drop)
     }
 
     /// Closes the replica, changes its folder and opens it again. Blocks.
     pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
-        let mut folder = lock(&self.folder);
+        let mut folder = self.folder.lock();
         self.close_folder(&mut folder)?;
         folder.as_mut().map_or(Ok(()), change)?;
         self.open_folder(&mut folder).map(drop)
@@ -411,15 +408,15 @@ impl<M: Machine> Lifecycle for Store<M> {
     }
 
     fn open(&self) -> Result<bool> {
-        let busy = |_| {
+        let busy = || {
             let detail = format!("this {} is being closed or opened", self.role);
             Error::new(ErrorCode::Overloaded, detail).hint("ask again in a moment")
         };
-        self.open_folder(&mut *self.folder.try_lock().map_err(busy)?)
+        self.open_folder(&mut *self.folder.try_lock().ok_or_else(busy)?)
     }
 
     fn close(&self) -> Result<()> {
-        self.close_folder(&mut lock(&self.folder))
+        self.close_folder(&mut self.folder.lock())
     }
 
     fn leave(&self, patience: Duration) -> bool {

@@ -5,7 +5,7 @@
 //! copy of a member's folder) is refused by the replica.
 
 use super::handler::Context;
-use super::node::{NodeRole, lock};
+use super::node::NodeRole;
 use super::options::NodeOptions;
 use super::params::number;
 use super::proxy::{Proxy, ProxyAnswer, Target};
@@ -24,11 +24,12 @@ use crate::replica::transport::Wire;
 use crate::tls::connector;
 use actix_web::HttpResponse;
 use actix_web::http::header::HeaderName;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{HashMap, HashSet};
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use ureq::http::{self, Request};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
@@ -172,7 +173,7 @@ impl HttpWire {
 
     /// Where the others are, and who is `gone`: removed for good and nowhere. All by Raft id.
     pub fn set(&self, addresses: HashMap<u64, String>, gone: HashSet<u64>) {
-        let mut places = lock(&self.places);
+        let mut places = self.places.lock();
         let known = std::mem::replace(&mut places.addresses, addresses.clone());
         places.found.retain(|member, _| known.get(member) == addresses.get(member));
         places.gone = gone;
@@ -187,7 +188,7 @@ impl HttpWire {
     /// Member `member` was found at `address`.
     pub fn found(&self, member: u64, address: &str) {
         if self.address(member).ok().as_deref() != Some(address) {
-            lock(&self.places).found.insert(member, address.to_owned());
+            self.places.lock().found.insert(member, address.to_owned());
         }
     }
 
@@ -208,7 +209,7 @@ impl HttpWire {
 
     /// Where `member` is. Errors: `Unreachable` if that is not known.
     pub fn address(&self, member: u64) -> Result<String> {
-        let places = lock(&self.places);
+        let places = self.places.lock();
         places.found.get(&member).or_else(|| places.addresses.get(&member)).cloned().ok_or_else(|| {
             let index = index_of(member).unwrap_or_default();
             Error::new(ErrorCode::Unreachable, format!("the address of member {index} is not known"))
@@ -238,7 +239,7 @@ impl Resolver for Names {
         _timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let name = uri.authority().map_or("", |authority| authority.as_str());
-        let known = || lock(&self.0);
+        let known = || self.0.lock();
         let believed = known().get(name).filter(|(since, _)| since.elapsed() < BELIEVED).cloned();
         let places = match (name.parse(), believed) {
             (Ok(place), _) => vec![place],
@@ -276,7 +277,7 @@ impl Wire for HttpWire {
     }
 
     fn is_gone(&self, member: u64) -> bool {
-        lock(&self.places).gone.contains(&member)
+        self.places.lock().gone.contains(&member)
     }
 }
 

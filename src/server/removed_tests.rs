@@ -58,7 +58,7 @@ fn a_removed_worker_that_votes_is_not_ended_by_a_refused_registration() {
     let (source, options) = Source::new(&master);
     own.set(format!("127.0.0.1:{}", source.node.port)).unwrap();
     worker::start(&source.node.node, &options, source.node.port).unwrap();
-    let events = source.node.events.lock().unwrap();
+    let events = source.node.events.lock();
     let deadline = Instant::now() + Duration::from_secs(30);
     while beats.load(Ordering::Relaxed) < 4 {
         assert!(Instant::now() < deadline, "{} heartbeats", beats.load(Ordering::Relaxed));

@@ -1,7 +1,7 @@
 //! Which group owns a slot, and which of its members is asked next. A member knows from its replica who leads. Any other node goes by
 //! the routes, and tries the other members where these are wrong: that costs one more step and nothing else.
 
-use super::node::{Node, NodeRole, lock};
+use super::node::{Node, NodeRole};
 use super::proxy::{MOST_HOPS, does_not_lead, moved};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::error::Result;
@@ -114,7 +114,7 @@ impl Node {
     pub fn workers_down(&self) -> BTreeSet<u32> {
         match &self.member {
             NodeRole::Master(master) => master.workers_down(),
-            NodeRole::Worker(_) => lock(&self.reported_down).clone(),
+            NodeRole::Worker(_) => self.reported_down.lock().clone(),
         }
     }
 
@@ -154,7 +154,7 @@ impl Node {
     pub fn next_member(&self, group: u32, tried: &[u32]) -> Option<PeerAddress> {
         let (view, own) = (self.view(), self.index());
         let group = view.group(group)?;
-        let silent = lock(&self.silent);
+        let silent = self.silent.lock();
         let is_silent = |index| silent.get(&index).is_some_and(|since| since.elapsed() < AVOID);
         let left =
             group.members.iter().filter(|member| Some(member.index) != own && !tried.contains(&member.index));
@@ -167,6 +167,6 @@ impl Node {
 
     /// Worker `index` did not answer, or cannot.
     pub fn avoid(&self, index: u32) {
-        lock(&self.silent).insert(index, Instant::now());
+        self.silent.lock().insert(index, Instant::now());
     }
 }

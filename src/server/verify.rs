@@ -1,7 +1,7 @@
 //! Whether a worker's copy is whole and the same as its leader's: compared when a new member has got its copy, and read to the last byte
 //! by `/verify/IDX`. There POST begins it, and GET says how far it is.
 
-use super::node::{Node, lock};
+use super::node::Node;
 use super::respond;
 use super::route::Call;
 use super::status::this_worker;
@@ -13,7 +13,8 @@ use crate::replica::handle::{KeyspaceHandle, Lead};
 use crate::stderr;
 use actix_web::HttpResponse;
 use indicatif::HumanBytes;
-use std::sync::{Arc, Mutex, OnceLock};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How often a copy is looked at.
@@ -145,14 +146,14 @@ pub async fn verify(it: Call<'_>) -> Result<HttpResponse> {
     let (node, index) = (Arc::clone(it.context.node), it.index()?);
     let worker = this_worker(&node, Some(index))?;
     let replica = worker.store.replica()?;
-    let mut last = lock(&worker.verification);
+    let mut last = worker.verification.lock();
     if let Some(run) = last.as_ref().filter(|run| run.ended.get().is_none()) {
         return Ok(respond::json(&run.describe(), false));
     }
     let numbers = replica.numbers();
     let document = Verification {
         worker: index,
-        id: last.as_ref().map_or(1, |run| lock(&run.document).id + 1),
+        id: last.as_ref().map_or(1, |run| run.document.lock().id + 1),
         estimated_keys: numbers.keys,
         estimated_bytes: numbers.bytes,
         ..Verification::default()
@@ -169,7 +170,7 @@ pub async fn verify(it: Call<'_>) -> Result<HttpResponse> {
 /// none since the worker was started.
 pub async fn verification(it: Call<'_>) -> Result<HttpResponse> {
     let index = it.index()?;
-    let last = lock(&this_worker(it.context.node, Some(index))?.verification).clone();
+    let last = this_worker(it.context.node, Some(index))?.verification.lock().clone();
     let none = || {
         Error::new(ErrorCode::NotFound, format!("worker {index} was not verified since it was started"))
             .hint(format!("catstore verify {index} begins it"))
@@ -180,14 +181,14 @@ pub async fn verification(it: Call<'_>) -> Result<HttpResponse> {
 impl VerifyRun {
     fn run(&self, node: &Node, replica: &KeyspaceHandle) {
         let outcome = replica.verify(&self.findings).and_then(|()| self.compare(node, replica));
-        let VerificationStats { keys, repaired: mended, unrecoverable: hurt, .. } = *lock(&self.findings);
+        let VerificationStats { keys, repaired: mended, unrecoverable: hurt, .. } = *self.findings.lock();
         match &outcome {
             Ok(()) if hurt == 0 => log::info!("{keys} keys verified, {mended} values mended"),
             Ok(()) => log::error!("{keys} keys verified, {mended} values mended: {hurt} keys are hurt"),
             Err(error) => log::warn!("the verification ended early: {error}"),
         }
         {
-            let (mut document, error) = (lock(&self.document), outcome.as_ref().err());
+            let (mut document, error) = (self.document.lock(), outcome.as_ref().err());
             document.state =
                 if error.is_some() { VerificationState::Failed } else { VerificationState::Done };
             document.error_code = error.map(|error| error.code().as_str().to_owned());
@@ -205,19 +206,19 @@ impl VerifyRun {
 
     /// Compares all rows with those of the leader, at one entry. What is hurt is known to differ.
     fn compare(&self, node: &Node, replica: &KeyspaceHandle) -> Result<()> {
-        if lock(&self.findings).unrecoverable == 0 {
+        if self.findings.lock().unrecoverable == 0 {
             let same = compare(node, replica)?;
-            lock(&self.findings).matches_leader = same.map(|(leader, _)| leader);
+            self.findings.lock().matches_leader = same.map(|(leader, _)| leader);
         }
         Ok(())
     }
 
     /// The document that tells how far it is.
     fn describe(&self) -> Verification {
-        let document = lock(&self.document);
+        let document = self.document.lock();
         let end = self.ended.get().copied();
         Verification {
-            stats: lock(&self.findings).clone(),
+            stats: self.findings.lock().clone(),
             elapsed_ms: (end.unwrap_or_else(Instant::now) - self.began).as_millis() as u64,
             finished_ago_ms: end.map(|end| end.elapsed().as_millis() as u64),
             ..document.clone()

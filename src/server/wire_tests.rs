@@ -8,10 +8,11 @@ use super::options::NodeOptions;
 use super::run::{Serving, serve};
 use crate::cluster::slots::SlotTable;
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -189,7 +190,7 @@ fn serve_wire(mut stream: TcpStream, kind: Owner, requests: &Mutex<Vec<String>>)
         if body.len() < length {
             continue;
         }
-        requests.lock().unwrap().push(text);
+        requests.lock().push(text);
         bytes.clear();
         match kind {
             Owner::Answers(answer) | Owner::Answered(answer) => {
@@ -262,7 +263,7 @@ fn head_and_options_change_nothing() {
     let head = master.line("HEAD", "/get/A", "");
     assert_eq!((head.status, head.body.as_str()), (200, ""));
     assert!(head.head.contains("content-length: 5") && head.head.contains("etag: \"7\""), "{}", head.head);
-    assert!(seen.lock().unwrap()[0].starts_with("HEAD /get/A HTTP/1.1\r\n"));
+    assert!(seen.lock()[0].starts_with("HEAD /get/A HTTP/1.1\r\n"));
 }
 
 #[test]
@@ -276,7 +277,7 @@ fn the_token_opens_every_path() {
     let (address, seen) = owner(Owner::Answers("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
     master.route_to(address);
     assert_eq!(master.get("/get/A", "Authorization: Bearer secret\r\n").status, 200);
-    assert!(seen.lock().unwrap()[0].to_ascii_lowercase().contains("authorization: bearer secret"));
+    assert!(seen.lock()[0].to_ascii_lowercase().contains("authorization: bearer secret"));
 }
 
 #[test]
@@ -298,14 +299,14 @@ fn a_read_is_forwarded_as_it_came_and_its_answer_passed_back() {
         assert!(answer.head.contains(header), "{header} in {}", answer.head);
     }
     assert!(!answer.head.contains("server: x"));
-    let request = seen.lock().unwrap()[0].clone();
+    let request = seen.lock()[0].clone();
     assert!(request.starts_with("GET /kv/a/b%2Fc%00?consistency=stale HTTP/1.1\r\n"), "{request}");
     let request = request.to_ascii_lowercase();
     assert!(request.contains("range: bytes=0-2") && request.contains("catstore-forwarded: 1"));
     assert!(request.contains("catstore-deadline: ") && !request.contains("cookie"));
     let twice = master.get("/kv/a", "Catstore-Forwarded: 1\r\n");
     assert_eq!((twice.status, twice.word().as_str()), (503, "moved"));
-    assert_eq!(seen.lock().unwrap().len(), 1);
+    assert_eq!(seen.lock().len(), 1);
 }
 
 #[test]
@@ -326,7 +327,7 @@ fn a_write_is_sent_once_and_its_outcome_is_told() {
     assert_eq!((answer.status, answer.word().as_str()), (504, "unknown_outcome"), "{}", answer.body);
     let read = master.get("/get/A", "");
     assert_eq!((read.status, read.word().as_str()), (503, "no_majority"), "{}", read.body);
-    assert_eq!(seen.lock().unwrap().len(), 2);
+    assert_eq!(seen.lock().len(), 2);
 
     let master = self::master(None);
     let (address, seen) = owner(Owner::Answers(CREATED));
@@ -334,15 +335,15 @@ fn a_write_is_sent_once_and_its_outcome_is_told() {
     for _ in 0..3 {
         assert_eq!(master.ask(put).status, 201);
     }
-    assert!(seen.lock().unwrap().iter().all(|request| request.contains("happy")));
-    assert_eq!(seen.lock().unwrap().len(), 3);
+    assert!(seen.lock().iter().all(|request| request.contains("happy")));
+    assert_eq!(seen.lock().len(), 3);
     let short =
         b"PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: close\r\n\r\nhappy";
     let mut stream = master.connect();
     stream.write_all(short).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     let _ = Answer::read(stream);
-    assert_eq!(seen.lock().unwrap().len(), 3, "a body that ends early changes nothing");
+    assert_eq!(seen.lock().len(), 3, "a body that ends early changes nothing");
     let expect = b"PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 5\r\nConnection: close\r\n\r\n";
     let mut stream = master.connect();
     stream.write_all(expect).unwrap();
@@ -392,7 +393,7 @@ fn limits_have_answers() {
     assert_eq!((batch.status, batch.word().as_str()), (413, "too_large"));
     let headers = format!("X: {}\r\n", "x".repeat(1 << 20));
     assert_eq!(master.line("PUT", "/kv/A", &headers).status, 431);
-    assert!(seen.lock().unwrap().is_empty());
+    assert!(seen.lock().is_empty());
     assert_eq!(master.get("/cluster", "").status, 200);
     let metrics = master.get("/metrics", "");
     assert!(
@@ -446,13 +447,13 @@ fn a_node_of_another_cluster_does_nothing() {
     }
     let twice = master.get("/kv/A", "Catstore-Cluster: c\r\nCatstore-Cluster: d\r\n");
     assert_eq!(twice.word(), "moved");
-    assert!(seen.lock().unwrap().is_empty());
+    assert!(seen.lock().is_empty());
     let ours = master.get("/get/A", "Catstore-Cluster: c\r\n");
     assert_eq!(ours.status, 200);
     assert!(ours.head.contains("catstore-cluster: c\r\n"), "{}", ours.head);
     let plain = master.get("/get/A", "");
     assert!(plain.status == 200 && !plain.head.contains("catstore-cluster"), "{}", plain.head);
-    for request in seen.lock().unwrap().iter() {
+    for request in seen.lock().iter() {
         assert!(request.to_ascii_lowercase().contains("catstore-cluster: c\r\n"), "{request}");
     }
 }
@@ -488,6 +489,6 @@ fn an_answer_of_something_else_is_not_passed_on() {
         assert_eq!(answer.word(), read, "{wire}: {}", answer.body);
         assert!(answer.body.contains("no node of this cluster"), "{}", answer.body);
         assert_eq!(master.ask(put).word(), write, "{wire}");
-        assert_eq!(seen.lock().unwrap().len(), 2, "each was sent once");
+        assert_eq!(seen.lock().len(), 2, "each was sent once");
     }
 }

@@ -8,7 +8,7 @@
 
 use super::migration::Migration;
 use super::node::Store;
-use super::node::{Event, Node, NodeRole, Wakeup, lock};
+use super::node::{Event, Node, NodeRole, Wakeup};
 use super::options::{WorkerOptions, advertised, check_pair, is_loopback};
 use super::verify::{VerifyRun, wait_for_copy};
 use super::{random, spawn, status};
@@ -22,9 +22,10 @@ use crate::replica::{
 };
 use crate::stderr;
 use crate::system::parallel_map;
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How long a new worker waits for its master.
@@ -376,7 +377,7 @@ impl Heartbeat {
     /// Starts the thread. `request` is what this worker registers with; `registered` says that the master has heard of this
     /// start.
     pub fn spawn(&self, node: Arc<Node>, mut request: RegisterRequest, registered: bool) -> Result<()> {
-        *lock(&self.registered) = registered.then_some(request.start_count);
+        *self.registered.lock() = registered.then_some(request.start_count);
         let run = move || {
             let NodeRole::Worker(worker) = &node.member else { return };
             while !*node.stopping.borrow() {
@@ -401,7 +402,7 @@ impl Heartbeat {
 
     /// What `/worker` shows.
     pub fn describe(&self) -> serde_json::Value {
-        let (registered, error) = (lock(&self.registered).is_some(), lock(&self.last_error).clone());
+        let (registered, error) = (self.registered.lock().is_some(), self.last_error.lock().clone());
         serde_json::json!({ "registered": registered, "last_error": error })
     }
 
@@ -412,7 +413,7 @@ impl Heartbeat {
             return failure.map_or(Ok(()), Err);
         }
         let failure = failure.map(|error| error.to_string());
-        let before = std::mem::replace(&mut *lock(&self.last_error), failure.clone());
+        let before = std::mem::replace(&mut *self.last_error.lock(), failure.clone());
         match (before, failure) {
             (Some(_), None) => log::info!("the master answers again"),
             (None, Some(error)) => log::warn!("no heartbeat: {error}; serving goes on"),
@@ -426,11 +427,11 @@ impl Heartbeat {
     fn step(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         let is_removed = || worker.index().is_some_and(|index| node.view().is_removed(index));
         let starts = worker.store.starts.load(Ordering::Relaxed);
-        let due = beat(node, worker)? || *lock(&self.registered) != Some(starts);
+        let due = beat(node, worker)? || *self.registered.lock() != Some(starts);
         if !due || is_removed() {
             return Ok(());
         }
-        *lock(&self.registered) = None;
+        *self.registered.lock() = None;
         match self.register(node, worker, request) {
             Err(error) if refuses(&error) => {
                 // It may have been removed just now.
@@ -460,7 +461,7 @@ impl Heartbeat {
             }
             replica.confirm_start()?;
         }
-        *lock(&self.registered) = Some(request.start_count);
+        *self.registered.lock() = Some(request.start_count);
         log::info!("registered with the master");
         worker.promote_if_told(node);
         Ok(())
@@ -485,7 +486,7 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
                     learn(node, worker, topology);
                 }
                 node.learn_leaders(&reply.leaders);
-                lock(&node.reported_down).clone_from(&reply.down);
+                node.reported_down.lock().clone_from(&reply.down);
                 heard = Ok(false);
                 leading = leading.or(Some(reply).filter(|reply| reply.is_leader));
             }

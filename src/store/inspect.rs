@@ -10,17 +10,18 @@ use super::leveldb::{LevelDbContext, LevelDbState};
 use super::log::{SEGMENT_SIZE, SegmentLog};
 use super::record::Record;
 use super::state::{State, try_scan};
-use super::value_log::{MAX_INLINE_SIZE, ValueLog, lock};
+use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use super::{data_dir, fs_util, keys};
 use crate::cluster::slots::slot;
 use crate::cluster::verification::VerificationStats;
 use crate::error::{Error, ErrorCode, Result};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::fs::{self, File};
 use std::ops::ControlFlow;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// What was found in a data folder.
 #[derive(Debug, Default, Serialize)]
@@ -114,11 +115,11 @@ fn read_values(path: &Path, identity: &Identity, tell: &mut dyn FnMut(u64)) -> R
                 verify_value(key, &mut read, &findings)?;
             }
             done += (row.len() + value.len()) as u64;
-            tell(done + lock(&findings).bytes);
+            tell(done + findings.lock().bytes);
             Ok(ControlFlow::Continue(()))
         };
         try_scan(|scan| state.scan(from, to, scan), visit)?;
-        Ok(lock(&findings).clone())
+        Ok(findings.lock().clone())
     });
     // LevelDB knows the other folder only.
     let name = |folder: &Path| folder.display().to_string();
@@ -149,7 +150,7 @@ pub(crate) fn verify_value(
 ) -> Result<()> {
     let hurt = |error: Error| match error.code() {
         ErrorCode::Migrating | ErrorCode::ValueUnrecoverable => {
-            lock(findings).record_unrecoverable(key, error.detail());
+            findings.lock().record_unrecoverable(key, error.detail());
             Ok(())
         }
         _ => Err(error),
@@ -161,12 +162,12 @@ pub(crate) fn verify_value(
         Ok(None) => return Ok(()),
         Err(error) => return hurt(error),
     };
-    lock(findings).record_checked(key.len() as u64 + if meta.chunks.is_some() { 0 } else { meta.size });
+    findings.lock().record_checked(key.len() as u64 + if meta.chunks.is_some() { 0 } else { meta.size });
     let Some(parts) = meta.chunks else { return Ok(()) };
     for number in 0..meta.size.div_ceil(parts.chunk_size.into()) {
         let error = match read(&keys::chunk(slot(key), parts.upload, number as u32)) {
             Ok(Some(part)) => {
-                lock(findings).bytes += part.meta.size;
+                findings.lock().bytes += part.meta.size;
                 continue;
             }
             Ok(None) => Error::new(ErrorCode::ValueUnrecoverable, "a part of it is missing"),

@@ -6,7 +6,7 @@
 
 use super::bloom::BloomFilter;
 use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor};
-use super::value_log::{ValueLog, ValueLogPin, lock};
+use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
@@ -21,6 +21,7 @@ use ::leveldb::options::{Options, ReadOptions, WriteOptions};
 use ::leveldb::snapshots::{Snapshot, Snapshots};
 use foldhash::fast::RandomState;
 use leveldb_sys as sys;
+use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache as RowCache, GuardResult};
 use rustix::process::{Resource, getrlimit};
@@ -32,7 +33,7 @@ use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once, OnceLock, Weak};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// What a memtable holds before it becomes a table, in bytes; there are two of them for a moment. The larger, the less often a
@@ -506,7 +507,7 @@ impl State for LevelDbState {
         // LevelDB keeps every version that is newer than its oldest snapshot, even those that no snapshot sees.
         let now = self.changed_bytes.load(Ordering::Relaxed);
         let pinned = |then: Arc<u64>| now.saturating_sub(*then);
-        let pinned = lock(&self.views).iter().filter_map(Weak::upgrade).map(pinned).max().unwrap_or(0);
+        let pinned = self.views.lock().iter().filter_map(Weak::upgrade).map(pinned).max().unwrap_or(0);
         Some(DiskUsage {
             bytes: sizes.iter().sum(),
             free: fs_util::free_space(&self.dir).ok()?.bytes,
@@ -524,7 +525,7 @@ impl State for LevelDbState {
             std::mem::transmute::<Snapshot<'_, Row>, Snapshot<'static, Row>>(state.database.snapshot())
         };
         let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
-        let mut views = lock(&self.views);
+        let mut views = self.views.lock();
         views.retain(|view| view.strong_count() > 0);
         views.push(Arc::downgrade(&taken_at));
         Ok(Arc::new(Moment { snapshot, state, _pin: pin, _taken_at: taken_at }))

@@ -6,8 +6,9 @@ use super::state::{Batch, DiskUsage, InlineKey, RowValues, State, View, Visitor,
 use super::value_log::ValueLog;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
 /// How work is done in the background.
 pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
@@ -72,16 +73,16 @@ impl Memtable {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Tables> {
-        self.rows.read().unwrap_or_else(PoisonError::into_inner)
+        self.rows.read()
     }
 
     fn change(&self) -> RwLockWriteGuard<'_, Tables> {
-        self.rows.write().unwrap_or_else(PoisonError::into_inner)
+        self.rows.write()
     }
 
     /// The state has everything that was written before. Errors: the state's, which takes no write any more.
     fn drain(&self) -> Result<()> {
-        let _draining: MutexGuard<'_, ()> = self.draining.lock().unwrap_or_else(PoisonError::into_inner);
+        let _draining: MutexGuard<'_, ()> = self.draining.lock();
         let leaving = {
             let mut rows = self.change();
             rows.asked = false;

@@ -12,11 +12,12 @@
 use super::disk::{Disk, DiskFile, disk_error};
 use super::{fs_util, record};
 use crate::error::{Error, ErrorCode, Result};
+use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 /// Longer values stand beside their rows. (Measured: with values of 1 KiB in their rows less than half as many are written.)
 pub const MAX_INLINE_SIZE: usize = 256;
@@ -78,11 +79,6 @@ struct Epoch {
 /// While it is held no file goes that was there when it was taken.
 pub struct ValueLogPin(#[expect(dead_code, reason = "it is held")] Arc<Epoch>);
 
-/// Takes a lock, also where somebody panicked who held it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The name of a file that holds values.
 fn name(number: u32) -> String {
     match number.checked_sub(FIRST) {
@@ -98,7 +94,7 @@ fn number(name: &str) -> Option<u32> {
 
 impl Drop for Epoch {
     fn drop(&mut self) {
-        for number in std::mem::take(&mut *lock(&self.dead)) {
+        for number in std::mem::take(&mut *self.dead.lock()) {
             if let Err(error) = super::log::recycle_or_remove(&*self.disk, &name(number), self.worth) {
                 // It is found dead again after the next start.
                 log::warn!("cannot remove {}: {error}", self.disk.path(&name(number)).display());
@@ -129,7 +125,7 @@ impl ValueLog {
 
     /// Keeps the files that are there now.
     pub fn pin(&self) -> ValueLogPin {
-        ValueLogPin(self.epoch.read().unwrap_or_else(PoisonError::into_inner).clone())
+        ValueLogPin(self.epoch.read().clone())
     }
 
     /// A row of an index as it is everywhere: with its value, if it is one that has any. A value that was beside its row is checked.
@@ -179,7 +175,7 @@ impl ValueLog {
     }
 
     fn note_damaged(&self, row: &[u8], error: &Error) -> Error {
-        let mut damaged = lock(&self.rows_to_repair);
+        let mut damaged = self.rows_to_repair.lock();
         let known = match damaged.get(row) {
             Some(known) => known.clone(),
             None if damaged.len() >= DAMAGED => Some("too many others are damaged".to_owned()),
@@ -199,7 +195,8 @@ impl ValueLog {
 
     /// Rows whose values are damaged here, and which another member may have.
     pub fn rows_to_repair(&self) -> Vec<Vec<u8>> {
-        lock(&self.rows_to_repair)
+        self.rows_to_repair
+            .lock()
             .iter()
             .filter(|(_, why)| why.is_none())
             .map(|(row, _)| row.clone())
@@ -209,19 +206,19 @@ impl ValueLog {
     /// The value of a damaged row was written anew, or the row is gone; or nobody gives it, and why.
     pub fn finish_repair(&self, row: &[u8], why: Option<String>) {
         match why {
-            None => drop(lock(&self.rows_to_repair).remove(row)),
-            Some(why) => drop(lock(&self.rows_to_repair).insert(row.to_vec(), Some(why))),
+            None => drop(self.rows_to_repair.lock().remove(row)),
+            Some(why) => drop(self.rows_to_repair.lock().insert(row.to_vec(), Some(why))),
         }
     }
 
     /// How many values are damaged that nobody gave.
     pub fn unrecoverable_count(&self) -> usize {
-        lock(&self.rows_to_repair).values().filter(|why| why.is_some()).count()
+        self.rows_to_repair.lock().values().filter(|why| why.is_some()).count()
     }
 
     /// What nobody gave is asked for again when it is read.
     pub fn clear_unrecoverable(&self) {
-        lock(&self.rows_to_repair).retain(|_, why| why.is_none());
+        self.rows_to_repair.lock().retain(|_, why| why.is_none());
     }
 
     /// Appends `length` bytes that begin at `place`.
@@ -252,11 +249,11 @@ impl ValueLog {
     }
 
     fn open(&self, number: u32) -> io::Result<Arc<dyn DiskFile>> {
-        if let Some(file) = lock(&self.files).open.get(&number) {
+        if let Some(file) = self.files.lock().open.get(&number) {
             return Ok(file.clone());
         }
         let file = self.disk.open(&name(number))?;
-        let mut files = lock(&self.files);
+        let mut files = self.files.lock();
         if files.open.len() >= OPEN {
             files.open.clear();
         }
@@ -271,12 +268,12 @@ impl ValueLog {
 
     /// A row names a place in this file.
     pub fn mark_referenced(&self, file: u32) {
-        lock(&self.files).named.insert(file);
+        self.files.lock().named.insert(file);
     }
 
     /// Of these files those in which no row has ever named anything: small values stand in their rows.
     pub(super) fn unreferenced_segments(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
-        let known = lock(&self.files);
+        let known = self.files.lock();
         files
             .range(known.begun..FIRST)
             .map(|(number, _)| *number)
@@ -286,17 +283,17 @@ impl ValueLog {
 
     /// How many bytes the files had when it was looked last which of them are dead, and how many of these were alive.
     pub(super) fn last_gc_scan(&self) -> (u64, u64) {
-        lock(&self.files).looked
+        self.files.lock().looked
     }
 
     /// It was looked which files are dead: those that are left have `all` bytes, of which `alive` are named by rows.
     pub(super) fn record_gc_scan(&self, all: u64, alive: u64) {
-        lock(&self.files).looked = (all, alive);
+        self.files.lock().looked = (all, alive);
     }
 
     /// How many indexes were filled and kept since the start.
     pub fn install_count(&self) -> u64 {
-        lock(&self.files).installs
+        self.files.lock().installs
     }
 
     /// The files that may have died, with their lengths: all but segments from `first_segment` on, and those that fill an index. None
@@ -305,7 +302,7 @@ impl ValueLog {
         let broken = |cause| disk_error(&*self.disk, "read", "", cause);
         // In this order: a file is noted as filling before it has a name, and an install is counted before its files are not.
         let names = self.disk.list().map_err(broken)?;
-        let filling = lock(&self.files).filling.clone();
+        let filling = self.files.lock().filling.clone();
         let mut settled = BTreeMap::new();
         if self.install_count() != installs {
             return Ok(settled);
@@ -321,16 +318,16 @@ impl ValueLog {
 
     /// No row names these files any more, not in tables either: they go once nobody reads who began before.
     pub(super) fn retire(&self, dead: Vec<u32>) {
-        let mut files = lock(&self.files);
+        let mut files = self.files.lock();
         for number in &dead {
             files.open.remove(number);
             files.named.remove(number);
         }
         drop(files);
-        let mut epoch = self.epoch.write().unwrap_or_else(PoisonError::into_inner);
+        let mut epoch = self.epoch.write();
         let (disk, worth) = (self.disk.clone(), epoch.worth);
         let next = Arc::new(Epoch { disk, worth, dead: Mutex::default(), next: OnceLock::new() });
-        *lock(&epoch.dead) = dead;
+        *epoch.dead.lock() = dead;
         // Nobody else sets it.
         let _ = epoch.next.set(next.clone());
         let before = std::mem::replace(&mut *epoch, next);
@@ -399,7 +396,7 @@ impl ValueLogWriter {
 
     fn begin(&mut self) -> io::Result<()> {
         let number = {
-            let mut files = lock(&self.values.files);
+            let mut files = self.values.files.lock();
             files.next += 1;
             let number = files.next - 1;
             files.filling.insert(number);
@@ -430,13 +427,13 @@ impl ValueLogWriter {
 
     /// As [`ValueWriter::settle`], for an index that is about to take the place of the live one.
     pub fn commit_for_install(&mut self) {
-        lock(&self.values.files).installs += 1;
+        self.values.files.lock().installs += 1;
         self.commit();
     }
 
     /// Rows name these files from here on, or will after the next start.
     pub fn commit(&mut self) {
-        let mut files = lock(&self.values.files);
+        let mut files = self.values.files.lock();
         for number in self.written.drain(..) {
             files.filling.remove(&number);
         }
@@ -449,7 +446,7 @@ impl Drop for ValueLogWriter {
         for number in std::mem::take(&mut self.written) {
             // What cannot be removed is found dead later.
             let _ = self.values.disk.remove(&name(number));
-            let mut files = lock(&self.values.files);
+            let mut files = self.values.files.lock();
             files.open.remove(&number);
             files.filling.remove(&number);
         }
@@ -672,7 +669,7 @@ mod tests {
 
     impl Disk for Racing {
         fn list(&self) -> io::Result<Vec<String>> {
-            lock(&self.1).as_mut().map_or(Ok(()), ValueLogWriter::begin).and(self.0.list())
+            self.1.lock().as_mut().map_or(Ok(()), ValueLogWriter::begin).and(self.0.list())
         }
         fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
             self.0.create(name)
@@ -699,7 +696,7 @@ mod tests {
         let (_, generations) = Simulated::new(2, ConfState::default(), &Batch::default()).open();
         let disk = Arc::new(Racing(generations.live().value_log().disk.clone(), Mutex::default()));
         let values = Arc::new(ValueLog::new(disk.clone(), 4096, 0).unwrap());
-        *lock(&disk.1) = Some(values.writer());
+        *disk.1.lock() = Some(values.writer());
         assert_eq!(values.gc_candidates(0, 0).unwrap(), Model::new());
     }
 

@@ -11,7 +11,7 @@ fn requests_name_their_cluster_once_it_is_known() {
     let node = single_node_cluster(|_| respond("200 OK", ETAG_HEADER, ""));
     let client = client(&node.address);
     assert!(put(&client).is_ok() && client.verification_status(0).is_err());
-    let seen = node.seen.lock().unwrap();
+    let seen = node.seen.lock();
     let named: Vec<_> = seen.iter().map(|request| (request.line.as_str(), cluster_header(request))).collect();
     let c = || Some("c".to_owned());
     assert_eq!(

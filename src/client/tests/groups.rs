@@ -8,8 +8,9 @@ use crate::client::ResumePoint;
 use crate::cluster::slots::SlotTable;
 use crate::cluster::view::MemberView;
 use crate::error::ErrorCode;
+use parking_lot::Mutex;
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 type Script = Box<dyn FnMut(&RecordedRequest) -> MockAction + Send>;
 
@@ -98,7 +99,7 @@ fn an_answer_that_names_newer_routes_makes_the_client_ask_for_them() {
     let two = MockNode::start(|_| respond("201 Created", ETAG_HEADER, ""));
     let told = current.clone();
     let one = MockNode::start(move |request| {
-        let mut current = told.lock().unwrap();
+        let mut current = told.lock();
         if request.line.starts_with("GET /cluster") {
             current.1 += 1;
             return view_response(&current.0);
@@ -106,15 +107,15 @@ fn an_answer_that_names_newer_routes_makes_the_client_ask_for_them() {
         respond("201 Created", &format!("{ETAG_HEADER}Catstore-Epoch: {}\r\n", current.0.epoch), "")
     });
     let before = view("c", &[], &[&one.address, &two.address]);
-    current.lock().unwrap().0 = before.clone();
+    current.lock().0 = before.clone();
     let client = client(&one.address);
     assert!(put(&client).is_ok() && put(&client).is_ok());
-    assert_eq!((one.seen().len(), two.seen().len(), current.lock().unwrap().1), (2, 0, 1));
+    assert_eq!((one.seen().len(), two.seen().len(), current.lock().1), (2, 0, 1));
     let mut after = before;
     (after.epoch, after.slots) = (2, SlotTable::with_single_owner(1));
-    current.lock().unwrap().0 = after;
+    current.lock().0 = after;
     for _ in 0..3 {
         assert!(put(&client).is_ok());
     }
-    assert_eq!((one.seen().len(), two.seen().len(), current.lock().unwrap().1), (3, 2, 2));
+    assert_eq!((one.seen().len(), two.seen().len(), current.lock().1), (3, 2, 2));
 }

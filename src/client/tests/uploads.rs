@@ -6,9 +6,10 @@ use super::{
 };
 use crate::client::{PutOptions, upload::CHUNK_SIZE};
 use crate::error::ErrorCode;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 const BIG: usize = 3 * CHUNK_SIZE + 1000;
@@ -68,21 +69,21 @@ fn only_missing_parts_go_out() {
         let store = Arc::new(Mutex::new(Store::default()));
         for (number, part) in whole.chunks(CHUNK_SIZE).enumerate().take(there) {
             let part = if wrong { vec![9; CHUNK_SIZE] } else { part.to_vec() };
-            store.lock().unwrap().parts.insert(number, part);
+            store.lock().parts.insert(number, part);
         }
         let taken = store.clone();
-        let node = single_node_cluster(move |request| taken.lock().unwrap().act(request));
+        let node = single_node_cluster(move |request| taken.lock().act(request));
         let told = Mutex::new(Vec::new());
-        let tell = |done: u64| told.lock().unwrap().push(done);
+        let tell = |done: u64| told.lock().push(done);
         let mut file = Cursor::new(whole.clone());
         let stored = client(&node.address).put_file("A", &mut file, options(&tell)).unwrap();
         assert_eq!((stored.version, stored.created), (7, true));
-        let store = store.lock().unwrap();
+        let store = store.lock();
         assert!(store.parts.values().flatten().eq(&whole));
         // What was there of another file is thrown away.
         let sent = BIG - there * CHUNK_SIZE;
         assert_eq!((store.came, store.ended), if wrong { (sent + BIG, 1) } else { (sent, 0) });
-        assert_eq!(told.lock().unwrap().last(), Some(&(BIG as u64)));
+        assert_eq!(told.lock().last(), Some(&(BIG as u64)));
     }
 }
 
@@ -91,7 +92,7 @@ fn a_part_that_was_not_answered_is_sent_again() {
     let store = Arc::new(Mutex::new(Store::default()));
     let (taken, mut breaks) = (store.clone(), 3);
     let node = single_node_cluster(move |request| {
-        let act = taken.lock().unwrap().act(request);
+        let act = taken.lock().act(request);
         if !request.line.starts_with("GET") && breaks > 0 {
             breaks -= 1;
             return MockAction::Disconnect;
@@ -100,7 +101,7 @@ fn a_part_that_was_not_answered_is_sent_again() {
     });
     let mut file = Cursor::new(value(BIG));
     client(&node.address).put_file("A", &mut file, options(&|_| ())).unwrap();
-    let store = store.lock().unwrap();
+    let store = store.lock();
     assert!(store.parts.values().flatten().eq(file.get_ref()));
     assert!(store.came > BIG && store.ended == 0);
 }

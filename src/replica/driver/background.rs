@@ -11,7 +11,6 @@ use crate::replica::fetch;
 use crate::replica::inbox::Job;
 use crate::replica::machine::Machine;
 use crate::replica::member::{Flush, Look};
-use crate::replica::shared::lock;
 use crate::replica::snapshot::Fetch;
 use crate::store::gc::{self, Relocation};
 use crate::store::log::RaftLog;
@@ -178,7 +177,7 @@ where
             match gc::repair(&*state, &mut relocate, &mut give) {
                 Ok(0) => {}
                 Ok(count) => {
-                    lock(&shared.numbers).mended += count as u64;
+                    shared.numbers.lock().mended += count as u64;
                     log::info!("{count} damaged values were fetched from other members");
                 }
                 Err(error) => log::warn!("damaged values are not written anew: {error}"),

@@ -14,10 +14,10 @@ use crate::replica::command::{FinishUpload, Put, PutPart, Reply, UploadName};
 use crate::replica::tenant::Tenant;
 use crate::store::keys;
 use crate::store::record::{ChunkLayout, Meta, Record};
-use crate::store::value_log::lock;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 /// So many parts may come before one that is before them.
 pub const AHEAD: u32 = 16;
@@ -168,7 +168,7 @@ impl Downloads {
     /// The parts of `upload` stay until what is returned is dropped. Whoever asks reads the record again: its parts may have become
     /// garbage just before.
     pub fn begin(&self, upload: u64) -> PartsPin {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         // Pruning only when the table would have to grow keeps this constant in amortized time.
         if all.len() == all.capacity() {
             all.retain(|_, download| download.strong_count() > 0);
@@ -181,7 +181,7 @@ impl Downloads {
     }
 
     pub(super) fn list(&self) -> Vec<u64> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let live = all.iter().filter(|(_, download)| download.strong_count() > 0);
         let mut uploads: Vec<u64> = live.map(|(upload, _)| *upload).collect();
         uploads.sort_unstable();

@@ -10,8 +10,8 @@ mod start;
 
 pub use start::{start, survey};
 
+use super::node::Node;
 use super::node::{Lifecycle, Store};
-use super::node::{Node, lock};
 use super::options::{is_loopback, quote, split};
 use super::status::SOFTWARE;
 use crate::cluster::membership::raft_id;
@@ -25,9 +25,10 @@ use crate::cluster::view::{
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::{Lead, Numbers};
 use crate::replica::topology::TopologyMachine;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A worker is alive if its last heartbeat is not older than this.
@@ -91,7 +92,7 @@ impl Master {
             node.wire.set(addresses.collect(), HashSet::new());
             node.learn(topology.view());
         }
-        *lock(&self.topology) = topology;
+        *self.topology.lock() = topology;
     }
 
     /// The master with the folder `uuid` was found at `address`.
@@ -125,11 +126,11 @@ impl Master {
 
     /// The topology as last applied; while the master is closed, as it was then.
     fn topology(&self) -> Arc<Topology> {
-        Arc::clone(&lock(&self.topology))
+        Arc::clone(&self.topology.lock())
     }
 
     fn beats(&self) -> MutexGuard<'_, BTreeMap<u32, Beat>> {
-        lock(&self.beats)
+        self.beats.lock()
     }
 
     fn alive(&self) -> Vec<u32> {
@@ -138,12 +139,12 @@ impl Master {
 
     /// From now on each live worker has to say so again.
     pub fn listen_anew(&self) {
-        *lock(&self.listening) = Instant::now();
+        *self.listening.lock() = Instant::now();
     }
 
     /// Refuses to decide who is lost before everybody had the time to say a word. Errors: `NoMajority`.
     fn check_listened(&self) -> Result<()> {
-        let since = lock(&self.listening).elapsed();
+        let since = self.listening.lock().elapsed();
         if since >= LISTEN {
             return Ok(());
         }

@@ -16,15 +16,16 @@ use crate::cluster::view::{ClusterView, RecoveryReport, RegisterReply, RegisterR
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::{Lead, TopologyHandle};
 use crate::replica::{DataDir, Role, bootstrap_master, holds_stores, join_master, recover_master};
-use crate::server::node::{Event, Node, NodeRole, lock};
+use crate::server::node::{Event, Node, NodeRole};
 use crate::server::options::{MasterOptions, advertised};
 use crate::server::peers::HttpWire;
 use crate::server::worker::{introduce, refuses, registration};
 use crate::server::{random, runtime, spawn, status};
 use crate::system::parallel_map;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
@@ -359,7 +360,7 @@ impl Watch {
             if !is_silent && let Some(server) = status::server_at(&self.node, address, ANSWER) {
                 master.found(&self.node, &server.uuid, address);
                 let view = wire.get::<ClusterView>(address, "/cluster", ANSWER);
-                lock(&named).extend(view.map_or_else(|_| Vec::new(), |view| view.masters));
+                named.lock().extend(view.map_or_else(|_| Vec::new(), |view| view.masters));
             }
             answer
         };
@@ -374,7 +375,7 @@ impl Watch {
                     Err(_) => {}
                 }
             }
-            addresses = std::mem::take(&mut *lock(&named));
+            addresses = std::mem::take(&mut *named.lock());
         }
         Err(last)
     }

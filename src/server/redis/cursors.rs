@@ -14,7 +14,7 @@
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::server::handler::Context;
-use crate::server::node::{Node, lock};
+use crate::server::node::Node;
 use crate::server::params::number;
 use crate::server::route::{Call, LONGEST_KEY};
 use crate::server::{proxy, random};
@@ -177,7 +177,7 @@ pub(super) fn issue(
     // Setting the lowest bit avoids 0, which ends a scan.
     let cursor = (node_tag(node.address()) << RANDOM_BITS) | (random()? >> (64 - RANDOM_BITS)) | 1;
     let entry = Entry { after, holder, issued: node.since.elapsed() };
-    if lock(&node.cursors).insert(tenant, cursor, entry, resumed) {
+    if node.cursors.lock().insert(tenant, cursor, entry, resumed) {
         return Ok(cursor);
     }
     let detail = format!("the unfinished scans of this token exceed {} MiB of cursors", QUOTA_BYTES >> 20);
@@ -192,7 +192,7 @@ pub(super) fn issue(
 /// `NotFound` if the cursor is unknown, belongs to another token, or its node does not reply; `Overloaded`.
 pub(super) async fn resume(context: &Context<'_>, tenant: Tenant, cursor: u64) -> Result<Vec<u8>> {
     let node = context.node;
-    if let Some(after) = lock(&node.cursors).resume(tenant, cursor, node.since.elapsed()) {
+    if let Some(after) = node.cursors.lock().resume(tenant, cursor, node.since.elapsed()) {
         return Ok(after);
     }
     let view = node.view();
@@ -217,7 +217,7 @@ pub(super) async fn resume(context: &Context<'_>, tenant: Tenant, cursor: u64) -
 /// `GET /internal/cursor/TENANT/CURSOR`: another node resumes a scan from a cursor that this node issued.
 pub(crate) async fn serve(call: Call<'_>) -> Result<HttpResponse> {
     let (node, (tenant, cursor)) = (call.context.node, call.rest.split_once('/').unwrap_or_default());
-    let after = lock(&node.cursors).resume(number(tenant)?, number(cursor)?, node.since.elapsed());
+    let after = node.cursors.lock().resume(number(tenant)?, number(cursor)?, node.since.elapsed());
     Ok(HttpResponse::Ok().body(after.ok_or_else(unknown_cursor)?))
 }
 

@@ -3,13 +3,13 @@
 
 use super::strings::{KeyPlan, NOT_AN_INTEGER, RespError, Wording};
 use crate::replica::operation::{Action, ExpireWhen, Expiry, Operation, Ttl, integer};
-use crate::server::node::lock;
 use crate::server::tokens::Grant;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sha1::{Digest, Sha1};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 
 /// What a known script does to its keys. ARGV\[1\] is the owner of the lock, or the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,20 +115,20 @@ pub(super) fn load(grant: &Grant, text: &[u8]) -> Result<(Script, String), RespE
         "ERR this script is not known: there is no Lua here, only the locks of common clients; see docs/redis.md",
     )?;
     let digest = digest(text);
-    lock(&CACHE).insert(grant, &digest, script);
+    CACHE.lock().insert(grant, &digest, script);
     Ok((script, digest))
 }
 
 /// The script whose text has this SHA-1 digest.
 pub(super) fn by_digest(digest: &[u8]) -> Result<Script, RespError> {
     let digest = (digest.len() == 40).then(|| String::from_utf8_lossy(digest).to_ascii_lowercase());
-    let script = digest.and_then(|digest| lock(&CACHE).scripts.get(&digest).map(|(script, _)| *script));
+    let script = digest.and_then(|digest| CACHE.lock().scripts.get(&digest).map(|(script, _)| *script));
     script.ok_or("NOSCRIPT No matching script. Please use EVAL.".into())
 }
 
 /// `SCRIPT FLUSH`: drops the scripts that only `grant` loaded.
 pub(super) fn flush(grant: &Grant) {
-    let mut cache = lock(&CACHE);
+    let mut cache = CACHE.lock();
     for digest in cache.loaded.remove(grant).unwrap_or_default() {
         cache.release(digest);
     }
