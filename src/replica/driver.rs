@@ -166,7 +166,7 @@ where
             Err(panic) => self.member.core().node.store().error.take().unwrap_or_else(|| {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-                Error::new(ErrorCode::StorageFailure, format!("the replica thread panicked: {text}"))
+                Error::new(ErrorCode::Internal, format!("the replica thread panicked: {text}"))
             }),
         };
         self.inbox.shared.fail(failure.clone());
@@ -302,7 +302,7 @@ where
         self.callers.insert(ticket, Caller { size, reply });
         let refusal = if deadline <= Instant::now() {
             let detail = "the request waited longer than its deadline; nothing was written";
-            Some(Error::new(ErrorCode::NoQuorum, detail))
+            Some(Error::new(ErrorCode::DeadlineExceeded, detail))
         } else if self.queue.len() >= INBOX {
             Some(overloaded("writes wait for a majority"))
         } else {
@@ -506,5 +506,4 @@ where
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

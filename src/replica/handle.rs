@@ -194,7 +194,7 @@ impl<M: Machine> Replica<M> {
         // A backup is no member, and in no hurry: short chunks hold nobody up.
         let bytes = if peer == 0 { 64 << 10 } else { super::snapshot::CHUNK_BYTES };
         super::snapshot::encode(&offer, after, bytes).inspect_err(|error| {
-            if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure) {
+            if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal) {
                 self.shared.suffer(&offer.state, error);
             }
         })
@@ -475,5 +475,4 @@ impl Replica<TopologyMachine> {
 }
 
 #[cfg(test)]
-#[path = "handle_tests.rs"]
 mod tests;

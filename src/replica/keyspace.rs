@@ -66,7 +66,7 @@ pub fn initial_rows(slots: &SlotTable) -> Result<Batch> {
 
 fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
     serde_json::to_vec(slots)
-        .map_err(|error| Error::new(ErrorCode::StorageFailure, "slots do not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Internal, "slots do not encode").cause(error))
 }
 
 /// What readers need of the machine.
@@ -213,7 +213,7 @@ impl Machine for Keyspace {
     fn encode(clock: u64, requests: &[Request]) -> Result<Vec<u8>> {
         let size = requests.iter().map(|request| Keyspace::size(request) + 64).sum();
         postcard::to_io(requests, begin_payload(PAYLOAD, clock, size))
-            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error))
+            .map_err(|error| Error::new(ErrorCode::Internal, "a command does not encode").cause(error))
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied<Reply>> {
@@ -589,5 +589,4 @@ fn slots_of(command: &Command) -> impl Iterator<Item = u16> {
 }
 
 #[cfg(test)]
-#[path = "keyspace_tests.rs"]
 pub(super) mod tests;

@@ -476,7 +476,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         let error = Error::new(
-            ErrorCode::Moved,
+            ErrorCode::NotLeader,
             "another leader took over before the group agreed; nothing was written",
         );
         self.waiting.retain(|(index, term), tickets| {
@@ -496,5 +496,4 @@ fn named(tickets: Vec<Ticket>) -> impl Iterator<Item = Ticket> {
 }
 
 #[cfg(test)]
-#[path = "member_tests.rs"]
 mod tests;

@@ -295,5 +295,4 @@ fn begin(sight: &Sight<'_>) -> Act {
 }
 
 #[cfg(test)]
-#[path = "migrator_tests.rs"]
 mod tests;

@@ -153,5 +153,4 @@ impl Connection {
 }
 
 #[cfg(test)]
-#[path = "transport_tests.rs"]
 mod tests;

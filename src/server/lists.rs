@@ -84,7 +84,7 @@ pub async fn list_all(
         groups.extend(&more);
         let (page, lag) = match listing.round(groups).await {
             // Another look that had no time says nothing new.
-            Err(error) if again && error.code() == ErrorCode::NoQuorum && is_late() => return Err(changed()),
+            Err(error) if again && error.code().is_unavailable() && is_late() => return Err(changed()),
             round => round?,
         };
         match page {
@@ -197,7 +197,7 @@ impl<'a> Listing<'a> {
 fn broken(error: Error) -> Error {
     match error.code() {
         ErrorCode::UnknownOutcome => {
-            Error::new(ErrorCode::NoQuorum, "a group's page of the list broke off").hint("try again")
+            Error::new(ErrorCode::Interrupted, "a group's page of the list broke off").hint("try again")
         }
         _ => error,
     }
@@ -302,5 +302,4 @@ fn merge(one: ListPage, two: ListPage, limit: usize, bytes: usize) -> ListPage {
 }
 
 #[cfg(test)]
-#[path = "lists_tests.rs"]
 mod tests;

@@ -25,10 +25,6 @@ mod error;
 mod failed_logins;
 mod fairness;
 mod front;
-#[cfg(test)]
-mod front_tests;
-#[cfg(test)]
-mod group_tests;
 mod guard;
 mod handler;
 mod health;
@@ -36,8 +32,6 @@ mod lists;
 mod master;
 mod metrics;
 mod migration;
-#[cfg(test)]
-mod moved_tests;
 mod node;
 mod openapi;
 mod operate;
@@ -46,23 +40,19 @@ pub mod params;
 mod peers;
 mod proxy;
 pub mod redis;
-#[cfg(test)]
-mod removed_tests;
 mod respond;
-#[cfg(test)]
-mod respond_tests;
 mod route;
 mod routing;
 mod run;
 mod secret_files;
 mod socket;
 mod status;
+#[cfg(test)]
+mod tests;
 mod tokens;
 mod upload;
 mod values;
 mod verify;
-#[cfg(test)]
-mod wire_tests;
 mod worker;
 
 pub use crate::replica::{backup, database_prefix, inspect};

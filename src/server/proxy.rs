@@ -300,11 +300,12 @@ impl<'a> Proxy<'a> {
     /// Why this member did not do it. Errors with what is no reason to ask anybody else.
     fn refused_here(&self, replica: &KeyspaceHandle, error: Error) -> Result<Refused> {
         let given_to = match (error.code(), self.target) {
-            (ErrorCode::Moved, Target::Slot(slot)) => {
+            (code, Target::Slot(slot)) if code.is_misdirected() => {
                 let published = replica.applied()?.published;
                 published.slots.owner(slot).is_none().then(|| published.migrations.given_to(slot))
             }
-            (ErrorCode::Moved | ErrorCode::Migrating | ErrorCode::UnknownOutcome, _) => None,
+            (code, _) if code.is_misdirected() || code.is_data_in_transit() => None,
+            (ErrorCode::UnknownOutcome, _) => None,
             _ => return Err(error),
         };
         Ok(Refused { error, given_to })
@@ -326,11 +327,11 @@ impl<'a> Proxy<'a> {
                 state.last = Some(error);
             }
             // The same member does it a little later.
-            (ErrorCode::Migrating, ..) => {
+            (code, ..) if code.is_data_in_transit() => {
                 state.last = Some(error);
                 return Ok(false);
             }
-            (ErrorCode::Moved, Some(given_to), Target::Slot(slot)) => {
+            (code, Some(given_to), Target::Slot(slot)) if code.is_misdirected() => {
                 if given_to.is_none() && node.view().slots.ranges().is_empty() {
                     return Err(node.no_worker());
                 }
@@ -348,7 +349,7 @@ impl<'a> Proxy<'a> {
                 let is_behind = given_to.is_none() && self.intent == Intent::StaleRead;
                 return Ok(is_behind || given_to.is_some() && !state.redirects.is_multiple_of(4));
             }
-            (ErrorCode::Moved, ..) => state.last = Some(no_leader(group)),
+            (code, ..) if code.is_misdirected() => state.last = Some(no_leader(group)),
             _ => state.last = Some(error),
         }
         // A member knows one leader at most; any other node has the other members to ask, and so has a stale read.
@@ -523,16 +524,20 @@ impl<'a> Proxy<'a> {
 
 /// The error of an answer that says that another node, or the same one later, may do what was asked.
 fn refusal(status: StatusCode, word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
-    use ErrorCode::{Migrating, Moved, NoQuorum, UnknownOutcome};
     let error = error::stated(word, body).filter(|_| matches!(status.as_u16(), 503 | 504))?;
-    let lives = matches!(error.code(), UnknownOutcome | Moved | NoQuorum | Migrating);
+    let code = error.code();
+    let lives = code == ErrorCode::UnknownOutcome
+        || code.is_misdirected()
+        || code.is_unavailable()
+        || code.is_data_in_transit();
     (lives || is_dead(&error)).then_some(error)
 }
 
 /// True for the error of a node that will not do it soon: it does not answer, or is closed.
 fn is_dead(error: &Error) -> bool {
-    use ErrorCode::{Closed, Corrupt, IncompatibleDataDir, Io, StorageFailure, Unreachable};
-    matches!(error.code(), Closed | StorageFailure | Corrupt | IncompatibleDataDir | Io | Unreachable)
+    use ErrorCode::{Closed, Corrupt, Io, Unreachable};
+    let code = error.code();
+    matches!(code, Closed | Corrupt | Io | Unreachable) || code.is_node_failure() || code.is_data_dir_rejected()
 }
 
 /// A long answer as it comes, judged by its progress.
@@ -637,7 +642,7 @@ pub fn client(node: &Node) -> awc::Client {
 
 /// The error of a node that was asked for a cluster before it knows its own.
 pub fn starting() -> Error {
-    Error::new(ErrorCode::NoQuorum, "this node is starting and does not know its cluster yet")
+    Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster yet")
         .hint("ask again in a moment")
 }
 
@@ -708,9 +713,8 @@ pub fn moved() -> Error {
 
 /// The error of a member that was asked for something that only its leader can do: certainly not done.
 pub fn does_not_lead() -> Error {
-    Error::new(ErrorCode::Moved, "this member does not lead its group").hint("ask /cluster for the routes")
+    Error::new(ErrorCode::NotLeader, "this member does not lead its group").hint("ask /cluster for the routes")
 }
 
 #[cfg(test)]
-#[path = "proxy_tests.rs"]
 mod tests;

@@ -452,5 +452,4 @@ pub fn check_key(key: &[u8]) -> Result<()> {
 }
 
 #[cfg(test)]
-#[path = "route_tests.rs"]
 mod tests;

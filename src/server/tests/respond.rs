@@ -1,7 +1,7 @@
-use super::body::Budget;
-use super::respond::{PIECE, found, hold, nothing, value};
-use super::route::Style;
 use crate::replica::{Meta, Record, checksum};
+use crate::server::body::Budget;
+use crate::server::respond::{PIECE, found, hold, nothing, value};
+use crate::server::route::Style;
 use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream, to_bytes};
 use actix_web::http::{Method, StatusCode};
 use actix_web::test::TestRequest;

@@ -1,11 +1,7 @@
 //! Slots that change hands, as nodes see it that are asked for them: a master outside of all groups, and a worker whose
 //! own replica gives slots away. The other groups are a few lines of test; real ones are tested with whole processes.
 
-use super::front::Limits;
-use super::options::WorkerOptions;
-use super::run::serve;
-use super::wire_tests::{Answer, CREATED, Running, master, node_options};
-use super::{new_worker, worker};
+use super::{Answer, CREATED, Running, master, node_options};
 use crate::cluster::slot_migration::{MigrationTask, SlotSet, SlotSpan};
 use crate::cluster::slots::{SlotRange, SlotTable, slot};
 use crate::cluster::topology::{NodeEntry, Topology};
@@ -13,6 +9,10 @@ use crate::cluster::view::{ClusterView, HeartbeatReply, RegisterReply};
 use crate::replica::command::{Command, Reply, Request};
 use crate::replica::handle::KeyspaceHandle;
 use crate::replica::migrations::MigrationStep;
+use crate::server::front::Limits;
+use crate::server::options::WorkerOptions;
+use crate::server::run::serve;
+use crate::server::{new_worker, worker};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::io::{Read, Write};

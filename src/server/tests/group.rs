@@ -1,13 +1,13 @@
 //! A node that stands outside of a group of several members, and what it makes of their answers. The members are a few
 //! lines of test; real ones are tested with whole processes.
 
-use super::wire_tests::{self, Answer, Owner, Running, master, owner};
+use super::{Answer, Owner, Running, master, owner};
 use parking_lot::Mutex;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const CREATED: Owner = Owner::Answers(wire_tests::CREATED);
+const CREATED: Owner = Owner::Answers(super::CREATED);
 const VALUE: Owner = Owner::Answers("HTTP/1.1 200 OK\r\nContent-Length: 5\r\nETag: \"1\"\r\n\r\nhappy");
 const REFUSED: &str = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\nCatstore-Error: ";
 

@@ -1,6 +1,12 @@
 //! The server as clients see it, over real sockets: a master that forwards to an owner which is a few lines of test.
 //! What needs a store is tested with whole processes elsewhere.
 
+mod front;
+mod group;
+mod moved;
+mod removed;
+mod respond;
+
 use super::front::Limits;
 use super::new_master;
 use super::node::{Event, Node, NodeInfo};

@@ -1,10 +1,10 @@
 //! A worker that was removed for good while its group counts on its vote: it stays until the masters say that it may go.
 
-use super::moved_tests::{Source, document, scripted, topology};
-use super::node::Event;
-use super::worker;
+use super::moved::{Source, document, scripted, topology};
 use crate::cluster::slots::SlotTable;
 use crate::cluster::view::{HeartbeatReply, RegisterReply};
+use crate::server::node::Event;
+use crate::server::worker;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

@@ -583,10 +583,8 @@ fn a_group_in_a_migration_is_not_cleared() {
     ));
 }
 
-#[path = "promoted_tests.rs"]
 mod promoted;
 
-#[path = "migrator_late_tests.rs"]
 mod late;
 
 #[test]

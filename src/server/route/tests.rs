@@ -1,6 +1,6 @@
-use super::super::wire_tests::master;
 use super::*;
 use crate::server::params::encode;
+use crate::server::tests::master;
 use proptest::prelude::*;
 
 fn found(method: &str, path: &'static str) -> (&'static str, Access, &'static str) {

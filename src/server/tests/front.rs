@@ -1,8 +1,8 @@
 //! The front over real sockets, with little patience: slow, silent and broken clients, and what must go on working
 //! beside them.
 
-use super::front::Limits;
-use super::wire_tests::{Answer, CREATED, Owner, Running, owner, patient_master};
+use super::{Answer, CREATED, Owner, Running, owner, patient_master};
+use crate::server::front::Limits;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::Ordering;
