@@ -1,6 +1,9 @@
-//! Which rows a LevelDB certainly does not have: a Bloom filter in memory of all that it was given. LevelDB can keep one for each table,
-//! but the bindings cannot ask for them; and this one spares the search of its memtable too. A put of a new key looks for an
-//! old value each time.
+//! An in-memory Bloom filter over all rows of one LevelDB.
+//!
+//! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB supports
+//! per-table filters, but the bindings do not expose them, and they would not cover its memtable.
+//!
+//! The filter grows by adding layers (Almeida et al., "Scalable Bloom Filters", 2007).
 
 use foldhash::quality::RandomState;
 use std::hash::BuildHasher as _;
@@ -10,105 +13,106 @@ use std::sync::atomic::{
     Ordering::{Acquire, Relaxed, Release},
 };
 
-/// So many rows fit into the first table, and into each table [`GROWTH`] times as many as into the one before it.
-const ROWS: usize = 1 << 16;
-const GROWTH: usize = 8;
-/// A word of a table is for so many rows; each has [`BITS`] bits in one word, so that it costs one look into memory.
-const SHARE: usize = 4;
-const BITS: u32 = 5;
+/// Capacity of the first layer, in rows. Each further layer is [`GROWTH_FACTOR`] times larger.
+const INITIAL_CAPACITY: usize = 1 << 16;
+const GROWTH_FACTOR: usize = 8;
+const ROWS_PER_WORD: usize = 4;
+/// All bits of a row are in the same word, so a lookup costs one memory access per layer.
+const BITS_PER_ROW: u32 = 5;
 
-/// Rows that were added, or may have been: fewer than one in fifty that was not is taken for one that was.
+/// A set of rows with no false negatives and a false-positive rate below 2%.
 pub(super) struct BloomFilter {
-    tables: [OnceLock<Table>; 4],
-    /// Bytes of memory for the largest table.
-    limit: usize,
+    layers: [OnceLock<Layer>; 4],
+    /// Maximum size of a layer, in bytes.
+    max_layer_bytes: usize,
     hasher: RandomState,
-    /// True once all rows are in it.
-    mark_complete: AtomicBool,
-    /// True once there was no room for a row.
+    /// Whether all existing rows have been inserted.
+    complete: AtomicBool,
+    /// Whether an insert was dropped for lack of capacity.
     full: AtomicBool,
 }
 
-struct Table {
+struct Layer {
     words: Box<[AtomicU64]>,
     rows: AtomicUsize,
 }
 
 impl BloomFilter {
-    /// Without rows; it says nothing before [`Filter::complete`]. The largest of its tables takes `limit` bytes at most.
-    pub(super) fn new(limit: usize) -> BloomFilter {
+    /// Creates an empty filter whose layers take at most `max_layer_bytes` each. It reports no row as absent
+    /// until [`BloomFilter::mark_complete`] is called.
+    pub(super) fn new(max_layer_bytes: usize) -> BloomFilter {
         BloomFilter {
-            tables: Default::default(),
-            limit,
+            layers: Default::default(),
+            max_layer_bytes,
             hasher: RandomState::default(),
-            mark_complete: AtomicBool::default(),
+            complete: AtomicBool::default(),
             full: AtomicBool::default(),
         }
     }
 
-    /// All rows that were there before are added.
+    /// Declares that all existing rows have been inserted.
     pub(super) fn mark_complete(&self) {
-        // A thread that sees it sees all rows, too.
-        self.mark_complete.store(true, Release);
+        // Release ordering publishes the earlier inserts to every thread that sees the flag.
+        self.complete.store(true, Release);
     }
 
-    /// True if there was no room for a row: it says nothing any more.
+    /// Whether the filter has overflowed. A full filter reports no row as absent.
     pub(super) fn is_full(&self) -> bool {
         self.full.load(Relaxed)
     }
 
-    /// Adds a row, before it can be read.
+    /// Inserts a row. Must be called before the row becomes visible to readers.
     pub(super) fn insert(&self, row: &[u8]) {
         let hash = self.hasher.hash_one(row);
-        if self.is_full() || self.tables().any(|table| table.has(hash)) {
+        if self.is_full() || self.layers().any(|layer| layer.may_contain(hash)) {
             return;
         }
-        for (number, place) in (0..).zip(&self.tables) {
-            let words = ROWS / SHARE * GROWTH.pow(number);
-            if size_of::<u64>() * words > self.limit {
+        for (number, cell) in (0..).zip(&self.layers) {
+            let words = INITIAL_CAPACITY / ROWS_PER_WORD * GROWTH_FACTOR.pow(number);
+            if size_of::<u64>() * words > self.max_layer_bytes {
                 break;
             }
-            let new = || Table {
+            let new = || Layer {
                 words: std::iter::repeat_with(AtomicU64::default).take(words).collect(),
                 rows: AtomicUsize::default(),
             };
-            let table = place.get_or_init(new);
-            if table.rows.load(Relaxed) < SHARE * words {
-                table.rows.fetch_add(1, Relaxed);
-                table.word(hash).fetch_or(mask(hash), Relaxed);
+            let layer = cell.get_or_init(new);
+            if layer.rows.load(Relaxed) < ROWS_PER_WORD * words {
+                layer.rows.fetch_add(1, Relaxed);
+                layer.word(hash).fetch_or(mask(hash), Relaxed);
                 return;
             }
         }
         self.full.store(true, Relaxed);
     }
 
-    /// True if `row` was certainly never added.
+    /// Returns `true` only if `row` was never inserted.
     pub(super) fn is_definitely_absent(&self, row: &[u8]) -> bool {
-        self.mark_complete.load(Acquire) && !self.is_full() && {
+        self.complete.load(Acquire) && !self.is_full() && {
             let hash = self.hasher.hash_one(row);
-            !self.tables().any(|table| table.has(hash))
+            !self.layers().any(|layer| layer.may_contain(hash))
         }
     }
 
-    fn tables(&self) -> impl Iterator<Item = &Table> {
-        self.tables.iter().map_while(OnceLock::get)
+    fn layers(&self) -> impl Iterator<Item = &Layer> {
+        self.layers.iter().map_while(OnceLock::get)
     }
 }
 
-impl Table {
+impl Layer {
     fn word(&self, hash: u64) -> &AtomicU64 {
-        // The upper half of the hash; the lower one says which bits.
+        // The upper half of the hash selects the word; the lower half selects the bits.
         &self.words[(hash >> 32) as usize % self.words.len()]
     }
 
-    fn has(&self, hash: u64) -> bool {
+    fn may_contain(&self, hash: u64) -> bool {
         let mask = mask(hash);
         self.word(hash).load(Relaxed) & mask == mask
     }
 }
 
 fn mask(hash: u64) -> u64 {
-    (0..BITS).fold(0, |mask, bit| mask | 1 << (hash >> (6 * bit) & 63))
+    (0..BITS_PER_ROW).fold(0, |mask, bit| mask | 1 << (hash >> (6 * bit) & 63))
 }
 
 #[cfg(test)]
@@ -116,23 +120,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_row_that_was_added_is_denied_and_most_others_are() {
-        let (filter, rows) = (BloomFilter::new(1 << 20), 3 * ROWS);
+    fn has_no_false_negatives_and_few_false_positives() {
+        let (filter, rows) = (BloomFilter::new(1 << 20), 3 * INITIAL_CAPACITY);
         let row = |number: usize| format!("row {number}").into_bytes();
         filter.insert(&row(0));
-        assert!(!filter.is_definitely_absent(b"other"), "it denies a row before it knows all of them");
+        assert!(!filter.is_definitely_absent(b"other"), "an incomplete filter reported a row as absent");
         filter.mark_complete();
         for number in 0..rows {
             filter.insert(&row(number));
             assert!(!filter.is_definitely_absent(&row(number)));
         }
         assert!((0..rows).all(|number| !filter.is_definitely_absent(&row(number))));
-        let taken = (rows..2 * rows).filter(|number| !filter.is_definitely_absent(&row(*number))).count();
-        assert!(
-            taken < rows / 50,
-            "{taken} of {rows} rows that are not there are taken for some that may be"
-        );
+        let false_positives =
+            (rows..2 * rows).filter(|number| !filter.is_definitely_absent(&row(*number))).count();
+        assert!(false_positives < rows / 50, "{false_positives} false positives in {rows} lookups");
         (rows..).take_while(|_| !filter.is_full()).for_each(|number| filter.insert(&row(number)));
-        assert!(!filter.is_definitely_absent(b"other"), "it denies a row although it has forgotten some");
+        assert!(!filter.is_definitely_absent(b"other"), "a full filter reported a row as absent");
     }
 }

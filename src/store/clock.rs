@@ -1,9 +1,9 @@
-//! The clocks of this machine. Simulations bring their own.
+//! System clocks. The simulator supplies its own time instead.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Milliseconds of a clock that never goes back and goes on while the machine sleeps (`CLOCK_BOOTTIME`): promises and
-/// leases are counted in it.
+/// Monotonic time in milliseconds, used for leases. On Linux this is `CLOCK_BOOTTIME`, which keeps running
+/// while the machine is suspended.
 pub fn now_ms() -> u64 {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
@@ -13,7 +13,8 @@ pub fn now_ms() -> u64 {
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
 
-/// The time of day in milliseconds since 1970. It may be wrong, and it jumps when somebody sets it.
+/// Wall-clock time in milliseconds since the Unix epoch. It may be inaccurate and can jump in either
+/// direction.
 pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

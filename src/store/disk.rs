@@ -1,5 +1,7 @@
-//! The files of a folder, as the log uses them: the file system in production, in the simulation a disk that loses, tears and
-//! reorders what was not synced, and fails.
+//! The file system interface of the Raft log and the value log.
+//!
+//! Production uses [`SystemDisk`]. The simulator substitutes a disk that injects I/O errors and loses, tears
+//! and reorders unsynced writes.
 
 use super::fs_util;
 use rustix::fs::{Advice, fadvise};
@@ -10,52 +12,52 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A folder of files. Names are those of files right inside it.
+/// A flat directory of files.
 pub trait Disk: Send + Sync {
-    /// The names of all files.
+    /// Lists the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Makes an empty file, readable and writable. Errors if there is one with this name.
+    /// Creates an empty file for reading and writing. Fails if the file exists.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file to read and write it.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames a file; one that has the new name is replaced.
+    /// Renames a file, replacing `to` if it exists.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file. A reader that has it open goes on reading it.
+    /// Removes a file. Open handles remain readable.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Returns once all names survive a power loss.
+    /// Syncs the directory, which makes earlier creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// Where the file is, for messages.
+    /// The full path of a file, for error messages.
     fn path(&self, name: &str) -> PathBuf;
 }
 
 /// An open file.
 pub trait DiskFile: Send + Sync {
-    /// Its length in bytes.
+    /// The file size in bytes.
     fn size(&self) -> io::Result<u64>;
-    /// Reads up to `bytes.len()` bytes from `offset` on; fewer only at the end of the file.
+    /// Fills `bytes` from `offset` and returns the number of bytes read, which is short only at end of file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Appends `length` bytes from `offset` on to `bytes`; fewer only at the end of the file.
+    /// Reads `length` bytes at `offset` and appends them to `bytes`. The read is short only at end of file.
     fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
-        let begin = bytes.len();
-        bytes.resize(begin + length, 0);
-        let read = self.read_at(&mut bytes[begin..], offset)?;
-        bytes.truncate(begin + read);
+        let start = bytes.len();
+        bytes.resize(start + length, 0);
+        let read = self.read_at(&mut bytes[start..], offset)?;
+        bytes.truncate(start + read);
         Ok(())
     }
-    /// These bytes are read soon: the disk may begin, and do it for many at once.
+    /// Hints that a range will be read soon, so that the disk can serve several reads concurrently.
     fn prefetch(&self, _offset: u64, _length: usize) {}
-    /// Writes all bytes from `offset` on.
+    /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Returns once everything that was written survives a power loss. After an error nobody knows what does, and what is read
-    /// may be what is not on the disk.
+    /// Makes all earlier writes durable. After an error their durability is unknown, and reads may return
+    /// data that is not on disk.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A folder of the file system.
+/// A directory in the real file system.
 pub struct SystemDisk(PathBuf);
 
 impl SystemDisk {
-    /// The folder `path`, which exists.
+    /// Wraps the existing directory `path`.
     pub fn new(path: &Path) -> SystemDisk {
         SystemDisk(path.to_owned())
     }
@@ -103,7 +105,7 @@ impl DiskFile for fs::File {
         while read < bytes.len() {
             match FileExt::read_at(self, &mut bytes[read..], offset + read as u64) {
                 Ok(0) => break,
-                Ok(some) => read += some,
+                Ok(count) => read += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -111,25 +113,26 @@ impl DiskFile for fs::File {
         Ok(read)
     }
 
-    // To fill a large value with zeros first takes a third of the time of reading it.
+    // Reads into spare capacity: zeroing the buffer first would add about a third to the cost of a large
+    // read.
     fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
-        let (begin, end) = (bytes.len(), bytes.len() + length);
+        let (start, end) = (bytes.len(), bytes.len() + length);
         bytes.reserve_exact(length);
         while bytes.len() < end {
-            let from = offset + (bytes.len() - begin) as u64;
+            let from = offset + (bytes.len() - start) as u64;
             match rustix::io::pread(self, rustix::buffer::spare_capacity(bytes), from) {
                 Ok(0) => break,
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        // There may have been room for more.
+        // The spare capacity may have been larger than `length`.
         bytes.truncate(end);
         Ok(())
     }
 
     fn prefetch(&self, offset: u64, length: usize) {
-        // Where the system does not listen, the reads take longer.
+        // This is only a hint, so a failure is harmless.
         let _ = fadvise(self, offset, NonZeroU64::new(length as u64), Advice::WillNeed);
     }
 
@@ -142,7 +145,7 @@ impl DiskFile for fs::File {
     }
 }
 
-/// The error of a disk that could not `what` (a verb) this file.
-pub(super) fn disk_error(disk: &dyn Disk, what: &str, name: &str, cause: io::Error) -> crate::error::Error {
-    fs_util::io_error(what, &disk.path(name), cause)
+/// Builds the error "cannot `action` PATH" for the file `name`, or for the directory if `name` is empty.
+pub(super) fn disk_error(disk: &dyn Disk, action: &str, name: &str, cause: io::Error) -> crate::error::Error {
+    fs_util::io_error(action, &disk.path(name), cause)
 }

@@ -1,8 +1,11 @@
-//! The space of values that are gone comes back: files of which no row names anything are removed, and where more than about half of
-//! all bytes are dead, what is left in the deadest files is written anew.
+//! Garbage collection and repair of the value log.
 //!
-//! No number has to be exact, and a crash anywhere does no harm: a row names the old place until it names the new one, which is
-//! synced by then; and a file goes only once tables hold rows of which none names it.
+//! The collector scans the index to count the live bytes in each file and deletes files that have none. If
+//! about half of all bytes are still garbage, it *relocates* the live values of the sparsest files to new
+//! files, so that those can be deleted too.
+//!
+//! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until
+//! the new copy is synced, and a file is deleted only after the rows that stopped referencing it are flushed.
 
 use super::state::{Batch, State};
 use super::value_log::ValuePointer;
@@ -11,65 +14,72 @@ use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// So much may be dead however little there is.
+/// Garbage that is tolerated regardless of the amount of live data, in bytes.
 pub const GARBAGE_ALLOWANCE: u64 = 64 << 20;
-/// Rows are changed so many at a time.
-const TOGETHER: usize = 1000;
-/// Or after so many bytes of their values.
-const PIECE: usize = 4 << 20;
-/// What a row takes in memory besides its key and value, in bytes.
-const ROW: usize = 96;
-/// Rows of so many bytes are held in memory, to read their values in the order of the disk.
-const ROWS: usize = 8 << 20;
-/// So many values are asked of the disk before the first of them is read.
-const AHEAD: usize = 8;
-/// So many bytes are written anew before it is looked again.
-const ROUND: u64 = 128 << 20;
+/// Maximum number of rows relocated in one batch.
+const MAX_BATCH_ROWS: usize = 1000;
+/// A relocation batch also ends once its values reach this many bytes.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Estimated memory overhead of a buffered row, in bytes.
+const ROW_OVERHEAD: usize = 96;
+/// Maximum bytes of rows that are buffered in order to read their values in disk order.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
+/// Number of values to prefetch ahead of the one being read.
+const PREFETCH_DEPTH: usize = 8;
+/// Bytes to relocate before scanning the index again.
+const BYTES_PER_ROUND: u64 = 128 << 20;
 
-/// A value that was written anew.
+/// A value that has been copied to a new location, and whose row has yet to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relocation {
-    /// Its row.
+    /// The key of the row that points to the value.
     pub row: Vec<u8>,
     from: ValuePointer,
     to: ValuePointer,
 }
 
-/// Gives a row with its value as another member has it.
+/// Fetches a record from another replica. Takes the row key and the local record, and returns the record with
+/// its value inline.
 pub type FetchFn<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Vec<u8>> + 'a;
 
-/// Writes the values of damaged rows anew, as `give` has them: row by row and with the value, of another member. Errors: those of the
-/// disk, and of `relocate`. What `give` does not give is noted.
-pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, give: &mut FetchFn<'_>) -> Result<usize> {
+/// Replaces corrupt values with copies obtained through `fetch`, and returns how many were rewritten. A value
+/// that `fetch` cannot supply is marked unrecoverable.
+///
+/// # Errors
+///
+/// Storage errors and errors from `relocate`.
+pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, fetch: &mut FetchFn<'_>) -> Result<usize> {
     let (values, mut relocations) = (state.value_log(), Vec::new());
     let mut writer = values.writer();
-    for row in values.rows_to_repair().into_iter().take(TOGETHER) {
-        let (_pin, own) = (values.pin(), state.get(&row)?);
-        let still = own.as_ref().filter(|own| values.resolve(&row, own).is_err());
-        let Some((own, (from, ..))) = still.and_then(|own| Some((own, record::decode_pointer(own)?))) else {
-            // It was replaced, removed, or mended for whoever noted it before.
+    for row in values.rows_to_repair().into_iter().take(MAX_BATCH_ROWS) {
+        let (_pin, local) = (values.pin(), state.get(&row)?);
+        let corrupt = local.as_ref().filter(|local| values.resolve(&row, local).is_err());
+        let Some((local, (from, ..))) =
+            corrupt.and_then(|local| Some((local, record::decode_pointer(local)?)))
+        else {
+            // The row was overwritten, deleted or repaired after it was queued.
             values.finish_repair(&row, None);
             continue;
         };
-        let given = give(&row, own).and_then(|given| {
-            if record::is_same_record(own, &given) {
-                Ok(given)
+        let fetched = fetch(&row, local).and_then(|fetched| {
+            if record::is_same_record(local, &fetched) {
+                Ok(fetched)
             } else {
-                Err(Error::new(ErrorCode::Conflict, "the other members have another value"))
+                Err(Error::new(ErrorCode::Conflict, "the other replicas have a different value"))
             }
         });
-        match given {
-            Ok(given) => match record::decode_pointer(&writer.separate(&row, &given)?) {
+        match fetched {
+            Ok(fetched) => match record::decode_pointer(&writer.separate(&row, &fetched)?) {
                 Some((to, ..)) => relocations.push(Relocation { row, from, to }),
                 None => values.finish_repair(&row, None),
             },
             Err(error) => values.finish_repair(&row, Some(error.detail().to_owned())),
         }
     }
-    let rows: Vec<Vec<u8>> = relocations.iter().map(|change| change.row.clone()).collect();
+    let rows: Vec<Vec<u8>> = relocations.iter().map(|relocation| relocation.row.clone()).collect();
     if !rows.is_empty() {
         writer.sync()?;
-        // Until rows name the new file a sweep would take it for dead.
+        // Commit only after the rows point to the new file, or a concurrent GC would consider it garbage.
         let relocated = relocate(relocations);
         writer.commit();
         relocated?;
@@ -78,160 +88,176 @@ pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, give: &mut Fetch
     Ok(rows.len())
 }
 
-/// Changes rows that still name the old place. Called on the thread that changes rows, which it may wait for.
+/// Applies relocations to the rows that still hold the old pointer. The update must run on the thread that
+/// writes rows, so the callback may block waiting for that thread.
 pub type RelocateFn<'a> = dyn FnMut(Vec<Relocation>) -> Result<()> + 'a;
 
-/// What is known when space is looked for.
+/// The inputs of one garbage collection run.
 #[derive(Debug, Clone, Copy)]
 pub struct GcOptions {
-    /// The first segment that the log needs.
+    /// The oldest segment that the Raft log still needs.
     pub first_segment: u32,
-    /// [`super::values::Values::installs`] at a moment when the state was the live one.
+    /// The value of [`super::value_log::ValueLog::install_count`] at a time when the state was live.
     pub install_count: u64,
-    /// So many bytes may be dead however little there is.
+    /// Garbage that is tolerated regardless of the amount of live data, in bytes.
     pub garbage_allowance: u64,
-    /// Much was removed: all rows are looked at, which else happens only if it is worth while.
+    /// Scan the index even if the value log has grown little, for example after a bulk delete.
     pub force_scan: bool,
-    /// The disk is nearly full: less may be dead.
+    /// The disk is nearly full, so tolerate less garbage.
     pub low_disk_space: bool,
     /// The maximum number of bytes to copy, so that collecting garbage does not fill the disk.
     pub copy_budget: u64,
 }
 
-/// Gives space back, until `stopped`. False if there was none to give. Errors: those of the disk, and of `relocate`.
+/// Collects garbage until little is left or `stopped` returns `true`. Returns whether an index scan found
+/// files to delete.
+///
+/// # Errors
+///
+/// Storage errors and errors from `relocate`.
 pub fn collect(
     state: &dyn State,
     GcOptions {
         first_segment,
-        install_count: installs,
-        garbage_allowance: slack,
-        force_scan: mut removed,
-        low_disk_space: tight,
+        install_count,
+        garbage_allowance,
+        mut force_scan,
+        low_disk_space,
         mut copy_budget,
     }: GcOptions,
     relocate: &mut RelocateFn<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
-    let allowed = |alive: u64| slack + if tight { alive / 5 } else { alive / 10 * 9 };
-    let mut given = false;
+    let allowed_garbage =
+        |live: u64| garbage_allowance + if low_disk_space { live / 5 } else { live / 10 * 9 };
+    let mut reclaimed = false;
     loop {
         let values = state.value_log();
-        let mut files = values.gc_candidates(first_segment, installs)?;
-        let unnamed = values.unreferenced_segments(&files);
-        if !unnamed.is_empty() {
-            files.retain(|file, _| !unnamed.contains(file));
-            values.retire(unnamed);
+        let mut files = values.gc_candidates(first_segment, install_count)?;
+        let unreferenced = values.unreferenced_segments(&files);
+        if !unreferenced.is_empty() {
+            files.retain(|file, _| !unreferenced.contains(file));
+            values.retire(unreferenced);
         }
-        // Short values stand in their rows: then no file may hold any that lives.
-        let (all, (looked, left)) = (files.values().sum::<u64>(), values.last_gc_scan());
-        // At worst all that was written since is dead by now. A look that finds nothing is not repeated for a while.
-        let next =
-            (left + allowed(left)).clamp(looked + looked / 16, looked + looked / 4).max(looked + slack);
-        let looks = std::mem::take(&mut removed) || all > next;
-        if files.is_empty() || !looks {
-            return Ok(given);
+        // Small values are stored inline, so even recently written files may contain nothing live.
+        let (total, (last_total, last_live)) = (files.values().sum::<u64>(), values.last_gc_scan());
+        // Assume that everything written since the last scan is garbage, but require some growth so that a
+        // fruitless scan is not repeated immediately.
+        let scan_threshold = (last_live + allowed_garbage(last_live))
+            .clamp(last_total + last_total / 16, last_total + last_total / 4)
+            .max(last_total + garbage_allowance);
+        let should_scan = std::mem::take(&mut force_scan) || total > scan_threshold;
+        if files.is_empty() || !should_scan {
+            return Ok(reclaimed);
         }
-        let used = used(state, stopped)?;
+        let used = live_bytes_by_file(state, stopped)?;
         if stopped() {
-            return Ok(given);
+            return Ok(reclaimed);
         }
         let dead: Vec<u32> = files.keys().copied().filter(|file| !used.contains_key(file)).collect();
         if !dead.is_empty() {
-            // Tables may still hold rows that name them.
+            // Tables may still reference these files, and a crash would bring those rows back.
             state.flush()?;
             files.retain(|file, _| used.contains_key(file));
             values.retire(dead);
-            given = true;
+            reclaimed = true;
         }
-        let left = |file: &u32| used.get(file).copied().unwrap_or_default();
-        let (all, alive) = (files.values().sum::<u64>(), files.keys().map(left).sum::<u64>());
-        values.record_gc_scan(all, alive);
-        if all <= alive + allowed(alive) {
-            return Ok(given);
+        let live_in = |file: &u32| used.get(file).copied().unwrap_or_default();
+        let (total, live) = (files.values().sum::<u64>(), files.keys().map(live_in).sum::<u64>());
+        values.record_gc_scan(total, live);
+        if total <= live + allowed_garbage(live) {
+            return Ok(reclaimed);
         }
-        let mut deadest: Vec<(u64, u32)> =
-            files.iter().map(|(file, length)| (left(file) * 1000 / length.max(&1), *file)).collect();
-        deadest.sort_unstable();
+        let mut sparsest: Vec<(u64, u32)> =
+            files.iter().map(|(file, length)| (live_in(file) * 1000 / length.max(&1), *file)).collect();
+        sparsest.sort_unstable();
         let (mut bytes, mut chosen) = (0, BTreeSet::new());
-        for (_, file) in deadest {
-            if bytes >= ROUND || bytes + left(&file) > copy_budget {
+        for (_, file) in sparsest {
+            if bytes >= BYTES_PER_ROUND || bytes + live_in(&file) > copy_budget {
                 break;
             }
-            bytes += left(&file);
+            bytes += live_in(&file);
             chosen.insert(file);
         }
         copy_budget -= bytes;
-        if chosen.is_empty() || !copy(state, &chosen, relocate, stopped)? {
-            return Ok(given);
+        if chosen.is_empty() || !relocate_files(state, &chosen, relocate, stopped)? {
+            return Ok(reclaimed);
         }
-        // The files that were copied are dead now.
-        removed = true;
+        // Scan again to delete the files that were just emptied.
+        force_scan = true;
     }
 }
 
-/// How many bytes rows name in each file.
-fn used(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
-    let mut used = BTreeMap::new();
+/// Counts the bytes that rows reference in each file.
+fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
+    let mut live_bytes = BTreeMap::new();
     let (from, to) = keys::VALUES;
     state.scan(from, to, &mut |_, value| {
-        if let Some((place, _, length)) = record::decode_pointer(value) {
-            *used.entry(place.file).or_default() += length as u64;
+        if let Some((pointer, _, length)) = record::decode_pointer(value) {
+            *live_bytes.entry(pointer.file).or_default() += length as u64;
         }
         if stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    Ok(used)
+    Ok(live_bytes)
 }
 
-/// Writes the values in `files` anew. False if there was nothing to write.
-fn copy(
+/// Relocates the live values in `files`. Returns whether any were relocated.
+fn relocate_files(
     state: &dyn State,
     files: &BTreeSet<u32>,
     relocate: &mut RelocateFn<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
-    // One that is damaged stays where it is until another member has given it, and keeps its file.
+    // A corrupt value is skipped, which keeps its file alive until the value is repaired.
     let (values, mut copied) = (state.value_log(), false);
     let (mut writer, (first, to)) = (values.writer(), keys::VALUES);
     let mut from = first.to_vec();
     loop {
-        let (mut found, mut held, mut next, _pin) = (Vec::new(), 0, None, values.pin());
+        let (mut found, mut buffered, mut next, _pin) = (Vec::new(), 0, None, values.pin());
         state.scan(&from, to, &mut |row, value| {
-            let place = record::decode_pointer(value).filter(|(place, ..)| files.contains(&place.file));
-            if let Some((place, _, length)) = place {
-                found.push((place, length, row.to_vec(), value.to_vec()));
-                held += ROW + row.len() + value.len();
+            let pointer = record::decode_pointer(value).filter(|(pointer, ..)| files.contains(&pointer.file));
+            if let Some((pointer, _, length)) = pointer {
+                found.push((pointer, length, row.to_vec(), value.to_vec()));
+                buffered += ROW_OVERHEAD + row.len() + value.len();
             }
-            if held >= ROWS {
+            if buffered >= MAX_BUFFERED_BYTES {
                 next = Some([row, &[0]].concat());
             }
             if next.is_some() || stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        // As they lie on the disk: in the order of their keys a slow one would have no time left for writes.
+        // Read in disk order. Random reads in key order would starve writes on a slow disk.
         found.sort_unstable();
-        // One after the other they would take the disk ten times as long.
-        let mut ahead = found.iter();
+        // Prefetching overlaps the reads, which is about ten times faster than issuing them one by one.
+        let mut upcoming = found.iter();
         let mut prefetch = |count| {
-            ahead.by_ref().take(count).for_each(|(place, length, ..)| values.prefetch(*place, *length));
+            upcoming
+                .by_ref()
+                .take(count)
+                .for_each(|(pointer, length, ..)| values.prefetch(*pointer, *length));
         };
-        prefetch(AHEAD);
+        prefetch(PREFETCH_DEPTH);
         let (mut relocations, mut bytes) = (Vec::new(), 0);
-        for (at, (from, length, row, value)) in found.iter().enumerate() {
+        for (index, (from, length, row, value)) in found.iter().enumerate() {
             if stopped() {
                 return Ok(copied);
             }
             prefetch(1);
             match values.resolve(row, value) {
-                Ok(whole) => {
-                    let to = record::decode_pointer(&writer.separate(row, &whole)?);
+                Ok(resolved) => {
+                    let to = record::decode_pointer(&writer.separate(row, &resolved)?);
                     relocations.extend(to.map(|(to, ..)| Relocation { row: row.clone(), from: *from, to }));
                 }
                 Err(error)
-                    if matches!(error.code(), ErrorCode::Migrating | ErrorCode::ValueUnrecoverable) => {}
+                    if matches!(
+                        error.code(),
+                        ErrorCode::Migrating | ErrorCode::Repairing | ErrorCode::ValueUnrecoverable
+                    ) => {}
                 Err(error) => return Err(error),
             }
             bytes += length;
-            let is_piece = relocations.len() >= TOGETHER || bytes >= PIECE || at + 1 == found.len();
-            if is_piece && !relocations.is_empty() {
+            let batch_ready =
+                relocations.len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES || index + 1 == found.len();
+            if batch_ready && !relocations.is_empty() {
                 writer.sync()?;
                 writer.commit();
                 relocate(std::mem::take(&mut relocations))?;
@@ -245,24 +271,24 @@ fn copy(
     }
 }
 
-/// What becomes of the rows that still name the old places.
+/// Builds the batch that applies `relocations`, skipping rows that have changed in the meantime.
 pub fn relocation_batch(state: &dyn State, relocations: &[Relocation]) -> Result<Batch> {
     relocation_batch_with(state, relocations, false)
 }
 
-/// As [`relocated`]; `all`, a bug to be planted: also of rows that name something else by now.
+/// Like [`relocation_batch`]. Tests set `overwrite_newer` to inject a bug that also updates changed rows.
 pub(super) fn relocation_batch_with(
     state: &dyn State,
     relocations: &[Relocation],
-    all: bool,
+    overwrite_newer: bool,
 ) -> Result<Batch> {
     let mut batch = Batch::default();
     for Relocation { row, from, to } in relocations {
         let Some(value) = state.get(row)? else { continue };
-        if let Some((_, head, length)) =
-            record::decode_pointer(&value).filter(|(place, ..)| all || place == from)
+        if let Some((_, header_length, length)) =
+            record::decode_pointer(&value).filter(|(pointer, ..)| overwrite_newer || pointer == from)
         {
-            batch.put(row.clone(), record::encode_indirect(&value[..head], *to, length));
+            batch.put(row.clone(), record::encode_indirect(&value[..header_length], *to, length));
         }
     }
     Ok(batch)

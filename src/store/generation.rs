@@ -1,8 +1,9 @@
-//! Generations of the state: each is a LevelDB in a folder of its own below `state/`, and the log says which one is live.
+//! Generations of the state. Each is a LevelDB in its own directory under `state/`, and the Raft log records
+//! which one is live.
 //!
-//! To replace the state as a whole a new generation is filled beside the live one, and made durable. Then one frame of the log names
-//! it, and for a snapshot resets the log to where it stands: a crash before that frame leaves the old log and the old state, one
-//! behind it the new ones. Folders that the log does not name are half-made or given up, and go.
+//! To replace the whole state, a new generation is built next to the live one and made durable. A single log
+//! frame then makes it live and, for a snapshot, also resets the log. A crash therefore leaves either the old
+//! log and state or the new ones. Any other generation is incomplete or obsolete and is deleted.
 
 use super::fs_util;
 use super::leveldb::{LevelDbContext, LevelDbState};
@@ -15,33 +16,33 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often it is looked whether somebody still reads a generation.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often to check whether a generation still has readers.
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The generations of one folder, on LevelDB.
+/// The LevelDB generations of one data directory.
 pub struct LevelDbGenerations {
-    folder: PathBuf,
+    dir: PathBuf,
     live: Arc<LevelDbState>,
-    /// The number of the next one.
+    /// The number of the next generation.
     next: u32,
-    shared: LevelDbContext,
+    context: LevelDbContext,
 }
 
-/// A generation that is being filled.
+/// A LevelDB generation under construction.
 pub struct LevelDbBuilder {
     state: Arc<LevelDbState>,
     number: u32,
     values: ValueLogWriter,
-    kept: bool,
+    persisted: bool,
 }
 
 impl GenerationBuilder for LevelDbBuilder {
     fn write(&mut self, batch: &Batch) -> Result<()> {
-        let mut placed = Batch::default();
+        let mut separated = Batch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
-            placed.put(row.clone(), self.values.separate(row, value)?.into_owned());
+            separated.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
-        self.state.write_uncached(&placed)
+        self.state.write_uncached(&separated)
     }
 
     fn finish(&mut self) -> Result<()> {
@@ -51,64 +52,70 @@ impl GenerationBuilder for LevelDbBuilder {
 
     fn persist(&mut self) -> u32 {
         self.values.commit_for_install();
-        self.kept = true;
+        self.persisted = true;
         self.number
     }
 }
 
 impl Drop for LevelDbBuilder {
     fn drop(&mut self) {
-        if !self.kept {
-            give_up(self.state.clone());
+        if !self.persisted {
+            retire(self.state.clone());
         }
     }
 }
 
 impl LevelDbGenerations {
-    /// Makes `folder` with a first generation, number 1, that holds `rows`. Nothing may be there yet.
+    /// Creates `dir`, which must not exist, with generation 1 containing `rows`.
     ///
-    /// Errors: [`Kind::System`] and as for [`State`].
-    pub fn create(folder: &Path, rows: &Batch, shared: LevelDbContext) -> Result<LevelDbGenerations> {
-        fs::create_dir(folder).map_err(|cause| fs_util::io_error("create", folder, cause))?;
-        let live = LevelDbState::open(&generation_path(folder, 1), true, &shared)?;
+    /// # Errors
+    ///
+    /// [`ErrorCode::Io`] if the directory cannot be created, and the errors of [`State`].
+    pub fn create(dir: &Path, rows: &Batch, context: LevelDbContext) -> Result<LevelDbGenerations> {
+        fs::create_dir(dir).map_err(|cause| fs_util::io_error("create", dir, cause))?;
+        let live = LevelDbState::open(&generation_path(dir, 1), true, &context)?;
         live.write(rows)?;
         make_durable(&live)?;
-        Ok(LevelDbGenerations { folder: folder.to_owned(), live, next: 2, shared })
+        Ok(LevelDbGenerations { dir: dir.to_owned(), live, next: 2, context })
     }
 
-    /// Opens the generation `live` of `folder` and removes the others.
+    /// Opens generation `live` in `dir` and deletes all others.
     ///
-    /// Errors: [`Kind::Damaged`], [`Kind::System`].
-    pub fn open(folder: &Path, live: u32, shared: LevelDbContext) -> Result<LevelDbGenerations> {
-        let state = LevelDbState::open(&generation_path(folder, live), false, &shared)?;
-        let unreadable = |cause| fs_util::io_error("read", folder, cause);
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if the generation is corrupt, [`ErrorCode::Io`] if it cannot be accessed.
+    pub fn open(dir: &Path, live: u32, context: LevelDbContext) -> Result<LevelDbGenerations> {
+        let state = LevelDbState::open(&generation_path(dir, live), false, &context)?;
+        let read_error = |cause| fs_util::io_error("read", dir, cause);
         let mut next = live + 1;
-        for entry in fs::read_dir(folder).map_err(unreadable)? {
-            let entry = entry.map_err(unreadable)?;
+        for entry in fs::read_dir(dir).map_err(read_error)? {
+            let entry = entry.map_err(read_error)?;
             let number = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
             if let Some(number) = number.filter(|number| *number != live) {
                 next = next.max(number + 1);
                 remove(&entry.path());
             }
         }
-        Ok(LevelDbGenerations { folder: folder.to_owned(), live: state, next, shared })
+        Ok(LevelDbGenerations { dir: dir.to_owned(), live: state, next, context })
     }
 
-    /// Closes LevelDB: returns once no reader or view holds a generation any more and removals are done.
+    /// Closes all generations, waiting for readers, views and background deletions to finish.
     ///
-    /// Errors: [`Kind::Failed`] if a reader does not let go within `patience`.
-    pub fn close(self, patience: Duration) -> Result<()> {
-        let LevelDbGenerations { folder, live, shared, .. } = self;
+    /// # Errors
+    ///
+    /// [`ErrorCode::StorageFailure`] if a generation is still in use after `timeout`.
+    pub fn close(self, timeout: Duration) -> Result<()> {
+        let LevelDbGenerations { dir, live, context, .. } = self;
         drop(live);
-        let began = Instant::now();
-        // Each generation that is open has a share of the lock.
-        while Arc::strong_count(&shared.lock) > 1 {
-            if began.elapsed() > patience {
-                let detail = format!("{} is still being read after {patience:?}", folder.display());
+        let started = Instant::now();
+        // Every open generation holds a reference to the directory lock.
+        while Arc::strong_count(&context.lock) > 1 {
+            if started.elapsed() > timeout {
+                let detail = format!("{} still has readers after {timeout:?}", dir.display());
                 return Err(Error::new(ErrorCode::StorageFailure, detail)
-                    .hint("stop this process before the folder is used elsewhere"));
+                    .hint("stop this process before reusing the data directory"));
             }
-            std::thread::sleep(LOOK.min(patience));
+            std::thread::sleep(READER_POLL_INTERVAL.min(timeout));
         }
         Ok(())
     }
@@ -124,46 +131,49 @@ impl Generations for LevelDbGenerations {
     fn begin(&mut self) -> Result<LevelDbBuilder> {
         let number = self.next;
         self.next += 1;
-        let state = LevelDbState::open(&generation_path(&self.folder, number), true, &self.shared)?;
-        let values = self.shared.value_log.writer();
-        Ok(LevelDbBuilder { state, number, values, kept: false })
+        let state = LevelDbState::open(&generation_path(&self.dir, number), true, &self.context)?;
+        let values = self.context.value_log.writer();
+        Ok(LevelDbBuilder { state, number, values, persisted: false })
     }
 
     fn activate(&mut self, built: LevelDbBuilder) -> Arc<dyn State> {
-        give_up(std::mem::replace(&mut self.live, built.state.clone()));
+        retire(std::mem::replace(&mut self.live, built.state.clone()));
         self.live()
     }
 }
 
-/// Where the generation with this number is.
-pub(super) fn generation_path(folder: &Path, number: u32) -> PathBuf {
-    folder.join(format!("{number:06}"))
+/// The directory of generation `number`.
+pub(super) fn generation_path(dir: &Path, number: u32) -> PathBuf {
+    dir.join(format!("{number:06}"))
 }
 
-/// Returns once all rows, and the name of the folder, survive a power loss.
+/// Flushes all rows, then syncs the generation's directory and its parent.
 fn make_durable(state: &LevelDbState) -> Result<()> {
     state.flush()?;
     fs_util::sync_dir(state.dir())?;
     state.dir().parent().map_or(Ok(()), fs_util::sync_dir)
 }
 
-/// Closes a generation once nobody reads it any more, and removes it. What it has in memory goes now: a copy of it that is on its way
-/// may hold it for long. Closing waits for a compaction and removing takes time: neither belongs on a reader's thread.
-fn give_up(mut state: Arc<LevelDbState>) {
+/// Closes and deletes a generation once its last reader is gone.
+///
+/// The cache is cleared first, because an in-flight snapshot transfer may keep the generation open for a long
+/// time. Closing waits for compaction and deleting is slow, so both run on a dedicated thread rather than on
+/// the last reader's.
+fn retire(mut state: Arc<LevelDbState>) {
     spawn("remove-generation", move || {
         state.clear_cache();
-        let (folder, _lock) = (state.dir().to_owned(), state.dir_lock());
-        while let Err(held) = Arc::try_unwrap(state).map(drop) {
-            state = held;
-            std::thread::sleep(LOOK);
+        let (dir, _lock) = (state.dir().to_owned(), state.dir_lock());
+        while let Err(still_shared) = Arc::try_unwrap(state).map(drop) {
+            state = still_shared;
+            std::thread::sleep(READER_POLL_INTERVAL);
         }
-        remove(&folder);
+        remove(&dir);
     });
 }
 
-/// Removes the folder of a generation that is not live; what is left is removed at the next start.
-fn remove(folder: &Path) {
-    if let Err(error) = fs::remove_dir_all(folder) {
-        log::warn!("cannot remove the old generation {}: {error}", folder.display());
+/// Deletes the directory of an obsolete generation. After a failure, the next startup tries again.
+fn remove(dir: &Path) {
+    if let Err(error) = fs::remove_dir_all(dir) {
+        log::warn!("cannot remove the old generation {}: {error}", dir.display());
     }
 }

@@ -1,55 +1,58 @@
-//! The key space of the state: the only place that encodes LevelDB keys.
+//! The key space of the state. All LevelDB keys are encoded here.
 //!
-//! | row | key | value |
+//! Prefixes are in hexadecimal. Integers in keys are big-endian, so that they sort numerically.
+//!
+//! | Row | Key | Value |
 //! |---|---|---|
-//! | counters | `01 63` ("c") | the machine's counters |
+//! | counters | `01 63` ("c") | the state machine's counters |
+//! | topology | `01 64` ("d") | the cluster topology, on masters |
+//! | key count | `01 6b` ("k"), slot u16, database u8 | number of keys, and of keys with a TTL |
+//! | flush marker | `01 6d` ("m") | empty; local to this replica |
+//! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
 //! | owned slots | `01 73` ("s") | slot ranges |
-//! | topology | `01 64` ("d") | the masters' topology |
-//! | migrations | `01 76` ("v") | the migrations that the group is in, and the last ones it was in |
-//! | key count | `01 6b` ("k") slot u16 big-endian, database u8 | the number of keys, and of keys with a TTL |
-//! | session count | `01 72` ("r"), tenant u64 big-endian | how many sessions the tenant has, u64 little-endian |
-//! | upload count | `01 75` ("u"), tenant u64 big-endian | how many unfinished uploads it has, u64 little-endian |
-//! | sweep cursor | `01 77` ("w"), first byte of the rows | where the next sweep of uploads or of garbage resumes |
-//! | flush mark | `01 6d` ("m") | local: not part of the machine's state |
-//! | record | `02` user key | a record, see `record.rs` |
-//! | part | `03` slot u16 big-endian, upload u64 big-endian, number u32 big-endian | a record without a key: a part of a value |
-//! | upload | `04` slot u16 big-endian, name, 16 bytes | an upload under way |
-//! | garbage | `05` slot u16 big-endian, upload u64 big-endian | parts of which no value is made any more |
-//! | session | `07` session, 16 bytes | its last request (`replica/sessions.rs`) |
-//! | expiry | `08` milliseconds u64 big-endian, user key | empty |
-//! | session age | `0a` clock u64 big-endian, session | empty |
-//! | outbox | `0b` number u64 big-endian | the row that changed |
+//! | upload count | `01 75` ("u"), tenant u64 | number of unfinished uploads, u64 little-endian |
+//! | migrations | `01 76` ("v") | the group's active and most recent migrations |
+//! | sweep cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
+//! | record | `02`, user key | a [record](super::record) |
+//! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
+//! | upload | `04`, slot u16, 16-byte name | an upload in progress |
+//! | garbage | `05`, slot u16, upload u64 | marks the upload's chunks for deletion |
+//! | session | `07`, 16-byte ID | the session's last request |
+//! | expiry | `08`, milliseconds u64, user key | empty |
+//! | session age | `0a`, clock u64, session ID | empty |
+//! | outbox | `0b`, sequence number u64 | the row that changed |
 //!
-//! Records are ordered by user key, so that a prefix scan of rows is a prefix scan of keys. What moves with a slot comes first.
+//! Records sort by user key, so a key prefix maps to a contiguous range of rows. The rows that migrate with a
+//! slot (`02` to `07`) are contiguous as well. All ranges in this module are half-open: `from <= row < to`.
 
 const MACHINE: u8 = 1;
 const KEY_COUNT: u8 = b'k';
 const RECORD: u8 = 2;
-const PART: u8 = 3;
+const CHUNK: u8 = 3;
 const UPLOAD: u8 = 4;
 const GARBAGE: u8 = 5;
 const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
-/// Follows [`MACHINE`].
+/// The second byte of a key that starts with [`MACHINE`].
 const SESSION_COUNT: u8 = b'r';
 
-/// The row that holds the machine's counters.
+/// The row that holds the state machine's counters.
 pub const COUNTERS_ROW: [u8; 2] = [MACHINE, b'c'];
 /// The row that holds the slots that the group owns.
 pub const SLOTS_ROW: [u8; 2] = [MACHINE, b's'];
 /// The row that holds the topology.
 pub const TOPOLOGY_ROW: [u8; 2] = [MACHINE, b'd'];
-/// The row that holds the migrations that the group is in.
+/// The row that holds the group's migrations.
 pub const MIGRATIONS_ROW: [u8; 2] = [MACHINE, b'v'];
-/// A local row, written with a sync after a flush to learn whether LevelDB still writes.
+/// A local row, written with fsync after a flush to verify that LevelDB still accepts writes.
 pub const FLUSH_ROW: [u8; 2] = [MACHINE, b'm'];
 
-/// Some rows: the first one, and the first one after all of them.
+/// A half-open range of rows.
 pub type RowRange = (&'static [u8], &'static [u8]);
 
-/// The first row behind all rows.
+/// An upper bound that sorts after every row.
 pub const END: &[u8] = &[0xff];
 /// All rows.
 pub const ALL: RowRange = (&[], END);
@@ -57,72 +60,75 @@ pub const ALL: RowRange = (&[], END);
 pub const KEY_COUNTS: RowRange = (&[MACHINE, KEY_COUNT], &[MACHINE, KEY_COUNT + 1]);
 /// Records.
 pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
-/// What can hold a value.
-pub const VALUES: RowRange = (&[RECORD], &[PART + 1]);
-/// Uploads under way.
+/// The rows that can hold a value: records and chunks.
+pub const VALUES: RowRange = (&[RECORD], &[CHUNK + 1]);
+/// Uploads in progress.
 pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
-/// What says that parts belong to no value any more.
+/// Markers for chunks that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
-/// What goes where its slot goes, sessions last.
+/// The rows that migrate with their slot. Sessions sort last.
 pub const MIGRATED_ROWS: RowRange = (&[RECORD], &[SESSION + 1]);
-/// What goes where its slot goes, without sessions.
+/// [`MIGRATED_ROWS`] without the sessions.
 pub const SLOT_DATA: RowRange = (&[RECORD], &[GARBAGE + 1]);
-/// What the machine carries over a clear: sessions, their counts and their ages.
+/// The rows that survive a `clear`: sessions, their counts and their ages.
 pub const KEPT_ON_CLEAR: [RowRange; 3] = [
     (&[MACHINE, SESSION_COUNT], &[MACHINE, SESSION_COUNT + 1]),
     (&[SESSION], &[SESSION + 1]),
     (&[SESSION_AGE], &[SESSION_AGE + 1]),
 ];
 
-/// True for rows that belong to one folder and are not part of the machine's state: snapshots and digests pass over
-/// them.
+/// Whether `row` is local to this replica. Snapshots and digests skip such rows.
 pub fn is_local(row: &[u8]) -> bool {
     row == FLUSH_ROW
 }
 
-/// (index, term) of the last applied entry: the first 16 bytes of [`COUNTERS_ROW`], two u64 little-endian. What
-/// follows is the machine's. Errors with [`crate::error::Kind::Damaged`].
+/// Decodes the (index, term) of the last applied entry: the two little-endian u64 at the start of the value
+/// of [`COUNTERS_ROW`]. The remaining bytes belong to the state machine.
+///
+/// # Errors
+///
+/// [`crate::error::ErrorCode::Corrupt`] if `counters` is shorter than 16 bytes.
 pub fn decode_applied(counters: &[u8]) -> crate::error::Result<(u64, u64)> {
     let applied = counters.split_first_chunk::<8>().and_then(|(index, rest)| {
         Some((u64::from_le_bytes(*index), u64::from_le_bytes(*rest.first_chunk::<8>()?)))
     });
     applied.ok_or_else(|| {
-        crate::error::Error::new(crate::error::ErrorCode::Corrupt, "the counters of the state are too short")
+        crate::error::Error::new(crate::error::ErrorCode::Corrupt, "the state's counters row is truncated")
     })
 }
 
-/// The row of the record of `key`.
+/// The row that holds the record for `key`.
 pub fn record(key: &[u8]) -> Vec<u8> {
     with_prefix(RECORD, &[key])
 }
 
-/// The user key in a record's row.
+/// Extracts the user key from a record row.
 pub fn record_key(row: &[u8]) -> Option<&[u8]> {
     row.strip_prefix(&[RECORD])
 }
 
-/// True for rows that are laid out as records are, and may have their values beside them.
+/// Whether `row` uses the record format, and so may point into the value log.
 pub fn holds_value(row: &[u8]) -> bool {
-    matches!(row.first(), Some(&(RECORD | PART)))
+    matches!(row.first(), Some(&(RECORD | CHUNK)))
 }
 
-/// The row of part `number`, from 0, of the upload with this number, of a key of `slot`.
+/// The row of an upload's chunk. Chunks are numbered from 0.
 pub fn chunk(slot: u16, upload: u64, number: u32) -> Vec<u8> {
-    with_prefix(PART, &[&slot.to_be_bytes(), &upload.to_be_bytes(), &number.to_be_bytes()])
+    with_prefix(CHUNK, &[&slot.to_be_bytes(), &upload.to_be_bytes(), &number.to_be_bytes()])
 }
 
-/// (slot, upload) of the row of a part.
+/// Decodes a chunk row into (slot, upload).
 pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
-    let (slot, rest) = row.strip_prefix(&[PART])?.split_first_chunk::<2>()?;
+    let (slot, rest) = row.strip_prefix(&[CHUNK])?.split_first_chunk::<2>()?;
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
-/// The row of the upload under way that its client has named so, of a key of `slot`.
+/// The row of an upload in progress. The client chooses `name`.
 pub fn upload(slot: u16, name: &[u8; 16]) -> Vec<u8> {
     with_prefix(UPLOAD, &[&slot.to_be_bytes(), name])
 }
 
-/// The name in the row of an upload.
+/// Extracts the name from an upload row.
 pub fn upload_name(row: &[u8]) -> Option<&[u8; 16]> {
     row.strip_prefix(&[UPLOAD])?.last_chunk()
 }
@@ -142,30 +148,31 @@ pub fn sweep_cursor(rows: RowRange) -> Vec<u8> {
     with_prefix(MACHINE, &[b"w", rows.0])
 }
 
-/// True for the row of an upload.
+/// Whether `row` is an upload row.
 pub fn is_upload(row: &[u8]) -> bool {
     row.first() == Some(&UPLOAD)
 }
 
-/// The row that says that the parts of an upload belong to no value any more.
+/// The row that marks an upload's chunks for deletion.
 pub fn garbage(slot: u16, upload: u64) -> Vec<u8> {
     with_prefix(GARBAGE, &[&slot.to_be_bytes(), &upload.to_be_bytes()])
 }
 
-/// (slot, upload) of a garbage row.
+/// Decodes a garbage row into (slot, upload).
 pub fn decode_garbage(row: &[u8]) -> Option<(u16, u64)> {
     let (slot, upload) = row.strip_prefix(&[GARBAGE])?.split_first_chunk::<2>()?;
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(upload.try_into().ok()?)))
 }
 
-/// The slot that stands in a row: in those that are about a key and do not hold it.
+/// Extracts the slot from a chunk, upload or garbage row. These rows do not contain the user key, so they
+/// store its slot instead.
 pub fn decode_slot(row: &[u8]) -> Option<u16> {
     let (kind, rest) = row.split_first()?;
-    (PART..=GARBAGE).contains(kind).then(|| rest.first_chunk().map(|slot| u16::from_be_bytes(*slot)))?
+    (CHUNK..=GARBAGE).contains(kind).then(|| rest.first_chunk().map(|slot| u16::from_be_bytes(*slot)))?
 }
 
-/// Keys that begin with these two bytes and a number from 1 to 15 are those of the databases 1 to 15 of the Redis protocol;
-/// all others are of database 0. No text begins like that.
+/// Keys in Redis databases 1 to 15 start with this marker and the database number. All other keys belong to
+/// database 0. The marker is invalid UTF-8, so it cannot collide with a text key.
 pub const DATABASE_MARKER: [u8; 2] = [0xff, 0xdb];
 
 /// The number of Redis databases.
@@ -184,18 +191,18 @@ pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
     with_prefix(MACHINE, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
 }
 
-/// (slot, database) of a key count row.
+/// Decodes a key count row into (slot, database).
 pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
     let [MACHINE, KEY_COUNT, high, low, database] = *row else { return None };
     (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
 }
 
-/// What the keys of a database of the Redis protocol begin with; nothing for database 0.
+/// The key prefix of a Redis database. Empty for database 0.
 pub fn database_prefix(database: u8) -> Vec<u8> {
     if database == 0 { Vec::new() } else { [&DATABASE_MARKER[..], &[database]].concat() }
 }
 
-/// The rows of the keys of `database`, 0 to 15: for each range the first row, and the first row behind them.
+/// The ranges of record rows that make up Redis database `database` (0 to 15).
 pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     let first = |database: u8| with_prefix(RECORD, &[&DATABASE_MARKER, &[database]]);
     match database {
@@ -204,7 +211,7 @@ pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     }
 }
 
-/// Rows of the keys that begin with `prefix`: first row, and the first row behind them.
+/// The range of record rows whose user key starts with `prefix`.
 pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let from = record(prefix);
     let mut to = from.clone();
@@ -217,59 +224,60 @@ pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (from, to)
 }
 
-/// The row that makes `key` expire at `milliseconds` of the group's clock.
+/// The row that schedules `key` to expire at `milliseconds` on the group's clock.
 pub fn expiry(milliseconds: u64, key: &[u8]) -> Vec<u8> {
     with_prefix(EXPIRY, &[&milliseconds.to_be_bytes(), key])
 }
 
-/// (milliseconds, user key) of an expiry row.
+/// Decodes an expiry row into (milliseconds, user key).
 pub fn decode_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
     let (time, key) = row.strip_prefix(&[EXPIRY])?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*time), key))
 }
 
-/// Expiry rows up to and including `milliseconds`: first row, and the first row behind them.
+/// The range of expiry rows up to and including `milliseconds`.
 pub fn expiries_until(milliseconds: u64) -> (Vec<u8>, Vec<u8>) {
-    (vec![EXPIRY], until(EXPIRY, milliseconds))
+    (vec![EXPIRY], upper_bound(EXPIRY, milliseconds))
 }
 
-/// The row that remembers the last request of `session`.
+/// The row that stores the last request of `session`.
 pub fn session(session: &[u8; 16]) -> Vec<u8> {
     with_prefix(SESSION, &[session])
 }
 
-/// The row that orders sessions by age: by when a sweep last looked at them, at first by their first request.
+/// The row that orders sessions by age. `clock` is the time of the session's first request or, later, of the
+/// last expiry check that visited it.
 pub fn session_age(clock: u64, session: &[u8; 16]) -> Vec<u8> {
     with_prefix(SESSION_AGE, &[&clock.to_be_bytes(), session])
 }
 
-/// (clock, session) of a session-age row.
+/// Decodes a session age row into (clock, session).
 pub fn decode_session_age(row: &[u8]) -> Option<(u64, [u8; 16])> {
     let (clock, session) = row.strip_prefix(&[SESSION_AGE])?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*clock), session.try_into().ok()?))
 }
 
-/// Session-age rows up to and including `clock`: first row, and the first row behind them.
+/// The range of session age rows up to and including `clock`.
 pub fn session_ages_until(clock: u64) -> (Vec<u8>, Vec<u8>) {
-    (vec![SESSION_AGE], until(SESSION_AGE, clock))
+    (vec![SESSION_AGE], upper_bound(SESSION_AGE, clock))
 }
 
-/// The row of the change with this number.
+/// The outbox row with sequence number `number`.
 pub fn outbox(number: u64) -> Vec<u8> {
     with_prefix(OUTBOX, &[&number.to_be_bytes()])
 }
 
-/// The number of a row of the outbox.
+/// Extracts the sequence number from an outbox row.
 pub fn decode_outbox(row: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(row.strip_prefix(&[OUTBOX])?.try_into().ok()?))
 }
 
-/// The session of a session row.
+/// Extracts the session ID from a session row.
 pub fn decode_session(row: &[u8]) -> Option<[u8; 16]> {
     row.strip_prefix(&[SESSION])?.try_into().ok()
 }
 
-fn until(kind: u8, time: u64) -> Vec<u8> {
+fn upper_bound(kind: u8, time: u64) -> Vec<u8> {
     match time.checked_add(1) {
         Some(next) => with_prefix(kind, &[&next.to_be_bytes()]),
         None => vec![kind + 1],
@@ -332,8 +340,8 @@ mod tests {
     }
 
     #[test]
-    fn each_key_is_of_one_database() {
-        let of = |key: &[u8]| -> Vec<u8> {
+    fn each_key_belongs_to_exactly_one_database() {
+        let databases_containing = |key: &[u8]| -> Vec<u8> {
             let within = |(from, to): &(Vec<u8>, Vec<u8>)| *from <= record(key) && record(key) < *to;
             (0..16).filter(|number| database_ranges(*number).iter().any(within)).collect()
         };
@@ -348,14 +356,14 @@ mod tests {
             (b"\xff\xdb\x10", 0),
             (b"\xff\xff", 0),
         ] {
-            assert_eq!(of(key), [number], "{key:?}");
+            assert_eq!(databases_containing(key), [number], "{key:?}");
             assert_eq!(database_of(key), number, "{key:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn rows_come_back(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
+        fn rows_round_trip(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
             let (record, expiry) = (record(&key), expiry(time, &key));
             prop_assert_eq!(record_key(&record), Some(&key[..]));
             prop_assert_eq!(decode_expiry(&expiry), Some((time, &key[..])));
@@ -373,7 +381,7 @@ mod tests {
         }
 
         #[test]
-        fn a_prefix_range_holds_exactly_the_keys_with_that_prefix(prefix: Vec<u8>, key: Vec<u8>) {
+        fn prefix_range_contains_exactly_the_matching_keys(prefix: Vec<u8>, key: Vec<u8>) {
             let (from, to) = records_with_prefix(&prefix);
             let row = record(&key);
             prop_assert_eq!(from <= row && row < to, key.starts_with(&prefix));

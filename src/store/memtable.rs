@@ -1,6 +1,8 @@
-//! What was written last, in memory before a [`State`]: the log has it already, so nobody waits for the index. The state gets the last
-//! values of many rows at once, in order, on another thread; after a crash it is where one of these batches left it, and the log
-//! replays the rest.
+//! A write buffer in front of a [`State`].
+//!
+//! Applied writes are already durable in the Raft log, so they need not wait for the index. The buffer keeps
+//! the latest value of each row, and a background thread *drains* it into the state as one sorted batch.
+//! After a crash the state is at a batch boundary, and the log replays the rest.
 
 use super::state::{Batch, DiskUsage, InlineKey, RowValues, State, View, Visitor, get_each};
 use super::value_log::ValueLog;
@@ -10,14 +12,15 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-/// How work is done in the background.
+/// Runs a task in the background.
 pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
 
-/// Rows by their keys. Values lie one behind the other, so that no thread frees thousands of small blocks of another one.
+/// A map of rows. The values share one buffer, so that the draining thread does not have to free thousands of
+/// small allocations made by the writer.
 #[derive(Default)]
 struct RowMap {
-    /// None for a row that was removed.
-    places: HashMap<InlineKey, Option<Range<usize>>>,
+    /// The position of each row's value in `values`, or `None` for a deleted row.
+    ranges: HashMap<InlineKey, Option<Range<usize>>>,
     values: Vec<u8>,
 }
 
@@ -25,120 +28,120 @@ impl RowMap {
     fn insert(&mut self, row: &[u8], value: Option<&[u8]>) {
         let start = self.values.len();
         self.values.extend_from_slice(value.unwrap_or_default());
-        self.places.insert(InlineKey::from_slice(row), value.map(|value| start..start + value.len()));
+        self.ranges.insert(InlineKey::from_slice(row), value.map(|value| start..start + value.len()));
     }
 
-    fn value(&self, place: &Option<Range<usize>>) -> Option<Vec<u8>> {
-        place.clone().map(|place| self.values[place].to_vec())
+    fn value(&self, range: &Option<Range<usize>>) -> Option<Vec<u8>> {
+        range.clone().map(|range| self.values[range].to_vec())
     }
 }
 
-/// A state whose last writes are in memory.
+/// A [`State`] that buffers recent writes in memory.
 pub struct Memtable {
     state: Arc<dyn State>,
     rows: RwLock<Tables>,
-    /// Held while rows are handed to the state: one batch after the other.
+    /// Held during a drain, so that batches reach the state in order.
     draining: Mutex<()>,
-    /// So many bytes wait before they are handed on.
+    /// The buffer size that triggers a drain, in bytes.
     limit: usize,
     spawn: SpawnFn,
-    itself: Weak<Memtable>,
+    this: Weak<Memtable>,
 }
 
 #[derive(Default)]
 struct Tables {
-    /// Rows that were written last.
+    /// The rows written since the last rotation.
     active: RowMap,
-    /// About how many bytes these have.
+    /// The approximate size of `active`.
     bytes: usize,
-    /// Rows on their way to the state.
-    leaving: Arc<RowMap>,
-    /// True from when a thread is asked to hand rows on until it begins.
-    asked: bool,
-    /// How many times `active` has become `leaving`.
+    /// The rows being written to the state.
+    immutable: Arc<RowMap>,
+    /// Whether a background drain has been requested but has not started yet.
+    drain_requested: bool,
+    /// How many times `active` has become `immutable`.
     rotations: u64,
 }
 
 impl Memtable {
-    /// Keeps about `limit` bytes in memory before `state`, and as many again while it is written.
+    /// Wraps `state` with a buffer of about `limit` bytes. A drain in progress holds about as much again.
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
-        Arc::new_cyclic(|itself| Memtable {
+        Arc::new_cyclic(|this| Memtable {
             state,
             rows: RwLock::default(),
             draining: Mutex::default(),
             limit,
             spawn,
-            itself: itself.clone(),
+            this: this.clone(),
         })
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Tables> {
+    fn read_tables(&self) -> RwLockReadGuard<'_, Tables> {
         self.rows.read()
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, Tables> {
+    fn write_tables(&self) -> RwLockWriteGuard<'_, Tables> {
         self.rows.write()
     }
 
-    /// The state has everything that was written before. Errors: the state's, which takes no write any more.
+    /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
     fn drain(&self) -> Result<()> {
         let _draining: MutexGuard<'_, ()> = self.draining.lock();
-        let leaving = {
-            let mut rows = self.change();
-            rows.asked = false;
-            if rows.leaving.places.is_empty() {
-                // The next ones will be as many.
-                let places = HashMap::with_capacity_and_hasher(rows.active.places.len(), Default::default());
-                let next = RowMap { places, values: Vec::with_capacity(rows.bytes) };
-                rows.leaving = Arc::new(std::mem::replace(&mut rows.active, next));
+        let immutable = {
+            let mut rows = self.write_tables();
+            rows.drain_requested = false;
+            if rows.immutable.ranges.is_empty() {
+                // Expect the next batch to be about the same size.
+                let ranges = HashMap::with_capacity_and_hasher(rows.active.ranges.len(), Default::default());
+                let next = RowMap { ranges, values: Vec::with_capacity(rows.bytes) };
+                rows.immutable = Arc::new(std::mem::replace(&mut rows.active, next));
                 rows.bytes = 0;
                 rows.rotations += 1;
             }
-            rows.leaving.clone()
+            rows.immutable.clone()
         };
-        if leaving.places.is_empty() {
+        if immutable.ranges.is_empty() {
             return Ok(());
         }
-        let mut sorted: Vec<_> = leaving.places.iter().map(|(row, place)| (&row[..], place)).collect();
+        let mut sorted: Vec<_> = immutable.ranges.iter().map(|(row, range)| (&row[..], range)).collect();
         sorted.sort_unstable_by_key(|(row, _)| *row);
-        let changes = sorted.into_iter().map(|(row, place)| (row.to_vec(), leaving.value(place))).collect();
-        // After an error they stay where they are read.
+        let changes = sorted.into_iter().map(|(row, range)| (row.to_vec(), immutable.value(range))).collect();
+        // On error the rows stay in `immutable`, where readers still find them.
         self.state.write_owned(Batch { changes })?;
-        self.change().leaving = Arc::default();
+        self.write_tables().immutable = Arc::default();
         Ok(())
     }
 
-    /// True if rows from `from` up to `to` may be in memory.
-    fn has(&self, from: &[u8], to: &[u8]) -> bool {
-        let rows = self.read();
+    /// Whether any buffered row is in `from..to`.
+    fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
+        let rows = self.read_tables();
         let within = |row: &InlineKey| (from..to).contains(&&row[..]);
-        rows.active.places.keys().any(within) || rows.leaving.places.keys().any(within)
+        rows.active.ranges.keys().any(within) || rows.immutable.ranges.keys().any(within)
     }
 }
 
 impl State for Memtable {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        let rows = self.read();
-        for map in [&rows.active, &rows.leaving] {
-            if let Some(place) = map.places.get(row) {
-                return Ok(map.value(place));
+        let rows = self.read_tables();
+        for map in [&rows.active, &rows.immutable] {
+            if let Some(range) = map.ranges.get(row) {
+                return Ok(map.value(range));
             }
         }
         drop(rows);
         self.state.get(row)
     }
 
-    /// A row that is not in memory can only change in the underlying state after the next rotation. So the rows are consistent if
-    /// those in memory are read under one lock, and no rotation happens before the others have been read. A view, which forces a
-    /// flush, is the last resort.
+    /// A row that is not in memory can only change in the underlying state after the next rotation. So the
+    /// rows are consistent if those in memory are read under one lock, and no rotation happens before the
+    /// others have been read. A view, which forces a drain, is the last resort.
     fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
         const OPTIMISTIC_ATTEMPTS: usize = 2;
         for _ in 0..OPTIMISTIC_ATTEMPTS {
-            let tables = self.read();
+            let tables = self.read_tables();
             let (rotations, mut in_memory) = (tables.rotations, vec![false; rows.len()]);
             let found = get_each(rows, max_bytes, |index, row| {
-                let maps = [&tables.active, &*tables.leaving];
-                let value = maps.into_iter().find_map(|map| Some(map.value(map.places.get(row)?)));
+                let maps = [&tables.active, &*tables.immutable];
+                let value = maps.into_iter().find_map(|map| Some(map.value(map.ranges.get(row)?)));
                 in_memory[index] = value.is_some();
                 Ok(value.flatten())
             })?;
@@ -147,7 +150,7 @@ impl State for Memtable {
             let found = get_each(rows, max_bytes, |index, row| {
                 if in_memory[index] { Ok(found[index].take()) } else { self.state.get(row) }
             })?;
-            if found.is_none() || self.read().rotations == rotations {
+            if found.is_none() || self.read_tables().rotations == rotations {
                 return Ok(found);
             }
         }
@@ -155,7 +158,7 @@ impl State for Memtable {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        if self.has(from, to) {
+        if self.overlaps(from, to) {
             self.drain()?;
         }
         self.state.scan(from, to, visit)
@@ -165,20 +168,21 @@ impl State for Memtable {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
-        let mut rows = self.change();
+        let mut rows = self.write_tables();
         for (row, value) in &batch.changes {
             rows.bytes += row.len() + value.as_ref().map_or(0, Vec::len);
             rows.active.insert(row, value.as_deref());
         }
-        let (asks, is_late) = (rows.bytes >= self.limit && !rows.asked, rows.bytes >= 4 * self.limit);
-        rows.asked |= asks;
+        let (request_drain, must_stall) =
+            (rows.bytes >= self.limit && !rows.drain_requested, rows.bytes >= 4 * self.limit);
+        rows.drain_requested |= request_drain;
         drop(rows);
-        if is_late {
+        if must_stall {
             return self.drain();
         }
-        if let Some(itself) = self.itself.upgrade().filter(|_| asks) {
-            // The next writer hears of an error.
-            (self.spawn)(Box::new(move || drop(itself.drain())));
+        if let Some(this) = self.this.upgrade().filter(|_| request_drain) {
+            // The state latches any error, and the next write reports it.
+            (self.spawn)(Box::new(move || drop(this.drain())));
         }
         Ok(())
     }
@@ -216,7 +220,7 @@ mod tests {
     use crate::error::ErrorCode;
     use crate::store::doubles::{SeededRng, SimDisk};
     use crate::store::state::Generations as _;
-    use crate::store::suite_test::{rows, scan};
+    use crate::store::tests::{rows, scan};
     use raft::eraftpb::ConfState;
     use std::collections::BTreeMap;
     use std::ops::ControlFlow;
@@ -227,9 +231,9 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_as_if_everything_were_in_the_state() {
-        let later: SpawnFn = |work| crate::system::spawn("index", work);
-        for (seed, spawn) in (0..30).zip([later, |work| work(), drop].into_iter().cycle()) {
+    fn reads_match_a_model() {
+        let background: SpawnFn = |work| crate::system::spawn("index", work);
+        for (seed, spawn) in (0..30).zip([background, |work| work(), drop].into_iter().cycle()) {
             let (mut random, live) = (SeededRng::new(seed), disk().open().1.live());
             let memtable = Memtable::new(live, 1 + random.up_to(2000), spawn);
             let mut model: BTreeMap<String, String> = BTreeMap::new();
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_writes_behind_a_failed_disk_is_told() {
+    fn write_after_a_failed_drain_returns_the_error() {
         let disk = disk();
         let memtable = Memtable::new(disk.open().1.live(), 1, |work| work());
         disk.fail_at(1);
@@ -277,9 +281,9 @@ mod tests {
         assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     }
 
-    /// One writer counts a row up; a reader never sees it go back.
+    /// While one thread increments a row, a reader must never see an outdated count.
     #[test]
-    fn readers_beside_a_writer_see_no_older_value() {
+    fn concurrent_reader_never_sees_a_stale_value() {
         let state = Memtable::new(disk().open().1.live(), 100, |work| crate::system::spawn("index", work));
         let done = AtomicU64::new(0);
         std::thread::scope(|scope| {

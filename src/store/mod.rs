@@ -1,84 +1,118 @@
-//! What lies on the disk of a node: the Raft log, and LevelDB, which only this room names.
+//! The storage engine: a node's Raft log, its values, and a LevelDB index over them.
 //!
-//! A worker's (or master's) folder holds `identity.json` ([`identity`]), `log/` (the Raft log, [`log`], and values, [`values`]),
-//! and `state/NNNNNN/` (LevelDB, [`generation`]). [`folder`] opens it and holds its lock.
+//! # Design
 //!
-//! The way of a write: the replica appends entries to the [`log::RaftLog`] in one synced write; later it applies
-//! them as one [`state::Batch`], unsynced, that holds the records, the applied index and term and the counters
-//! together. The way of a read: [`state::State::get`] on the caller's thread.
+//! The Raft log is both the write-ahead log and the value log. Keys and values are separated as in WiscKey
+//! (Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage", FAST 2016): a large value
+//! stays where the log wrote it, and LevelDB stores only a pointer to it. A write therefore costs one fsync,
+//! and LevelDB compactions do not rewrite large values. In exchange, the space of overwritten values has to
+//! be reclaimed separately ([`gc`]).
 //!
-//! The way of a snapshot: the leader reads a [`state::View`], all rows as of one moment; the follower fills a
-//! [`state::Building`] beside its live generation, and one frame of the log makes that the live one.
+//! This module does not interpret commands or decide when entries are committed; [`crate::replica`] does. No
+//! other module depends on LevelDB.
 //!
-//! The way of a start: [`folder`] takes the lock, reads the identity, opens the log and the state that the log names, and
-//! holds one against the other. The way of a close: flush, close both.
+//! # Terms
 //!
-//! Invariants: state and applied index change in one batch; the log is cut only up to an index that is known to be
-//! in the state's tables; after any error of a write nothing is written to that store again; no scan takes an
-//! iterator's error for the end of the data, nor a row behind an error for the newest; a folder that is found
-//! damaged is found damaged again.
+//! - **Segment**: one file of the Raft log ([`log`]).
+//! - **Frame**: the checksummed unit that one log write appends to a segment.
+//! - **State**, or **index**: the ordered key-value map that results from applying the log ([`state`]).
+//! - **Row**: one entry of the state. As a variable name, `row` is the entry's encoded key ([`keys`]), as
+//!   opposed to `key`, the client's key.
+//! - **Record**: the contents of a client key's row: metadata, and the value or a pointer to it ([`record`]).
+//! - **Value log**: the files that pointers refer to, namely segments and value files ([`value_log`]).
+//! - **Generation**: one LevelDB instance that holds a complete state. Exactly one is *live*
+//!   ([`generation`]).
+//! - **Table**: one of LevelDB's immutable sorted files. To *flush* is to make the state durable in tables.
+//! - **Latch**: to remember a storage error and fail every later write.
 //!
-//! The simulation runs the log on a disk in memory that loses what was not synced, and has a double of the state
-//! (`tests/common/doubles`); one suite tests both.
+//! # Data directory
 //!
-//! A closed folder is read without changing it by [`inspect`].
+//! | Path | Contents |
+//! |---|---|
+//! | `identity.json` | The node's identity and start counter ([`identity`]) |
+//! | `log/` | Segments and value files |
+//! | `state/NNNNNN/` | One LevelDB per generation |
 //!
-//! Left out: what commands mean and when entries are committed (`replica`).
+//! [`data_dir`] locks and opens the directory. [`inspect`] reads a closed one without modifying it.
 //!
-//! # What a crash leaves
+//! # Data flow
 //!
-//! The state is not synced, and comes back as LevelDB's tables have it. Its write-ahead logs are no help: LevelDB drops the one of a full
-//! memtable without ever syncing it, so that after a power loss new writes may be there and older ones gone. Two rules, whether the node was
-//! stopped, killed, or lost its power:
+//! - **Write**: the replica appends entries to the [`log::RaftLog`] in one synced write. Once they are
+//!   committed, it applies them as one unsynced [`state::Batch`] that contains the records, the counters, and
+//!   the applied index and term.
+//! - **Read**: [`state::State::get`] runs on the caller's thread. Large values take a second read, from the
+//!   value log.
+//! - **Snapshot**: the leader reads a point-in-time [`state::View`]. The follower fills a
+//!   [`state::GenerationBuilder`] next to its live generation, then switches to it with one log frame.
 //!
-//! 1. LevelDB's write-ahead logs are removed before it is opened. What is left, its tables, is a true prefix of history, and
-//!    the Raft log replays the rest. A clean stop writes everything into tables first.
-//! 2. The Raft log is cut only up to an index that is known to be in tables. After every 32 MiB of entries the member
-//!    notes its applied index, makes LevelDB write its memtable into a table, waits for a synced write to succeed, and for the
-//!    memtable's write-ahead log to be gone. LevelDB asks itself for the table by an empty write, and forgets it where that
-//!    shares the turn of another thread's write, which happens while it slows writes down; it removes the log only when the table is
-//!    named in a synced manifest.
+//! # Invariants
 //!
-//! **The end of the log.** A frame begins only once the one before it is synced, so a crash tears off the last one at most. A start reads
-//! until a frame is not whole. If a whole one follows, or the state has applied more, the log is damaged: exit code 5, and the file's name. Else
-//! it is what a crash tore off. A log that rests for a second, and one that is closed, ends with an empty frame: from then on no damage of an
-//! acknowledged entry can pass for a torn end.
+//! - The state and its applied index change in the same batch.
+//! - The log is compacted only up to an index that is known to be in tables.
+//! - After a write error, the affected log or state is never written again.
+//! - A scan never mistakes an iterator error for the end of the data, and never returns a stale row that such
+//!   an error has exposed.
+//! - A directory that was found corrupt is found corrupt again on the next start.
 //!
-//! After a sync that failed, the page cache shows what the disk does not hold, until the power goes. That can be the last frame only: a
-//! start writes it once more, in its place, and syncs it before it is trusted.
+//! # Crash recovery
 //!
-//! **In the middle of a snapshot install.** The new generation is made durable beside the live one. Then one synced frame of the log does
-//! everything at once: it names the generation, and begins the log anew where that stands, with its membership; term and vote stay. A crash
-//! before it leaves the old state with the old log, one behind it the new ones. A start removes the generations that the log does not name.
+//! **The state** is written without fsync. LevelDB's own write-ahead logs cannot be used to recover it:
+//! LevelDB switches to a new log without syncing the old one, so a power loss can keep newer writes and lose
+//! older ones. Two rules apply, however the previous run ended:
 //!
-//! # What a start checks
+//! 1. LevelDB's write-ahead logs are deleted before it is opened. The remaining tables hold a prefix of the
+//!    history, and the Raft log replays the rest. A clean shutdown flushes first.
+//! 2. The Raft log is compacted only after a flush. After every 32 MiB of entries, the replica notes its
+//!    applied index and calls [`state::State::flush`]. The flush is complete once a synced write has
+//!    succeeded and LevelDB has deleted the memtable's write-ahead log, which it does only after recording
+//!    the new table in a synced manifest.
 //!
-//! Before a node serves, in this order:
+//! **The log.** A frame is written only after the previous one is synced, so a crash can tear only the last
+//! frame. Recovery reads up to the first invalid frame. If a valid frame follows it, or the state has applied
+//! later entries, the log is corrupt. Otherwise the frame is a torn write and is discarded. A log that is
+//! closed, or idle for a second, is *sealed* with an empty frame, after which corruption of an acknowledged
+//! entry cannot be mistaken for a torn write.
 //!
-//! 1. `identity.json` is whole (it has a checksum of its own) and says that the folder is ours.
-//! 2. The start is counted, durably. A worker counts its start, and draws a random
-//!    number for this run, before a master hears of it; until a master has confirmed that run, further starts repeat
-//!    both and count nothing. The master refuses a uuid that lives elsewhere, a start counter lower than the last one it
-//!    saw, and an equal one from another run: an old copy of a folder has forgotten its votes. (Counting alone would let
-//!    a refused copy catch up by starting again and again, and would take a start that died half-way for a copy.) A folder
-//!    that was never registered has no votes to forget and counts each start, so that of two copies of it one is refused.
-//! 3. The log is as long as it must be: it reaches what the state has applied, and what its own commit index names.
-//! 4. State and log fit together: the entry that the state has applied is in the log with the same term, and
-//!    everything behind it can be read.
+//! After a failed fsync, the page cache may return data that never reached the disk. Only the last frame can
+//! be affected, so recovery rewrites it in place and syncs it before relying on it.
 //!
-//! A folder that fails 3 or 4 is damaged: exit code 5, and the file's name where it is known.
+//! **Snapshot installation.** The new generation is made durable first. A single synced frame then makes it
+//! live and resets the log to the snapshot's index and membership, keeping the term and vote. A crash leaves
+//! either the old state and log or the new ones. Startup deletes all generations but the live one.
+//!
+//! # Startup checks
+//!
+//! Before a node serves requests, it takes these steps in order:
+//!
+//! 1. Verify the checksum of `identity.json`, and that the directory belongs to this node.
+//! 2. Durably increment the start counter (see below).
+//! 3. Check that the log reaches both the state's applied index and its own commit index.
+//! 4. Check that the log contains the last applied entry with the same term, and that all later entries are
+//!    readable.
+//!
+//! If step 3 or 4 fails, the directory is corrupt: the node exits with code 5 and names the file if it is
+//! known.
+//!
+//! The start counter detects stale copies of a data directory, which are unsafe because they have forgotten
+//! Raft votes. Before contacting a master, a worker increments the counter and picks a random run ID. It
+//! reuses both on later starts until a master confirms the run. The master rejects a UUID that is active
+//! elsewhere, a counter below the last one it saw, and an equal counter with a different run ID. Incrementing
+//! on every start would let a rejected copy catch up by restarting repeatedly, and without the run ID an
+//! interrupted start would look like a copy. A directory that has never registered has no votes to forget; it
+//! counts every start, so that only one of two copies is accepted.
+//!
+//! # Testing
+//!
+//! The simulator runs the real log on an in-memory disk that loses unsynced writes, and replaces LevelDB with
+//! an in-memory state (`tests/common/doubles`). One test suite covers both implementations.
 
 pub mod clock;
-#[cfg(test)]
-mod crash_test;
-#[cfg(test)]
-mod damage_test;
 pub mod disk;
+// Shared with `tests/simulation`, which cannot see `#[cfg(test)]` items of this crate. `#[path]` lets both
+// use the doubles without compiling them into the library.
 #[cfg(test)]
 #[path = "../../tests/common/doubles/mod.rs"]
 pub mod doubles;
-#[cfg(test)]
-mod failure_test;
 mod fs_util;
 pub(crate) use fs_util::CORRUPTION_HINT;
 pub use fs_util::{verify_checksummed, write_checksummed};
@@ -88,8 +122,6 @@ pub mod gc;
 pub mod generation;
 pub mod identity;
 pub mod inspect;
-#[cfg(test)]
-mod install_test;
 pub mod keys;
 pub mod leveldb;
 pub mod log;
@@ -97,7 +129,5 @@ pub mod memtable;
 pub mod record;
 pub mod state;
 #[cfg(test)]
-mod suite_test;
+mod tests;
 pub mod value_log;
-#[cfg(test)]
-mod view_test;

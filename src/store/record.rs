@@ -1,76 +1,90 @@
-//! What LevelDB holds for one key, and for one part of a value.
+//! The encoding of records: what the index stores for a key, or for one chunk of a large value.
 //!
-//! Layout, integers little-endian: format byte `1`; version u64; modified u64 (ms since 1970); expires u64 (ms of the
-//! group's clock, 0 for never); CRC-32 (IEEE) of the value u32; length of the content type u16; content type
-//! (UTF-8); the value to the end of the row. A record of format `2` holds in its place the length of the value u64, the number of the
-//! upload u64 and the length of its parts u32: the value came in parts, which have rows of their own. One of format `3` holds in its
-//! place the length of the value u32, and the number u32 and offset u32 of where it is (`values.rs`). Only rows of an index are like
-//! that. The top bit of `modified` is [`Meta::computed`].
+//! Every record starts with this header. Integers are little-endian.
+//!
+//! | Field | Type | Notes |
+//! |---|---|---|
+//! | format | u8 | see below |
+//! | version | u64 | |
+//! | modified | u64 | milliseconds since the Unix epoch; the top bit is [`Meta::computed`] |
+//! | expires | u64 | milliseconds on the group's clock; 0 means never |
+//! | checksum | u32 | CRC-32 (IEEE) of the value |
+//! | content type | u16 length, UTF-8 | |
+//!
+//! The format determines what follows the header:
+//!
+//! 1. **Inline**: the value.
+//! 2. **Chunked**: the value size (u64), upload number (u64) and chunk size (u32). Each chunk has its own
+//!    row.
+//! 3. **Indirect**: the value length, file number and offset (u32 each) in the [value log](super::value_log).
+//!    Pointers are local to a replica, so this format appears only in its index.
 
 use super::keys;
 use super::value_log::{ValueLog, ValuePointer};
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Buf as _;
 
-const WHOLE: u8 = 1;
-const IN_PARTS: u8 = 2;
-const PLACED: u8 = 3;
-/// Length, file and offset.
-const PLACE: usize = 12;
-/// Length, upload, and length of a part.
-const PARTS: usize = 20;
-const HEADER: usize = 1 + 8 + 8 + 8 + 4 + 2;
+const FORMAT_INLINE: u8 = 1;
+const FORMAT_CHUNKED: u8 = 2;
+const FORMAT_INDIRECT: u8 = 3;
+/// Encoded size of a value's length, file number and offset.
+const POINTER_SIZE: usize = 12;
+/// Encoded size of a value's size, upload number and chunk size.
+const CHUNK_LAYOUT_SIZE: usize = 20;
+/// Size of the header without the content type's text.
+const HEADER_SIZE: usize = 1 + 8 + 8 + 8 + 4 + 2;
 /// The bit of the encoded modification time that holds [`Meta::computed`].
-const COMPUTED: u64 = 1 << 63;
+const COMPUTED_BIT: u64 = 1 << 63;
 
-/// The longest part of a value, in bytes. Longer values than this come in parts.
+/// Maximum chunk size in bytes. Larger values are split into chunks.
 pub const CHUNK_SIZE: usize = 1 << 20;
 
-/// The parts of which a value is made: all have the same length but the last, which may be shorter.
+/// How a large value is split into chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkLayout {
-    /// The number of the upload that brought them; of a slot no two have the same.
+    /// The number of the upload that wrote the chunks. Unique within a slot.
     pub upload: u64,
-    /// Bytes of a part, at least 1.
+    /// The size of each chunk in bytes, at least 1. The last chunk may be shorter.
     pub chunk_size: u32,
 }
 
-/// The facts of a record, without its value.
+/// The metadata of a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// The group's version counter when it was written.
+    /// The group's version counter at the time of the write.
     pub version: u64,
-    /// When it was written, milliseconds since 1970 by the group's clock.
+    /// The time of the write on the group's clock, in milliseconds since the Unix epoch.
     pub modified: u64,
-    /// When it expires, milliseconds by the group's clock.
+    /// The expiry time on the group's clock, in milliseconds.
     pub expires: Option<u64>,
-    /// CRC-32 (IEEE) of the value, made when the client's bytes arrived.
+    /// CRC-32 (IEEE) of the value, computed when it was received from the client.
     pub checksum: u32,
-    /// The content type that the client gave; empty if none. A second line is the content encoding, if it gave one.
+    /// The content type supplied by the client, or empty. An optional second line holds the content encoding.
     pub content_type: String,
     /// Length of the value in bytes.
     pub size: u64,
-    /// The parts of which the value is made, if it is long.
+    /// The chunk layout, if the value is chunked.
     pub chunks: Option<ChunkLayout>,
-    /// True if the record says only where its value is.
+    /// Whether the record holds a pointer into the value log instead of the value.
     pub indirect: bool,
-    /// Whether the state machine computed the value (`APPEND`, `SETRANGE`). Such a value is not in any log entry, so it may be
-    /// stored inline whatever its size, and every access to the row then copies it. Unlike `placed`, this flag is the same on all
-    /// replicas, so it can be used to charge deterministic budgets.
+    /// Whether the state machine computed the value (`APPEND`, `SETRANGE`). Such a value is not in any log
+    /// entry, so it may be stored inline whatever its size, and every access to the row then copies it.
+    /// Unlike `indirect`, this flag is the same on all replicas, so it can be used to charge deterministic
+    /// budgets.
     pub computed: bool,
 }
 
-/// A record: its facts, and its row's bytes from which the value is read without a copy.
+/// A decoded record. It owns the encoded bytes, so the value can be accessed without copying.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The facts.
+    /// The record's metadata.
     pub meta: Meta,
     row: Vec<u8>,
     offset: usize,
 }
 
 impl Meta {
-    /// The content type, and the content encoding.
+    /// Splits `content_type` into the content type and the optional content encoding.
     pub fn content_type_and_encoding(&self) -> (&str, Option<&str>) {
         match self.content_type.split_once('\n') {
             Some((content_type, encoding)) => (content_type, Some(encoding)),
@@ -79,147 +93,157 @@ impl Meta {
     }
 }
 
-/// The checksum of a value, as records carry it.
+/// Computes the checksum that records store for `value`.
 pub fn checksum(value: &[u8]) -> u32 {
     crc32fast::hash(value)
 }
 
-/// Encodes a record's row; `value` and `meta.size` are ignored if the other one says it. `meta.content_type` must be at most 65535
-/// bytes.
+/// Encodes a record. For a chunked record `value` is ignored; otherwise `meta.size` is. `meta.content_type`
+/// must be at most 65535 bytes long.
 pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     let content_type = &meta.content_type.as_bytes()[..meta.content_type.len().min(usize::from(u16::MAX))];
-    let mut row = Vec::with_capacity(HEADER + content_type.len() + 4 + value.len());
+    let mut row = Vec::with_capacity(HEADER_SIZE + content_type.len() + 4 + value.len());
     row.push(match meta {
-        Meta { indirect: true, .. } => PLACED,
-        Meta { chunks: Some(_), .. } => IN_PARTS,
-        _ => WHOLE,
+        Meta { indirect: true, .. } => FORMAT_INDIRECT,
+        Meta { chunks: Some(_), .. } => FORMAT_CHUNKED,
+        _ => FORMAT_INLINE,
     });
     row.extend_from_slice(&meta.version.to_le_bytes());
-    let flags = if meta.computed { COMPUTED } else { 0 };
-    row.extend_from_slice(&(meta.modified & !COMPUTED | flags).to_le_bytes());
+    let flags = if meta.computed { COMPUTED_BIT } else { 0 };
+    row.extend_from_slice(&(meta.modified & !COMPUTED_BIT | flags).to_le_bytes());
     row.extend_from_slice(&meta.expires.unwrap_or(0).to_le_bytes());
     row.extend_from_slice(&meta.checksum.to_le_bytes());
     row.extend_from_slice(&(content_type.len() as u16).to_le_bytes());
     row.extend_from_slice(content_type);
     match meta.chunks {
         None => row.extend_from_slice(value),
-        Some(ChunkLayout { upload, chunk_size: length }) => {
+        Some(ChunkLayout { upload, chunk_size }) => {
             row.extend_from_slice(&meta.size.to_le_bytes());
             row.extend_from_slice(&upload.to_le_bytes());
-            row.extend_from_slice(&length.to_le_bytes());
+            row.extend_from_slice(&chunk_size.to_le_bytes());
         }
     }
     row
 }
 
-/// Where the value of a record is, if it does not stand in its row; how long the row is before that is said; and the length of the
-/// value.
+/// Decodes an indirect record into (pointer, header length, value length). Returns `None` for other formats.
 pub(super) fn decode_pointer(row: &[u8]) -> Option<(ValuePointer, usize, usize)> {
-    if row.first() != Some(&PLACED) {
+    if row.first() != Some(&FORMAT_INDIRECT) {
         return None;
     }
-    let (head, place) = row.split_last_chunk::<PLACE>()?;
-    let number = |at: usize| u32::from_le_bytes([place[at], place[at + 1], place[at + 2], place[at + 3]]);
-    Some((ValuePointer { file: number(4), offset: number(8) }, head.len(), number(0) as usize))
+    let (header, pointer) = row.split_last_chunk::<POINTER_SIZE>()?;
+    let number = |offset: usize| {
+        u32::from_le_bytes([pointer[offset], pointer[offset + 1], pointer[offset + 2], pointer[offset + 3]])
+    };
+    Some((ValuePointer { file: number(4), offset: number(8) }, header.len(), number(0) as usize))
 }
 
-/// As [`place`], of a row that may be another than that of a value.
+/// Like [`decode_pointer`], but accepts any row and returns `None` if it does not hold a record.
 pub(super) fn row_pointer(row: &[u8], value: &[u8]) -> Option<(ValuePointer, usize, usize)> {
     keys::holds_value(row).then(|| decode_pointer(value))?
 }
 
-/// As [`split`], of a row that may be another than that of a value.
+/// Like [`split_inline`], but accepts any row and returns `None` if it does not hold a record.
 pub(super) fn split_row<'a>(row: &[u8], value: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     keys::holds_value(row).then(|| split_inline(value))?
 }
 
-/// What stands before the value in the row of a record, with room for `length` bytes of it; `head` is what its other row begins with.
-pub(super) fn inline_buffer(head: &[u8], length: usize) -> Vec<u8> {
-    let mut row = Vec::with_capacity(head.len() + length);
-    row.extend_from_slice(head);
-    row[0] = WHOLE;
+/// Starts an inline record from the header of an indirect one, reserving `length` bytes for the value.
+pub(super) fn inline_buffer(header: &[u8], length: usize) -> Vec<u8> {
+    let mut row = Vec::with_capacity(header.len() + length);
+    row.extend_from_slice(header);
+    row[0] = FORMAT_INLINE;
     row
 }
 
-/// True if the value of a row, from `offset` on, matches the checksum in it.
+/// Whether the value, which starts at `offset`, matches the checksum in the header.
 pub(super) fn checksum_matches(row: &[u8], offset: usize) -> bool {
     stored_checksum(row) == Some(checksum(&row[offset..]))
 }
 
-/// The checksum of the value of a row, as the row says it.
+/// The value checksum stored in the header.
 pub(super) fn stored_checksum(row: &[u8]) -> Option<u32> {
-    row.get(HEADER - 6..HEADER - 2)?.try_into().map(u32::from_le_bytes).ok()
+    row.get(HEADER_SIZE - 6..HEADER_SIZE - 2)?.try_into().map(u32::from_le_bytes).ok()
 }
 
-/// The row of a record and its value, if that stands in it.
+/// Splits an inline record into (header, value). Returns `None` for other formats.
 pub fn split_inline(row: &[u8]) -> Option<(&[u8], &[u8])> {
-    let length = row.get(HEADER - 2..HEADER).filter(|_| row[0] == WHOLE)?;
-    row.split_at_checked(HEADER + usize::from(u16::from_le_bytes([length[0], length[1]])))
+    let length = row.get(HEADER_SIZE - 2..HEADER_SIZE).filter(|_| row[0] == FORMAT_INLINE)?;
+    row.split_at_checked(HEADER_SIZE + usize::from(u16::from_le_bytes([length[0], length[1]])))
 }
 
-/// The row of a record that begins with `head` and has its value of `length` bytes at `place`.
-pub fn encode_indirect(head: &[u8], place: ValuePointer, length: usize) -> Vec<u8> {
-    let numbers = [length as u32, place.file, place.offset].map(u32::to_le_bytes);
-    let mut row = [head, &numbers.concat()].concat();
-    row[0] = PLACED;
+/// Encodes an indirect record from a header and the location of its `length`-byte value.
+pub fn encode_indirect(header: &[u8], pointer: ValuePointer, length: usize) -> Vec<u8> {
+    let numbers = [length as u32, pointer.file, pointer.offset].map(u32::to_le_bytes);
+    let mut row = [header, &numbers.concat()].concat();
+    row[0] = FORMAT_INDIRECT;
     row
 }
 
-/// What is the same of a row on all members: that of a value says its checksum, and not where it is.
+/// The part of a row's value that is identical on all replicas. For a record this covers the value's checksum
+/// but not its location.
 pub fn digest_bytes<'a>(row: &[u8], value: &'a [u8]) -> &'a [u8] {
-    if keys::holds_value(row) { essence(value) } else { value }
+    if keys::holds_value(row) { identity_bytes(value) } else { value }
 }
 
-/// What tells a record from others wherever its value is: the checksum of that is among it.
-fn essence(row: &[u8]) -> &[u8] {
-    let head = decode_pointer(row).map(|(_, head, _)| &row[..head]).or_else(|| Some(split_inline(row)?.0));
-    head.map_or(row, |head| &head[1..])
+/// The bytes that identify a record regardless of where its value is stored. They include the value checksum.
+fn identity_bytes(row: &[u8]) -> &[u8] {
+    let header =
+        decode_pointer(row).map(|(_, header, _)| &row[..header]).or_else(|| Some(split_inline(row)?.0));
+    header.map_or(row, |header| &header[1..])
 }
 
-/// True if `given`, a row with its value, has the value that the row `own` says is elsewhere.
-pub fn is_same_record(own: &[u8], given: &[u8]) -> bool {
-    let whole = split_inline(given).is_some_and(|(head, _)| checksum_matches(given, head.len()));
-    whole && essence(own) == essence(given)
+/// Whether `fetched` is an intact inline copy of the record `local`.
+pub fn is_same_record(local: &[u8], fetched: &[u8]) -> bool {
+    let intact = split_inline(fetched).is_some_and(|(header, _)| checksum_matches(fetched, header.len()));
+    intact && identity_bytes(local) == identity_bytes(fetched)
 }
 
-/// Decodes the facts of a row and the offset of its value, or of what stands in its place. Errors with [`Kind::Damaged`].
+/// Decodes a record's metadata and the offset at which its header ends.
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] if the record is malformed.
 pub fn decode_meta(row: &[u8]) -> Result<(Meta, usize)> {
-    parse(row)
-        .ok_or_else(|| Error::new(ErrorCode::Corrupt, "a stored record does not have the format of a record"))
+    parse(row).ok_or_else(|| Error::new(ErrorCode::Corrupt, "a stored record is malformed"))
 }
 
 fn parse(row: &[u8]) -> Option<(Meta, usize)> {
-    let (mut head, rest) = row.split_at_checked(HEADER)?;
-    let format = head.get_u8();
-    let (version, modified, expires) = (head.get_u64_le(), head.get_u64_le(), head.get_u64_le());
-    let (checksum, length) = (head.get_u32_le(), head.get_u16_le());
+    let (mut header, rest) = row.split_at_checked(HEADER_SIZE)?;
+    let format = header.get_u8();
+    let (version, modified, expires) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
+    let (checksum, length) = (header.get_u32_le(), header.get_u16_le());
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
     let offset = row.len() - value.len();
-    let (size, parts) = match format {
-        WHOLE => (value.len() as u64, None),
-        PLACED => (decode_pointer(row).filter(|_| value.len() == PLACE)?.2 as u64, None),
-        IN_PARTS if value.len() == PARTS => {
-            let (size, upload, length) = (value.get_u64_le(), value.get_u64_le(), value.get_u32_le());
-            (size, Some(ChunkLayout { upload, chunk_size: length }).filter(|_| length > 0).map(Some)?)
+    let (size, chunks) = match format {
+        FORMAT_INLINE => (value.len() as u64, None),
+        FORMAT_INDIRECT => (decode_pointer(row).filter(|_| value.len() == POINTER_SIZE)?.2 as u64, None),
+        FORMAT_CHUNKED if value.len() == CHUNK_LAYOUT_SIZE => {
+            let (size, upload, chunk_size) = (value.get_u64_le(), value.get_u64_le(), value.get_u32_le());
+            (size, Some(ChunkLayout { upload, chunk_size }).filter(|_| chunk_size > 0).map(Some)?)
         }
         _ => return None,
     };
     let meta = Meta {
         version,
-        modified: modified & !COMPUTED,
+        modified: modified & !COMPUTED_BIT,
         expires: (expires != 0).then_some(expires),
         checksum,
         content_type: std::str::from_utf8(content_type).ok()?.to_owned(),
         size,
-        chunks: parts,
-        indirect: format == PLACED,
-        computed: modified & COMPUTED != 0,
+        chunks,
+        indirect: format == FORMAT_INDIRECT,
+        computed: modified & COMPUTED_BIT != 0,
     };
     Some((meta, offset))
 }
 
-/// Checks the value of a row against its checksum, if it stands there; what `offset` is see [`decode_meta`]. Errors with
-/// [`Kind::Damaged`].
+/// Verifies the checksum of an inline value; other formats always pass. `meta` and `offset` come from
+/// [`decode_meta`].
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] on a mismatch.
 pub fn verify_checksum(row: &[u8], meta: &Meta, offset: usize) -> Result<()> {
     if meta.indirect || meta.chunks.is_some() || checksum(&row[offset..]) == meta.checksum {
         Ok(())
@@ -229,40 +253,56 @@ pub fn verify_checksum(row: &[u8], meta: &Meta, offset: usize) -> Result<()> {
 }
 
 impl Record {
-    /// Decodes a row and checks the value against its checksum, if it stands there. Errors with [`Kind::Damaged`].
+    /// Decodes a record and, if the value is inline, verifies its checksum.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if the record is malformed or the checksum does not match.
     pub fn decode(row: Vec<u8>) -> Result<Record> {
         let record = Record::decode_unverified(row)?;
         record.verify_checksum()?;
         Ok(record)
     }
 
-    /// Decodes a row for whoever does not need its value. Errors with [`Kind::Damaged`].
+    /// Decodes a record without verifying the value's checksum.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if the record is malformed.
     pub fn decode_unverified(row: Vec<u8>) -> Result<Record> {
         let (meta, offset) = decode_meta(&row)?;
         Ok(Record { meta, row, offset })
     }
 
-    /// The same record with its value, which is beside its row. Errors: as [`Values::whole`].
+    /// Returns a copy of this record with its value read from the value log.
+    ///
+    /// # Errors
+    ///
+    /// See [`ValueLog::resolve`].
     pub fn load_value(&self, key: &[u8], values: &ValueLog) -> Result<Record> {
         Record::decode_unverified(values.resolve(&keys::record(key), &self.row)?.into_owned())
     }
 
-    /// Checks the value against its checksum, if it stands there. Errors with [`Kind::Damaged`].
+    /// Verifies the checksum of an inline value; other formats always pass.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] on a mismatch.
     pub fn verify_checksum(&self) -> Result<()> {
         verify_checksum(&self.row, &self.meta, self.offset)
     }
 
-    /// The row: its facts and its value.
+    /// Returns the encoded record.
     pub fn into_row(self) -> Vec<u8> {
         self.row
     }
 
-    /// The value, unless it is in parts.
+    /// The value. Meaningful only for an inline record.
     pub fn value(&self) -> &[u8] {
         &self.row[self.offset..]
     }
 
-    /// The value without a copy, unless it is in parts.
+    /// Returns the value without copying it. Meaningful only for an inline record.
     pub fn into_value(self) -> bytes::Bytes {
         bytes::Bytes::from(self.row).slice(self.offset..)
     }
@@ -299,20 +339,20 @@ mod tests {
     }
 
     #[test]
-    fn golden_record_of_a_value_in_parts() {
-        let facts =
+    fn golden_chunked_record() {
+        let chunked =
             Meta { size: 70_000, chunks: Some(ChunkLayout { upload: 258, chunk_size: 5 }), ..meta(b"happy") };
-        let row = encode(&facts, b"");
+        let row = encode(&chunked, b"");
         let mut golden = encode(&meta(b"happy"), b"");
         golden[0] = 2;
         golden.extend_from_slice(&[0x70, 0x11, 1, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0]);
         assert_eq!(row, golden);
-        assert_eq!(Record::decode(row.clone()).unwrap().meta, facts);
-        assert!(Record::decode(row[..row.len() - 1].to_vec()).is_err(), "a byte is missing");
+        assert_eq!(Record::decode(row.clone()).unwrap().meta, chunked);
+        assert!(Record::decode(row[..row.len() - 1].to_vec()).is_err(), "a truncated record was accepted");
     }
 
     #[test]
-    fn a_flipped_bit_of_the_value_is_seen() {
+    fn bit_flip_in_value_is_detected() {
         let mut row = encode(&meta(b"happy"), b"happy");
         let last = row.len() - 1;
         row[last] ^= 1;
@@ -321,8 +361,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back(version: u64, modified in 0..COMPUTED, computed: bool, expires in proptest::option::of(1u64..), content_type in ".{0,20}", value: Vec<u8>) {
-            let meta = Meta { version, modified, expires, checksum: checksum(&value), content_type, size: value.len() as u64, chunks: None, indirect: false, computed };
+        fn records_round_trip(
+            version: u64,
+            modified in 0..COMPUTED_BIT,
+            computed: bool,
+            expires in proptest::option::of(1u64..),
+            content_type in ".{0,20}",
+            value: Vec<u8>
+        ) {
+            let meta = Meta {
+                version,
+                modified,
+                expires,
+                checksum: checksum(&value),
+                content_type,
+                size: value.len() as u64,
+                chunks: None,
+                indirect: false,
+                computed,
+            };
             let record = Record::decode(encode(&meta, &value)).unwrap();
             prop_assert_eq!(record.value(), &value[..]);
             prop_assert_eq!(&record.meta, &meta);

@@ -1,4 +1,5 @@
-//! The state of a machine as ordered rows, behind a trait: LevelDB in production, memory in the simulator.
+//! The storage interface of the state machine: an ordered map of rows. It is implemented by LevelDB in
+//! production and in memory in the simulator.
 
 use super::keys;
 use super::log::{LogWrite, RaftLog};
@@ -8,10 +9,10 @@ use crate::error::Result;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Changes to rows that happen together or not at all. A later change of a row replaces an earlier one.
+/// A set of row changes that is applied atomically. If a row appears twice, the later change wins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Row key, and the new value or `None` to remove the row, in order.
+    /// The changes in order: a row key with its new value, or with `None` to delete the row.
     pub changes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
@@ -27,28 +28,28 @@ impl Batch {
     }
 }
 
-/// The key of a row in a table in memory. A short one stands in the table itself, which spares each lookup a cache miss.
+/// A row key for in-memory hash tables. Short keys are stored inline, which saves a cache miss per lookup.
 pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
 
 /// The values of several rows, in the order they were requested; `None` for a row that does not exist.
 pub type RowValues = Vec<Option<Vec<u8>>>;
 
-/// What a scan calls for each row; `Break` ends the scan.
+/// The callback that a scan invokes with each row's key and value. Returning `Break` ends the scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Has `scan` visit rows until `visit` ends that, or fails. Errors: those of both.
+/// Runs `scan` with a fallible visitor, and returns the first error from either.
 pub fn try_scan(
     scan: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
 ) -> Result<()> {
-    let mut visited = Ok(());
+    let mut result = Ok(());
     scan(&mut |row, value| {
         visit(row, value).unwrap_or_else(|error| {
-            visited = Err(error);
+            result = Err(error);
             ControlFlow::Break(())
         })
     })?;
-    visited
+    result
 }
 
 /// Looks up each of `rows` with `get`. Returns `None` as soon as the values exceed `max_bytes` in total.
@@ -76,30 +77,35 @@ pub struct DiskUsage {
     pub bytes: u64,
     /// Free bytes on its file system.
     pub free: u64,
-    /// An estimate of the free bytes that compacting any range needs, in addition to the live rows of that range.
+    /// An estimate of the free bytes that compacting any range needs, in addition to the live rows of that
+    /// range.
     pub compaction_overhead: u64,
     /// An estimate of the deleted or overwritten bytes that compaction cannot drop while a [`View`] is open.
     pub pinned: u64,
 }
 
-/// One generation of rows. All methods may be called from any thread.
+/// One generation of the state. All methods may be called from any thread.
 ///
-/// Errors: [`crate::error::Kind::Damaged`] when stored bytes fail their check (the detail names the file where it
-/// can), [`crate::error::Kind::Failed`] when the disk returns an error, or after any earlier error of a write.
+/// # Errors
+///
+/// - [`crate::error::ErrorCode::Corrupt`] if stored data fails validation. The message names the file if it
+///   is known.
+/// - [`crate::error::ErrorCode::StorageFailure`] on an I/O error, or after an earlier write has failed.
 pub trait State: Send + Sync {
-    /// The row, if it exists.
+    /// Returns the value of `row`, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Reads `rows` atomically: no batch is partly visible. Returns `None` if their values exceed `max_bytes` in total.
+    /// Reads `rows` atomically: no batch is partly visible. Returns `None` if their values exceed `max_bytes`
+    /// in total.
     fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
         self.view()?.get_many(rows, max_bytes)
     }
 
-    /// Visits rows with `from <= row < to` in byte order, all as of one moment; meanwhile no value goes that they name. After an error every row that was
-    /// visited is right, but rows are missing.
+    /// Visits the rows with `from <= row < to` in byte order, as of one point in time. The value log is
+    /// pinned during the scan. After an error, the rows visited so far are valid but incomplete.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// At most `limit` rows from `from` up to `to`, without their values.
+    /// Returns the keys of up to `limit` rows with `from <= row < to`.
     fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
         let mut rows = Vec::new();
         self.scan(from, to, &mut |row, _| {
@@ -109,20 +115,20 @@ pub trait State: Send + Sync {
         Ok(rows)
     }
 
-    /// Applies a batch atomically, without a sync.
+    /// Applies a batch atomically, without fsync.
     fn write(&self, batch: &Batch) -> Result<()>;
 
-    /// As [`State::write`], of a batch that nobody needs any more.
+    /// Like [`State::write`], but takes ownership of the batch to avoid a copy.
     fn write_owned(&self, batch: Batch) -> Result<()> {
         self.write(&batch)
     }
 
-    /// Returns once everything written before this call survives a power loss *in tables* (not only in a
-    /// write-ahead log). Writers go on meanwhile. May take seconds: never call it on the replica's thread.
+    /// Makes all earlier writes durable *in tables*, not just in a write-ahead log. Other threads can keep
+    /// writing. This may take seconds, so never call it on the replica's thread.
     fn flush(&self) -> Result<()>;
 
-    /// Gives back the space of rows from `from` up to `to` that are gone. Blocks, for as long as it takes to write what is
-    /// left of them anew; others read and write meanwhile. Changes no row.
+    /// Reclaims the space of deleted and overwritten rows between `from` and `to`. Blocks while the live rows
+    /// are rewritten; other threads can keep reading and writing.
     fn compact(&self, from: &[u8], to: &[u8]) {
         let _ = (from, to);
     }
@@ -132,41 +138,45 @@ pub trait State: Send + Sync {
         None
     }
 
-    /// All rows as of now.
+    /// Takes a point-in-time view of all rows.
     fn view(&self) -> Result<Arc<dyn View>>;
 
-    /// Why this store no longer writes, if it latched.
+    /// The latched error, if this state no longer accepts writes.
     fn failure(&self) -> Option<crate::error::Error>;
 
-    /// The values that do not stand in their rows.
+    /// The value log that this state's indirect records point into.
     fn value_log(&self) -> &Arc<ValueLog>;
 
-    /// The record of `key`, with its value unless that is in parts. Errors: as [`State::get`] and [`Values::whole`].
+    /// Reads the record for `key`, including its value unless that is chunked.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`State::get`] and [`ValueLog::resolve`].
     fn record(&self, key: &[u8]) -> Result<Option<Record>> {
         self.record_at(&keys::record(key))
     }
 
-    /// The record, or the part of a value, in this row, with its value. Errors: as [`State::record`].
+    /// Like [`State::record`], but takes the row key of a record or chunk.
     fn record_at(&self, row: &[u8]) -> Result<Option<Record>> {
         let Some(found) = self.get(row)? else { return Ok(None) };
         let record = Record::decode(found)?;
         if !record.meta.indirect {
             return Ok(Some(record));
         }
-        // Read again: from here on no file goes that it names.
+        // The value may have been relocated since the first read, so read the row again under a pin.
         let _pin = self.value_log().pin();
         let Some(found) = self.get(row)? else { return Ok(None) };
         Record::decode_unverified(self.value_log().resolve(row, &found)?.into_owned()).map(Some)
     }
 }
 
-/// All rows of a generation as of one moment, for as long as it is held: later writes do not show, nor does another
-/// generation that takes its place. All methods may be called from any thread.
+/// A point-in-time view of a generation, unaffected by later writes and by a switch to another generation.
+/// All methods may be called from any thread, and fail like those of [`State`].
 ///
-/// A view keeps its generation open, also one that was given up, and keeps the space of the rows that only it sees. A
-/// close waits for it. Errors are as for [`State`].
+/// A view keeps its generation open even after it has been replaced, and prevents the space of the rows it
+/// sees from being reclaimed. Closing the store waits for all views to be dropped.
 pub trait View: Send + Sync {
-    /// Visits rows as [`State::scan`] does.
+    /// Visits rows like [`State::scan`].
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
     /// Reads `rows` like [`State::get_many`].
@@ -181,42 +191,46 @@ pub trait View: Send + Sync {
         })
     }
 
-    /// The values that do not stand in their rows. None goes that this view names.
+    /// The value log, which stays pinned for the lifetime of the view.
     fn value_log(&self) -> &Arc<ValueLog>;
 }
 
-/// A generation that is filled, in any one thread, while another one is live. It goes if it is dropped, and its folder with it, unless
-/// it was kept.
+/// Builds a new generation, on any one thread, while another is live. Dropping the builder deletes the
+/// generation unless [`GenerationBuilder::persist`] was called. Methods fail like those of [`State`].
 pub trait GenerationBuilder: Send {
-    /// Adds rows, without a sync; none is removed. Needs memory for a few batches, however many there are. Errors: as for [`State`].
+    /// Adds rows without fsync. Deletions are not supported. Memory use is bounded by a few batches.
     fn write(&mut self, batch: &Batch) -> Result<()>;
 
-    /// Returns once everything written, and the generation's name, survives a power loss in tables. May take
-    /// seconds: never call it on the replica's thread. Nothing is written afterwards.
+    /// Makes all rows durable in tables and syncs the generation's directory. No writes may follow. This may
+    /// take seconds, so never call it on the replica's thread.
     fn finish(&mut self) -> Result<()>;
 
-    /// The number by which the log names it, which makes it the live one. From here on it stays: nobody may know whether the log has
-    /// its name before the next start.
+    /// Disables deletion on drop and returns the generation number, which the caller writes to the log to
+    /// make the generation live. If that write fails, only the next startup can tell whether it took effect,
+    /// so the generation has to be kept either way.
     fn persist(&mut self) -> u32;
 }
 
-/// The generations of a state. The log says which one is live ([`super::generation`]).
+/// Manages the generations of a state. The log records which one is live (see [`super::generation`]).
 pub trait Generations: Send {
-    /// A generation that is not live yet.
+    /// A generation under construction.
     type Builder: GenerationBuilder + 'static;
 
     /// The live generation.
     fn live(&self) -> Arc<dyn State>;
 
-    /// Begins an empty generation beside the live one. Several may be under way.
+    /// Starts building an empty generation. Several builders may exist at the same time.
     fn begin(&mut self) -> Result<Self::Builder>;
 
-    /// Goes on with a finished generation that the log names by now. The old one goes in the background once its last reader is gone.
-    /// Returns the new live generation.
+    /// Switches to a finished generation that the log already records as live, and returns it. The old one is
+    /// deleted in the background once its last reader is gone.
     fn activate(&mut self, built: Self::Builder) -> Arc<dyn State>;
 
-    /// Replaces everything by `rows`. Returns the new live generation. After an error the next start finds the old one or the new one,
-    /// and nothing may be written before.
+    /// Replaces the entire state with `rows` and returns the new live generation.
+    ///
+    /// # Errors
+    ///
+    /// After an error, either generation may be live at the next startup. Nothing may be written until then.
     fn replace(&mut self, rows: &Batch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
         let mut built = self.begin()?;
         built.write(rows)?;

@@ -1,13 +1,18 @@
-//! Values that do not stand in their rows: where they were written once, in the log or in a file of values, there they stay.
+//! The value log: storage for values that are too large to keep in the index.
 //!
-//! A row names file, offset and length; the checksum in it is that of the value. Files of values hold what has outlived its
-//! segment of the log, or came with a snapshot, one value behind the other.
+//! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot or
+//! are relocated by [garbage collection](super::gc) go into *value files* (`NNNNNNNN.values`), which are
+//! plain concatenations of values. The record in the index holds the file number, offset, length and
+//! checksum.
 //!
-//! A value that does not match its checksum is never given away. Its row is noted ([`Values::damaged`]), and the driver has
-//! another one give the value, which is written anew.
+//! A value that fails its checksum is never returned. Its row is queued ([`ValueLog::rows_to_repair`]), and
+//! the replica fetches a good copy from a peer.
 //!
-//! Invariants: a row names a place only once what lies there is synced; a file goes only once no row that is in tables names it,
-//! and nobody reads who may have found such a row before ([`Values::pin`]).
+//! # Invariants
+//!
+//! - A row points to a value only after that value is synced.
+//! - A file is deleted only when no flushed row references it and every reader that may have seen such a row
+//!   has finished ([`ValueLog::pin`]).
 
 use super::disk::{Disk, DiskFile, disk_error};
 use super::{fs_util, record};
@@ -19,328 +24,362 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-/// Longer values stand beside their rows. (Measured: with values of 1 KiB in their rows less than half as many are written.)
+/// Values larger than this many bytes are stored in the value log. For comparison, inlining 1 KiB values more
+/// than halves write throughput.
 pub const MAX_INLINE_SIZE: usize = 256;
-/// A file of values is full after so many bytes.
-const FULL: u32 = 64 << 20;
-/// Where memory is short, values are read so many bytes at a time.
-const BLOCK: usize = 64 << 10;
-/// So many files are kept open.
-const OPEN: usize = 256;
-/// So many damaged values are remembered.
-const DAMAGED: usize = 10_000;
-/// Numbers from here on are those of files of values, others those of segments.
-const FIRST: u32 = 1 << 31;
+/// Size in bytes after which a new value file is started.
+const VALUE_FILE_SIZE: u32 = 64 << 20;
+/// Buffer size of [`ValueLog::read_range`], in bytes.
+const READ_BUFFER_SIZE: usize = 64 << 10;
+/// Maximum number of cached file handles.
+const MAX_OPEN_FILES: usize = 256;
+/// Maximum number of corrupt values that are tracked for repair.
+const MAX_TRACKED_CORRUPTIONS: usize = 10_000;
+/// File numbers from this one up denote value files; lower ones denote log segments.
+const VALUE_FILE_BASE: u32 = 1 << 31;
 
-/// Where a value is.
+/// The location of a value in the value log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ValuePointer {
-    /// The number of the file.
+    /// The number of the segment or value file.
     pub file: u32,
-    /// The first byte.
+    /// The byte offset in that file.
     pub offset: u32,
 }
 
-/// The files in which values lie.
+/// Reads separated values and manages the lifetime of the files that hold them.
 pub struct ValueLog {
     disk: Arc<dyn Disk>,
-    inline: usize,
+    max_inline_size: usize,
     files: Mutex<Files>,
     epoch: RwLock<Arc<Epoch>>,
-    /// Rows whose values are damaged, and why nobody else gives them, if that is known.
+    /// Rows with a corrupt value: `None` while repair is pending, or the reason why it failed.
     rows_to_repair: Mutex<BTreeMap<Vec<u8>, Option<String>>>,
 }
 
 #[derive(Default)]
 struct Files {
     open: HashMap<u32, Arc<dyn DiskFile>>,
-    /// The next number of a file of values.
+    /// The number of the next value file.
     next: u32,
-    /// Files that no row names yet, because an index is being filled.
-    filling: BTreeSet<u32>,
-    /// See [`Values::installs`].
+    /// Files of a [`ValueLogWriter`] that has not committed yet. GC must not delete them.
+    uncommitted: BTreeSet<u32>,
+    /// See [`ValueLog::install_count`].
     installs: u64,
-    /// The first segment that was begun since the start, and those from there on in which a value was left.
-    begun: u32,
-    named: BTreeSet<u32>,
-    /// See [`Values::last_look`].
-    looked: (u64, u64),
+    /// The first segment created since startup. From this one on, `referenced` is complete.
+    first_new_segment: u32,
+    /// Segments that a row has pointed into since startup.
+    referenced: BTreeSet<u32>,
+    /// See [`ValueLog::last_gc_scan`].
+    last_gc_scan: (u64, u64),
 }
 
-/// Files that are removed once nobody reads any more who began before. Earlier epochs hold later ones.
+/// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch are
+/// deleted when it is dropped. Each epoch keeps its successor alive, so a pin also protects files retired
+/// later.
 struct Epoch {
     disk: Arc<dyn Disk>,
-    /// A file of so many bytes is worth to be written again.
-    worth: u64,
+    /// Minimum size in bytes of a file that is worth recycling as a segment.
+    min_recycle_size: u64,
     dead: Mutex<Vec<u32>>,
     next: OnceLock<Arc<Epoch>>,
 }
 
-/// While it is held no file goes that was there when it was taken.
-pub struct ValueLogPin(#[expect(dead_code, reason = "it is held")] Arc<Epoch>);
+/// While this guard is held, no file that was live when it was taken is deleted.
+pub struct ValueLogPin(#[expect(dead_code, reason = "held only to keep the epoch alive")] Arc<Epoch>);
 
-/// The name of a file that holds values.
-fn name(number: u32) -> String {
-    match number.checked_sub(FIRST) {
+/// The name of a segment or value file.
+fn file_name(number: u32) -> String {
+    match number.checked_sub(VALUE_FILE_BASE) {
         Some(number) => format!("{number:08}.values"),
         None => super::log::segment_file_name(number),
     }
 }
 
-fn number(name: &str) -> Option<u32> {
-    let number = |end: &str| name.strip_suffix(end)?.parse::<u32>().ok().filter(|number| *number < FIRST);
-    number(".values").map(|number| number + FIRST).or_else(|| number(".log"))
+fn parse_file_name(name: &str) -> Option<u32> {
+    let number = |suffix: &str| {
+        name.strip_suffix(suffix)?.parse::<u32>().ok().filter(|number| *number < VALUE_FILE_BASE)
+    };
+    number(".values").map(|number| number + VALUE_FILE_BASE).or_else(|| number(".log"))
 }
 
 impl Drop for Epoch {
     fn drop(&mut self) {
         for number in std::mem::take(&mut *self.dead.lock()) {
-            if let Err(error) = super::log::recycle_or_remove(&*self.disk, &name(number), self.worth) {
-                // It is found dead again after the next start.
-                log::warn!("cannot remove {}: {error}", self.disk.path(&name(number)).display());
+            if let Err(error) =
+                super::log::recycle_or_remove(&*self.disk, &file_name(number), self.min_recycle_size)
+            {
+                // GC finds the file again after the next startup.
+                log::warn!("cannot remove {}: {error}", self.disk.path(&file_name(number)).display());
             }
         }
     }
 }
 
 impl ValueLog {
-    /// The values in the files of `disk`, where the log has segments of `segment` bytes; those of up to `inline` bytes stand in their
-    /// rows.
-    pub fn new(disk: Arc<dyn Disk>, segment: u32, inline: usize) -> Result<ValueLog> {
+    /// Opens the value log on `disk`. `segment_size` is the Raft log's segment size, and values of up to
+    /// `max_inline_size` stay in the index; both are in bytes.
+    pub fn new(disk: Arc<dyn Disk>, segment_size: u32, max_inline_size: usize) -> Result<ValueLog> {
         let names = disk.list().map_err(|cause| disk_error(&*disk, "read", "", cause))?;
-        let numbers = || names.iter().filter_map(|name| number(name));
-        let next = numbers().max().unwrap_or_default().max(FIRST) + 1;
-        let begun = numbers().filter(|number| *number < FIRST).max().unwrap_or_default() + 1;
-        let files = Files { next, begun, ..Files::default() };
-        let worth = u64::from(segment / 4 * 3);
-        let epoch = Epoch { disk: disk.clone(), worth, dead: Mutex::default(), next: OnceLock::new() };
+        let numbers = || names.iter().filter_map(|name| parse_file_name(name));
+        let next = numbers().max().unwrap_or_default().max(VALUE_FILE_BASE) + 1;
+        let first_new_segment =
+            numbers().filter(|number| *number < VALUE_FILE_BASE).max().unwrap_or_default() + 1;
+        let files = Files { next, first_new_segment, ..Files::default() };
+        let min_recycle_size = u64::from(segment_size / 4 * 3);
+        let epoch =
+            Epoch { disk: disk.clone(), min_recycle_size, dead: Mutex::default(), next: OnceLock::new() };
         Ok(ValueLog {
             disk,
-            inline,
+            max_inline_size,
             files: Mutex::new(files),
             epoch: RwLock::new(Arc::new(epoch)),
             rows_to_repair: Mutex::default(),
         })
     }
 
-    /// Keeps the files that are there now.
+    /// Prevents the current files from being deleted until the guard is dropped.
     pub fn pin(&self) -> ValueLogPin {
         ValueLogPin(self.epoch.read().clone())
     }
 
-    /// A row of an index as it is everywhere: with its value, if it is one that has any. A value that was beside its row is checked.
-    /// The caller holds a [`Pin`] since before the row was read.
+    /// Converts an indirect record to the inline format by reading and verifying its value. Any other row is
+    /// returned unchanged. The caller must hold a [`ValueLogPin`] taken before the row was read.
     ///
-    /// Errors: `Frozen` if the value is damaged and may come from another member, `ValueHurt` if none has it, both naming the file;
-    /// `Overloaded` if no file can be opened; `Failed`.
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Repairing`] if the value is corrupt and queued for repair.
+    /// - [`ErrorCode::ValueUnrecoverable`] if it is corrupt and no other replica could supply it.
+    /// - [`ErrorCode::Overloaded`] if the process is out of file descriptors.
+    /// - [`ErrorCode::Io`] for other I/O errors.
     pub fn resolve<'a>(&self, row: &[u8], value: &'a [u8]) -> Result<Cow<'a, [u8]>> {
-        let Some((place, head, length)) = record::row_pointer(row, value) else {
+        let Some((pointer, header_length, length)) = record::row_pointer(row, value) else {
             return Ok(Cow::Borrowed(value));
         };
-        let mut whole = record::inline_buffer(&value[..head], length);
-        let read =
-            self.read(place, length, &mut whole).and_then(|()| {
-                match record::checksum_matches(&whole, head) {
-                    true => Ok(()),
-                    false => Err(self
-                        .damaged_file(place, format!("a value at {} is not what was written", place.offset))),
-                }
-            });
+        let mut resolved = record::inline_buffer(&value[..header_length], length);
+        let read = self.read(pointer, length, &mut resolved).and_then(|()| {
+            match record::checksum_matches(&resolved, header_length) {
+                true => Ok(()),
+                false => Err(self.corrupt_file(
+                    pointer,
+                    format!("checksum mismatch in the value at offset {}", pointer.offset),
+                )),
+            }
+        });
         match read {
-            Ok(()) => Ok(Cow::Owned(whole)),
-            Err(error) if error.code() == ErrorCode::Corrupt => Err(self.note_damaged(row, &error)),
+            Ok(()) => Ok(Cow::Owned(resolved)),
+            Err(error) if error.code() == ErrorCode::Corrupt => Err(self.queue_repair(row, &error)),
             Err(error) => Err(error),
         }
     }
 
-    fn damaged_file(&self, place: ValuePointer, reason: impl std::fmt::Display) -> Error {
-        fs_util::corruption_error(&self.disk.path(&name(place.file)), reason)
+    fn corrupt_file(&self, pointer: ValuePointer, reason: impl std::fmt::Display) -> Error {
+        fs_util::corruption_error(&self.disk.path(&file_name(pointer.file)), reason)
     }
 
-    /// Some bytes of a value that is beside its row, all of which is checked, in little memory. None if it stands in its row, or does not
-    /// match its checksum: then [`Values::whole`] says what is wrong. As there, the caller holds a [`Pin`].
+    /// Reads `range` of a separated value, streaming the entire value through a small buffer to verify its
+    /// checksum. The caller must hold a [`ValueLogPin`] taken before the row was read.
+    ///
+    /// Returns `None` if the record is not indirect or the checksum does not match. The caller should then
+    /// fall back to [`ValueLog::resolve`], which reports the corruption.
     pub fn read_range(&self, row: &[u8], value: &[u8], range: &Range<usize>) -> Result<Option<Vec<u8>>> {
-        let Some((place, _, length)) = record::row_pointer(row, value) else { return Ok(None) };
-        let (mut checksum, mut piece) = (crc32fast::Hasher::new(), Vec::with_capacity(range.len()));
-        let mut bytes = Vec::with_capacity(BLOCK.min(length));
-        for start in (0..length).step_by(BLOCK) {
+        let Some((pointer, _, length)) = record::row_pointer(row, value) else { return Ok(None) };
+        let (mut checksum, mut output) = (crc32fast::Hasher::new(), Vec::with_capacity(range.len()));
+        let mut bytes = Vec::with_capacity(READ_BUFFER_SIZE.min(length));
+        for start in (0..length).step_by(READ_BUFFER_SIZE) {
             bytes.clear();
-            let place = ValuePointer { offset: place.offset + start as u32, ..place };
-            self.read(place, BLOCK.min(length - start), &mut bytes)?;
+            let pointer = ValuePointer { offset: pointer.offset + start as u32, ..pointer };
+            self.read(pointer, READ_BUFFER_SIZE.min(length - start), &mut bytes)?;
             checksum.update(&bytes);
             let within = |at: usize| at.saturating_sub(start).min(bytes.len());
-            piece.extend_from_slice(&bytes[within(range.start)..within(range.end)]);
+            output.extend_from_slice(&bytes[within(range.start)..within(range.end)]);
         }
-        Ok((record::stored_checksum(value) == Some(checksum.finalize())).then_some(piece))
+        Ok((record::stored_checksum(value) == Some(checksum.finalize())).then_some(output))
     }
 
-    fn note_damaged(&self, row: &[u8], error: &Error) -> Error {
-        let mut damaged = self.rows_to_repair.lock();
-        let known = match damaged.get(row) {
-            Some(known) => known.clone(),
-            None if damaged.len() >= DAMAGED => Some("too many others are damaged".to_owned()),
+    fn queue_repair(&self, row: &[u8], error: &Error) -> Error {
+        let mut repairs = self.rows_to_repair.lock();
+        let failure = match repairs.get(row) {
+            Some(failure) => failure.clone(),
+            None if repairs.len() >= MAX_TRACKED_CORRUPTIONS => {
+                Some("too many other values are awaiting repair".to_owned())
+            }
             None => {
-                log::error!("a value is damaged, and wanted from another member: {}", error.detail());
-                damaged.insert(row.to_vec(), None);
+                log::error!("corrupt value queued for repair from another replica: {}", error.detail());
+                repairs.insert(row.to_vec(), None);
                 None
             }
         };
-        match known {
-            None => Error::new(ErrorCode::Migrating, format!("{}; it is fetched from another member", error.detail()))
-                .hint("ask again in a moment"),
-            Some(why) => Error::new(ErrorCode::ValueUnrecoverable, format!("{}; {why}", error.detail()))
-                .hint("start members that are down, or put the value again; catstore verify says which keys are hurt"),
+        match failure {
+            None => Error::new(
+                ErrorCode::Repairing,
+                format!("{}; repairing it from another replica", error.detail()),
+            )
+            .hint("retry shortly"),
+            Some(reason) => {
+                Error::new(ErrorCode::ValueUnrecoverable, format!("{}; {reason}", error.detail())).hint(
+                    "restart any replicas that are down, or write the value again; \
+                     `catstore verify` lists the affected keys",
+                )
+            }
         }
     }
 
-    /// Rows whose values are damaged here, and which another member may have.
+    /// The rows whose values are corrupt and awaiting repair.
     pub fn rows_to_repair(&self) -> Vec<Vec<u8>> {
         self.rows_to_repair
             .lock()
             .iter()
-            .filter(|(_, why)| why.is_none())
+            .filter(|(_, reason)| reason.is_none())
             .map(|(row, _)| row.clone())
             .collect()
     }
 
-    /// The value of a damaged row was written anew, or the row is gone; or nobody gives it, and why.
-    pub fn finish_repair(&self, row: &[u8], why: Option<String>) {
-        match why {
+    /// Records the outcome of a repair: `None` if the value was rewritten or is no longer needed, or the
+    /// reason why it is unrecoverable.
+    pub fn finish_repair(&self, row: &[u8], reason: Option<String>) {
+        match reason {
             None => drop(self.rows_to_repair.lock().remove(row)),
-            Some(why) => drop(self.rows_to_repair.lock().insert(row.to_vec(), Some(why))),
+            Some(reason) => drop(self.rows_to_repair.lock().insert(row.to_vec(), Some(reason))),
         }
     }
 
-    /// How many values are damaged that nobody gave.
+    /// The number of corrupt values whose repair has failed.
     pub fn unrecoverable_count(&self) -> usize {
-        self.rows_to_repair.lock().values().filter(|why| why.is_some()).count()
+        self.rows_to_repair.lock().values().filter(|reason| reason.is_some()).count()
     }
 
-    /// What nobody gave is asked for again when it is read.
+    /// Forgets failed repairs, so that the next read of such a value queues it again.
     pub fn clear_unrecoverable(&self) {
-        self.rows_to_repair.lock().retain(|_, why| why.is_none());
+        self.rows_to_repair.lock().retain(|_, reason| reason.is_none());
     }
 
-    /// Appends `length` bytes that begin at `place`.
-    fn read(&self, place: ValuePointer, length: usize, bytes: &mut Vec<u8>) -> Result<()> {
-        let broken = |cause: io::Error| match cause.raw_os_error() {
+    /// Appends the `length` bytes at `pointer` to `bytes`.
+    fn read(&self, pointer: ValuePointer, length: usize, bytes: &mut Vec<u8>) -> Result<()> {
+        let read_error = |cause: io::Error| match cause.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE) => {
-                Error::new(ErrorCode::Overloaded, "this node has too many files open")
-                    .hint("try again a little later")
+                Error::new(ErrorCode::Overloaded, "this node has too many open files").hint("retry later")
             }
-            Some(libc::EIO | libc::ENOENT) => self.damaged_file(place, cause),
-            _ => disk_error(&*self.disk, "read", &name(place.file), cause),
+            Some(libc::EIO | libc::ENOENT) => self.corrupt_file(pointer, cause),
+            _ => disk_error(&*self.disk, "read", &file_name(pointer.file), cause),
         };
-        let file = self.open(place.file).map_err(broken)?;
+        let file = self.open(pointer.file).map_err(read_error)?;
         let end = bytes.len() + length;
-        file.read_append_at(bytes, length, place.offset.into()).map_err(broken)?;
+        file.read_append_at(bytes, length, pointer.offset.into()).map_err(read_error)?;
         match bytes.len() == end {
             true => Ok(()),
-            false => {
-                Err(self.damaged_file(place, format!("it ends before {}", place.offset as usize + length)))
-            }
+            false => Err(self.corrupt_file(
+                pointer,
+                format!("the file ends before offset {}", pointer.offset as usize + length),
+            )),
         }
     }
 
-    /// A value is read soon.
-    pub(super) fn prefetch(&self, place: ValuePointer, length: usize) {
-        // What is wrong with its file the read says.
-        let _ = self.open(place.file).map(|file| file.prefetch(place.offset.into(), length));
+    /// Hints that a value will be read soon.
+    pub(super) fn prefetch(&self, pointer: ValuePointer, length: usize) {
+        // The subsequent read reports any error.
+        let _ = self.open(pointer.file).map(|file| file.prefetch(pointer.offset.into(), length));
     }
 
     fn open(&self, number: u32) -> io::Result<Arc<dyn DiskFile>> {
         if let Some(file) = self.files.lock().open.get(&number) {
             return Ok(file.clone());
         }
-        let file = self.disk.open(&name(number))?;
+        let file = self.disk.open(&file_name(number))?;
         let mut files = self.files.lock();
-        if files.open.len() >= OPEN {
+        if files.open.len() >= MAX_OPEN_FILES {
             files.open.clear();
         }
         files.open.insert(number, file.clone());
         Ok(file)
     }
 
-    /// Whether a value of so many bytes stands beside its row, where it has a place.
+    /// Whether a value of `length` bytes belongs in the value log rather than in the index.
     pub fn should_separate(&self, length: usize) -> bool {
-        length > self.inline
+        length > self.max_inline_size
     }
 
-    /// A row names a place in this file.
+    /// Records that a row points into `file`.
     pub fn mark_referenced(&self, file: u32) {
-        self.files.lock().named.insert(file);
+        self.files.lock().referenced.insert(file);
     }
 
-    /// Of these files those in which no row has ever named anything: small values stand in their rows.
+    /// The segments among `files` that no row has ever pointed into, because all their values are inline.
+    /// They can be deleted without scanning the index.
     pub(super) fn unreferenced_segments(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
-        let known = self.files.lock();
+        let tracked = self.files.lock();
         files
-            .range(known.begun..FIRST)
+            .range(tracked.first_new_segment..VALUE_FILE_BASE)
             .map(|(number, _)| *number)
-            .filter(|it| !known.named.contains(it))
+            .filter(|number| !tracked.referenced.contains(number))
             .collect()
     }
 
-    /// How many bytes the files had when it was looked last which of them are dead, and how many of these were alive.
+    /// The (total, live) bytes found by the last GC scan.
     pub(super) fn last_gc_scan(&self) -> (u64, u64) {
-        self.files.lock().looked
+        self.files.lock().last_gc_scan
     }
 
-    /// It was looked which files are dead: those that are left have `all` bytes, of which `alive` are named by rows.
-    pub(super) fn record_gc_scan(&self, all: u64, alive: u64) {
-        self.files.lock().looked = (all, alive);
+    /// Records the total and live bytes of the files that remain after a GC scan.
+    pub(super) fn record_gc_scan(&self, total: u64, live: u64) {
+        self.files.lock().last_gc_scan = (total, live);
     }
 
-    /// How many indexes were filled and kept since the start.
+    /// The number of new generations that have been committed since startup.
     pub fn install_count(&self) -> u64 {
         self.files.lock().installs
     }
 
-    /// The files that may have died, with their lengths: all but segments from `first_segment` on, and those that fill an index. None
-    /// once there were more than so many `installs`: the caller's index knows nothing of the new one's files.
+    /// The files that GC may delete, with their sizes: all except uncommitted files and segments from
+    /// `first_segment` on.
+    ///
+    /// The result is empty if the install count is no longer `installs`, because the caller's index does not
+    /// reference the new generation's files and would treat them as garbage.
     pub(super) fn gc_candidates(&self, first_segment: u32, installs: u64) -> Result<BTreeMap<u32, u64>> {
-        let broken = |cause| disk_error(&*self.disk, "read", "", cause);
-        // In this order: a file is noted as filling before it has a name, and an install is counted before its files are not.
-        let names = self.disk.list().map_err(broken)?;
-        let filling = self.files.lock().filling.clone();
-        let mut settled = BTreeMap::new();
+        let read_error = |cause| disk_error(&*self.disk, "read", "", cause);
+        // The order matters: a file is marked uncommitted before it is created, and an install is counted
+        // before its files are committed.
+        let names = self.disk.list().map_err(read_error)?;
+        let uncommitted = self.files.lock().uncommitted.clone();
+        let mut candidates = BTreeMap::new();
         if self.install_count() != installs {
-            return Ok(settled);
+            return Ok(candidates);
         }
-        for number in names.iter().filter_map(|name| number(name)) {
-            if (number < first_segment || number >= FIRST) && !filling.contains(&number) {
-                let length = self.open(number).and_then(|file| file.size()).map_err(broken)?;
-                settled.insert(number, length);
+        for number in names.iter().filter_map(|name| parse_file_name(name)) {
+            if (number < first_segment || number >= VALUE_FILE_BASE) && !uncommitted.contains(&number) {
+                let length = self.open(number).and_then(|file| file.size()).map_err(read_error)?;
+                candidates.insert(number, length);
             }
         }
-        Ok(settled)
+        Ok(candidates)
     }
 
-    /// No row names these files any more, not in tables either: they go once nobody reads who began before.
+    /// Deletes `dead` once all existing pins are released. No row, including flushed ones, may reference
+    /// these files.
     pub(super) fn retire(&self, dead: Vec<u32>) {
         let mut files = self.files.lock();
         for number in &dead {
             files.open.remove(number);
-            files.named.remove(number);
+            files.referenced.remove(number);
         }
         drop(files);
         let mut epoch = self.epoch.write();
-        let (disk, worth) = (self.disk.clone(), epoch.worth);
-        let next = Arc::new(Epoch { disk, worth, dead: Mutex::default(), next: OnceLock::new() });
+        let (disk, min_recycle_size) = (self.disk.clone(), epoch.min_recycle_size);
+        let next = Arc::new(Epoch { disk, min_recycle_size, dead: Mutex::default(), next: OnceLock::new() });
         *epoch.dead.lock() = dead;
-        // Nobody else sets it.
+        // Cannot fail: it is set only here, under the write lock.
         let _ = epoch.next.set(next.clone());
         let before = std::mem::replace(&mut *epoch, next);
         drop(epoch);
         drop(before);
     }
 
-    /// Removes the files that wait to be written again.
+    /// Deletes the files kept for reuse as segments.
     pub fn remove_recycled(&self) {
         super::log::remove_recycled(&*self.disk);
     }
 
-    /// Writes values into new files.
+    /// Returns a writer that appends values to new value files.
     pub fn writer(self: &Arc<ValueLog>) -> ValueLogWriter {
         ValueLogWriter {
             values: self.clone(),
@@ -353,89 +392,91 @@ impl ValueLog {
     }
 }
 
-/// Writes values one behind the other. Its files are gone if it is dropped before [`ValueWriter::settle`].
+/// Appends values to new value files. Dropping the writer deletes the files that it has not
+/// [committed](ValueLogWriter::commit).
 pub struct ValueLogWriter {
     values: Arc<ValueLog>,
     file: Option<Arc<dyn DiskFile>>,
     number: u32,
-    /// What is not written yet, from `offset` on.
+    /// Buffered bytes, to be written at `offset`.
     buffer: Vec<u8>,
     offset: u32,
     written: Vec<u32>,
 }
 
 impl ValueLogWriter {
-    /// Values are written in pieces of so many bytes.
-    const PIECE: usize = 1 << 20;
+    /// The buffer is written out once it reaches this many bytes.
+    const WRITE_BUFFER_SIZE: usize = 1 << 20;
 
-    /// The row of a record as it is stored: a long value is written beside it. Nothing may name the place before
-    /// [`ValueWriter::sync`] has returned.
+    /// Appends the value of a large inline record and returns the equivalent indirect record. Any other row
+    /// is returned unchanged. The result must not become visible before [`ValueLogWriter::sync`] returns.
     pub fn separate<'a>(&mut self, row: &[u8], value: &'a [u8]) -> Result<Cow<'a, [u8]>> {
-        let Some((head, body)) = record::split_row(row, value) else {
+        let Some((header, body)) = record::split_row(row, value) else {
             return Ok(Cow::Borrowed(value));
         };
-        if body.len() <= self.values.inline {
+        if body.len() <= self.values.max_inline_size {
             return Ok(Cow::Borrowed(value));
         }
-        let place = self.add(body).map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))?;
-        Ok(Cow::Owned(record::encode_indirect(head, place, body.len())))
+        let pointer =
+            self.append(body).map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))?;
+        Ok(Cow::Owned(record::encode_indirect(header, pointer, body.len())))
     }
 
-    fn add(&mut self, value: &[u8]) -> io::Result<ValuePointer> {
-        if self.file.is_none() || self.offset as usize + self.buffer.len() > FULL as usize {
-            self.write()?;
-            self.begin()?;
+    fn append(&mut self, value: &[u8]) -> io::Result<ValuePointer> {
+        if self.file.is_none() || self.offset as usize + self.buffer.len() > VALUE_FILE_SIZE as usize {
+            self.flush_buffer()?;
+            self.start_file()?;
         }
-        let place = ValuePointer { file: self.number, offset: self.offset + self.buffer.len() as u32 };
+        let pointer = ValuePointer { file: self.number, offset: self.offset + self.buffer.len() as u32 };
         self.buffer.extend_from_slice(value);
-        if self.buffer.len() >= Self::PIECE {
-            self.write()?;
+        if self.buffer.len() >= Self::WRITE_BUFFER_SIZE {
+            self.flush_buffer()?;
         }
-        Ok(place)
+        Ok(pointer)
     }
 
-    fn begin(&mut self) -> io::Result<()> {
+    fn start_file(&mut self) -> io::Result<()> {
         let number = {
             let mut files = self.values.files.lock();
             files.next += 1;
             let number = files.next - 1;
-            files.filling.insert(number);
+            files.uncommitted.insert(number);
             number
         };
         self.number = number;
         self.written.push(number);
-        self.file = Some(self.values.disk.create(&name(number))?);
+        self.file = Some(self.values.disk.create(&file_name(number))?);
         self.offset = 0;
         Ok(())
     }
 
-    /// Writes what is in the buffer.
-    fn write(&mut self) -> io::Result<()> {
+    /// Writes and syncs the buffer.
+    fn flush_buffer(&mut self) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| !self.buffer.is_empty()) else { return Ok(()) };
         file.write_at(&self.buffer, self.offset.into())?;
         self.offset += self.buffer.len() as u32;
         self.buffer.clear();
-        // The disk is never asked for much at once: others sync a log meanwhile.
+        // Sync in small increments, so that a large backlog never delays the Raft log's fsync.
         file.sync()
     }
 
-    /// Returns once all places that were given so far may be named.
+    /// Makes all values appended so far durable.
     pub fn sync(&mut self) -> Result<()> {
-        let synced = self.write().and_then(|()| self.values.disk.sync());
+        let synced = self.flush_buffer().and_then(|()| self.values.disk.sync());
         synced.map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))
     }
 
-    /// As [`ValueWriter::settle`], for an index that is about to take the place of the live one.
+    /// Like [`ValueLogWriter::commit`], for a generation that is about to replace the live one.
     pub fn commit_for_install(&mut self) {
         self.values.files.lock().installs += 1;
         self.commit();
     }
 
-    /// Rows name these files from here on, or will after the next start.
+    /// Keeps the files written so far, and makes them subject to garbage collection.
     pub fn commit(&mut self) {
         let mut files = self.values.files.lock();
         for number in self.written.drain(..) {
-            files.filling.remove(&number);
+            files.uncommitted.remove(&number);
         }
     }
 }
@@ -444,11 +485,11 @@ impl Drop for ValueLogWriter {
     fn drop(&mut self) {
         self.file = None;
         for number in std::mem::take(&mut self.written) {
-            // What cannot be removed is found dead later.
-            let _ = self.values.disk.remove(&name(number));
+            // If this fails, GC deletes the file later.
+            let _ = self.values.disk.remove(&file_name(number));
             let mut files = self.values.files.lock();
             files.open.remove(&number);
-            files.filling.remove(&number);
+            files.uncommitted.remove(&number);
         }
     }
 }
@@ -456,8 +497,8 @@ impl Drop for ValueLogWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk as Simulated};
-    use crate::store::gc::{GcOptions, Relocation, collect, relocation_batch_with as relocated};
+    use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
+    use crate::store::gc::{GcOptions, Relocation, collect, relocation_batch_with};
     use crate::store::keys;
     use crate::store::log::{LogWrite, RaftLog as _, SegmentLog, injected_bugs};
     use crate::store::record::{Meta, Record, checksum, encode, encode_indirect};
@@ -469,28 +510,28 @@ mod tests {
         encode(&Meta { checksum: checksum(value), ..Meta::default() }, value)
     }
 
-    /// A bug put in on purpose, at the seams.
+    /// A deliberately injected bug that the simulation must detect.
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Bug {
         None,
-        /// Rows name values that were written anew and not synced.
+        /// Rows point to relocated values that were not synced.
         UnsyncedValues,
-        /// What a sync has failed to write is not written again at a start.
-        TrustedPages,
-        /// Files go before the rows that no longer name them are in tables.
-        GoneBeforeFlush,
-        /// A value that was written anew takes the place of a newer one.
+        /// Recovery does not rewrite the pages of a failed fsync.
+        NoRewriteOnRecovery,
+        /// Files are deleted before the rows that stopped referencing them are flushed.
+        DeleteBeforeFlush,
+        /// A relocation overwrites a newer value.
         OverwritesNewer,
-        /// A sweep of the old index goes on while a new one is installed.
-        SweepBesideInstall,
-        /// Frames that a file had before it was used again count.
-        FormerLife,
+        /// GC of the old generation continues while a new one is installed.
+        GcDuringInstall,
+        /// Stale frames in a recycled segment are accepted.
+        StaleFrames,
     }
 
-    /// A state that does not flush.
-    struct Lazy(Arc<dyn State>);
+    /// A state whose `flush` does nothing.
+    struct NoFlush(Arc<dyn State>);
 
-    impl State for Lazy {
+    impl State for NoFlush {
         fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
             self.0.get(row)
         }
@@ -514,16 +555,17 @@ mod tests {
         }
     }
 
-    /// Does to rows what an entry says: a key, and its value or nothing.
-    fn apply(state: &dyn State, entry: &Entry, place: ValuePointer) -> Result<()> {
+    /// Applies an entry that consists of a one-byte key and a value. An empty value deletes the key.
+    fn apply(state: &dyn State, entry: &Entry, pointer: ValuePointer) -> Result<()> {
         let (mut rows, row) = (Batch::default(), keys::record(&entry.data[..1]));
         match entry.data.len() {
             1 => rows.delete(row),
             length if state.value_log().should_separate(length - 1) => {
-                state.value_log().mark_referenced(place.file);
-                let (place, value) = (ValuePointer { offset: place.offset + 1, ..place }, &entry.data[1..]);
-                let head = encode(&Meta { checksum: checksum(value), ..Meta::default() }, &[]);
-                rows.put(row, encode_indirect(&head, place, length - 1));
+                state.value_log().mark_referenced(pointer.file);
+                let (pointer, value) =
+                    (ValuePointer { offset: pointer.offset + 1, ..pointer }, &entry.data[1..]);
+                let header = encode(&Meta { checksum: checksum(value), ..Meta::default() }, &[]);
+                rows.put(row, encode_indirect(&header, pointer, length - 1));
             }
             _ => rows.put(row, record(&entry.data[1..])),
         }
@@ -532,7 +574,7 @@ mod tests {
         state.write(&rows)
     }
 
-    /// Installs a copy of all rows. A sweep that began before has its turn after each step.
+    /// Installs a copy of all rows as a new generation, running a previously started GC after each step.
     fn install(
         log: &mut SegmentLog,
         generations: &mut MemoryGenerations,
@@ -540,10 +582,9 @@ mod tests {
     ) -> Result<Arc<dyn State>> {
         let (old, first_segment) = (generations.live(), log.first_segment());
         let before = old.value_log().install_count();
-        let sweep = || {
-            let installs =
-                if bug == Bug::SweepBesideInstall { old.value_log().install_count() } else { before };
-            let look = GcOptions {
+        let run_gc = || {
+            let installs = if bug == Bug::GcDuringInstall { old.value_log().install_count() } else { before };
+            let options = GcOptions {
                 first_segment,
                 install_count: installs,
                 garbage_allowance: 1 << 40,
@@ -551,7 +592,7 @@ mod tests {
                 low_disk_space: false,
                 copy_budget: u64::MAX,
             };
-            collect(&*old, look, &mut |_| Ok(()), &|| false)
+            collect(&*old, options, &mut |_| Ok(()), &|| false)
         };
         let mut rows = Batch::default();
         for row in old.scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX)? {
@@ -559,42 +600,41 @@ mod tests {
             rows.put(row.clone(), old.value_log().resolve(&row, &value)?.into_owned());
         }
         let mut built = generations.begin()?;
-        built.write(&rows).and(sweep())?;
-        built.finish().and(sweep())?;
+        built.write(&rows).and(run_gc())?;
+        built.finish().and(run_gc())?;
         let generation = Some(built.persist());
-        sweep()?;
-        log.write(LogWrite { generation, ..LogWrite::default() }).and(sweep())?;
+        run_gc()?;
+        log.write(LogWrite { generation, ..LogWrite::default() }).and(run_gc())?;
         Ok(generations.activate(built))
     }
 
-    /// Writes, overwrites and removes values through the log, gives space back, and dies now and then, on a disk that loses what was
-    /// not synced. Returns how many values were written anew. Errors: a value is wrong or gone.
-    fn live(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
+    /// Runs random writes, deletes, garbage collections and crashes on a disk that loses unsynced data.
+    /// Returns the number of relocated values, or an error if a value is wrong or missing.
+    fn simulate(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
         let mut random = SeededRng::new(seed);
         let mut rows = Batch::default();
         rows.put(keys::COUNTERS_ROW.to_vec(), vec![0; 16]);
-        injected_bugs::SAME_SALT.set(bug == Bug::FormerLife);
-        let disk = Simulated::new(seed, ConfState::default(), &rows);
+        injected_bugs::SAME_SALT.set(bug == Bug::StaleFrames);
+        let disk = SimDisk::new(seed, ConfState::default(), &rows);
         disk.ignore_syncs_of(if bug == Bug::UnsyncedValues { ".values" } else { "-" });
-        disk.ignore_identical_writes(bug == Bug::TrustedPages);
-        let (mut model, mut moved): (Model<u8, Vec<u8>>, u64) = (Model::new(), 0);
-        for life in 0..8 {
+        disk.ignore_identical_writes(bug == Bug::NoRewriteOnRecovery);
+        let (mut model, mut relocated_count): (Model<u8, Vec<u8>>, u64) = (Model::new(), 0);
+        for run in 0..8 {
             let (mut log, mut generations) =
-                disk.try_open().map_err(|error| format!("life {life}: {error}"))?;
+                disk.try_open().map_err(|error| format!("run {run}: {error}"))?;
             let state = generations.live();
             let applied = keys::decode_applied(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap().0;
             if applied > log.last_index() {
-                return Err(format!("life {life}: the log lacks entry {applied}"));
+                return Err(format!("run {run}: entry {applied} is missing from the log"));
             }
             for entry in log.entries(applied + 1, log.last_index() + 1, u64::MAX).unwrap() {
                 apply(&*state, &entry, log.data_pointer(entry.index).unwrap()).unwrap();
                 model.insert(entry.data[0], entry.data[1..].to_vec());
             }
             for (key, value) in &model {
-                let found =
-                    state.record(&[*key]).map_err(|error| format!("life {life} key {key}: {error}"))?;
+                let found = state.record(&[*key]).map_err(|error| format!("run {run} key {key}: {error}"))?;
                 if found.map(Record::into_value).unwrap_or_default() != value {
-                    return Err(format!("life {life}: key {key} has another value"));
+                    return Err(format!("run {run}: key {key} has the wrong value"));
                 }
             }
             let state = match random.up_to(3) {
@@ -605,8 +645,8 @@ mod tests {
                 0 => disk.fail_at(20 + random.up_to(200) as u64),
                 _ => disk.crash_at(20 + random.up_to(200) as u64),
             }
-            let lazy = Lazy(state.clone());
-            let reclaimed: &dyn State = if bug == Bug::GoneBeforeFlush { &lazy } else { &*state };
+            let no_flush = NoFlush(state.clone());
+            let gc_state: &dyn State = if bug == Bug::DeleteBeforeFlush { &no_flush } else { &*state };
             let write = |log: &mut SegmentLog, model: &mut Model<u8, Vec<u8>>, random: &mut SeededRng| {
                 let index = log.last_index() + 1;
                 let mut data = vec![random.up_to(9) as u8];
@@ -616,14 +656,14 @@ mod tests {
                 model.insert(data[0], data[1..].to_vec());
                 apply(&*state, &entry, log.data_pointer(index).unwrap_or(ValuePointer { file: 0, offset: 0 }))
             };
-            let mut act = || -> Result<()> {
+            let mut step = || -> Result<()> {
                 write(&mut log, &mut model, &mut random)?;
                 if random.up_to(9) > 0 {
                     return Ok(());
                 }
                 state.flush()?;
                 log.compact_to(log.last_index())?;
-                let look = GcOptions {
+                let options = GcOptions {
                     first_segment: log.first_segment(),
                     install_count: state.value_log().install_count(),
                     garbage_allowance: 1000,
@@ -632,44 +672,44 @@ mod tests {
                     copy_budget: u64::MAX,
                 };
                 let mut relocate = |relocations: Vec<Relocation>| {
-                    moved += relocations.len() as u64;
-                    // Others write while values are written anew.
+                    relocated_count += relocations.len() as u64;
+                    // Simulate a write that races with the relocation.
                     write(&mut log, &mut model, &mut random)?;
-                    state.write(&relocated(&*state, &relocations, bug == Bug::OverwritesNewer)?)
+                    state.write(&relocation_batch_with(&*state, &relocations, bug == Bug::OverwritesNewer)?)
                 };
-                collect(reclaimed, look, &mut relocate, &|| false).map(drop)
+                collect(gc_state, options, &mut relocate, &|| false).map(drop)
             };
-            while act().is_ok() {}
+            while step().is_ok() {}
             if random.up_to(2) > 0 { disk.crash(random.next_u64()) } else { disk.kill() }
         }
-        Ok(moved)
+        Ok(relocated_count)
     }
 
     #[test]
-    fn values_survive_that_their_space_comes_back_and_planted_bugs_are_found() {
-        let moved: u64 = (0..400)
-            .map(|seed| live(seed, Bug::None).unwrap_or_else(|why| panic!("seed {seed}: {why}")))
+    fn values_survive_gc_and_injected_bugs_are_detected() {
+        let relocated_count: u64 = (0..400)
+            .map(|seed| simulate(seed, Bug::None).unwrap_or_else(|reason| panic!("seed {seed}: {reason}")))
             .sum();
-        assert!(moved > 1000, "only {moved} values were written anew");
+        assert!(relocated_count > 1000, "only {relocated_count} values were relocated");
         for (bug, name) in [
-            (Bug::UnsyncedValues, "values that are not synced"),
-            (Bug::TrustedPages, "pages of a failed sync"),
-            (Bug::GoneBeforeFlush, "files that go too early"),
-            (Bug::OverwritesNewer, "newer values that are overwritten"),
-            (Bug::SweepBesideInstall, "a sweep beside an install"),
-            (Bug::FormerLife, "frames of a former life"),
+            (Bug::UnsyncedValues, "unsynced values"),
+            (Bug::NoRewriteOnRecovery, "no rewrite after a failed fsync"),
+            (Bug::DeleteBeforeFlush, "files deleted before the flush"),
+            (Bug::OverwritesNewer, "relocation overwrites a newer value"),
+            (Bug::GcDuringInstall, "GC during an install"),
+            (Bug::StaleFrames, "stale frames in a recycled segment"),
         ] {
-            let found = (0..1000).find_map(|seed| Some((seed, live(seed, bug).err()?)));
-            println!("{name}: {:?}", found.unwrap_or_else(|| panic!("{name}: not found in 1000 seeds")));
+            let found = (0..1000).find_map(|seed| Some((seed, simulate(seed, bug).err()?)));
+            println!("{name}: {:?}", found.unwrap_or_else(|| panic!("{name}: not detected in 1000 seeds")));
         }
     }
 
-    /// A disk on which something happens just before its files are listed.
-    struct Racing(Arc<dyn Disk>, Mutex<Option<ValueLogWriter>>);
+    /// A disk on which a writer creates a file just before every directory listing.
+    struct RacingDisk(Arc<dyn Disk>, Mutex<Option<ValueLogWriter>>);
 
-    impl Disk for Racing {
+    impl Disk for RacingDisk {
         fn list(&self) -> io::Result<Vec<String>> {
-            self.1.lock().as_mut().map_or(Ok(()), ValueLogWriter::begin).and(self.0.list())
+            self.1.lock().as_mut().map_or(Ok(()), ValueLogWriter::start_file).and(self.0.list())
         }
         fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
             self.0.create(name)
@@ -692,25 +732,25 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_begun_while_a_sweep_looks_is_not_dead() {
-        let (_, generations) = Simulated::new(2, ConfState::default(), &Batch::default()).open();
-        let disk = Arc::new(Racing(generations.live().value_log().disk.clone(), Mutex::default()));
+    fn file_created_during_listing_is_not_a_gc_candidate() {
+        let (_, generations) = SimDisk::new(2, ConfState::default(), &Batch::default()).open();
+        let disk = Arc::new(RacingDisk(generations.live().value_log().disk.clone(), Mutex::default()));
         let values = Arc::new(ValueLog::new(disk.clone(), 4096, 0).unwrap());
         *disk.1.lock() = Some(values.writer());
         assert_eq!(values.gc_candidates(0, 0).unwrap(), Model::new());
     }
 
     #[test]
-    fn what_fills_an_index_stays_until_that_is_given_up() {
-        let disk = Simulated::new(2, ConfState::default(), &Batch::default());
+    fn builder_files_survive_gc_until_the_builder_is_dropped() {
+        let disk = SimDisk::new(2, ConfState::default(), &Batch::default());
         let (log, mut generations) = disk.open();
         let state = generations.live();
         let count = || state.value_log().disk.list().unwrap().len();
-        let mut building = generations.begin().unwrap();
+        let mut builder = generations.begin().unwrap();
         let changes = vec![(keys::record(b"A"), Some(record(&[7; 3000])))];
-        building.write(&Batch { changes }).unwrap();
+        builder.write(&Batch { changes }).unwrap();
         let before = count();
-        let look = GcOptions {
+        let options = GcOptions {
             first_segment: log.first_segment(),
             install_count: 0,
             garbage_allowance: 0,
@@ -718,9 +758,9 @@ mod tests {
             low_disk_space: false,
             copy_budget: u64::MAX,
         };
-        collect(&*state, look, &mut |_| Ok(()), &|| false).unwrap();
+        collect(&*state, options, &mut |_| Ok(()), &|| false).unwrap();
         assert_eq!(count(), before);
-        drop(building);
+        drop(builder);
         assert_eq!(count(), before - 1);
     }
 }

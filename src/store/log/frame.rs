@@ -1,19 +1,21 @@
-//! Frames: what one write of the log puts on the disk, whole or not at all.
+//! The frame format. Each log write appends one frame, which recovery accepts or discards as a unit.
 //!
-//! A frame begins at a multiple of [`BLOCK`] and is padded with zeros to the next one. Integers are little-endian.
+//! A frame starts at a multiple of [`BLOCK_SIZE`] and is zero-padded to the next one. Integers are
+//! little-endian.
 //!
-//! | bytes | content |
+//! | Bytes | Content |
 //! |---|---|
 //! | 8 | header tag: BLAKE3 of the [`Salt`] and the next 16 bytes, truncated |
-//! | 4 | length of the facts |
+//! | 4 | length of the metadata |
 //! | 4 | length of the data |
 //! | 4 | CRC-32C of the data |
-//! | 4 | CRC-32C of the facts |
-//! | | the facts ([`Facts`], postcard), then the data of all entries |
+//! | 4 | CRC-32C of the metadata |
+//! | variable | the metadata ([`FrameMeta`], encoded with postcard), then the data of all entries |
 //!
-//! Recovery looks for frames in the stale part of a recycled segment, which holds bytes that clients chose. The tag
-//! covers a fixed number of bytes and is verified before any length is used, so rejecting a block takes constant time.
-//! The salt includes a secret and the frame's position, so neither a client's value nor an old frame has a valid tag.
+//! Recovery looks for frames in the stale part of a recycled segment, which holds bytes that clients chose.
+//! The tag covers a fixed number of bytes and is verified before any length is used, so rejecting a block
+//! takes constant time. The salt includes a secret and the frame's position, so neither a client's value nor
+//! an old frame has a valid tag.
 
 use crate::store::disk::DiskFile;
 use protobuf::Message as _;
@@ -21,25 +23,25 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Frames begin at multiples of it: what a disk writes as one.
+/// Frame alignment: one sector, the unit that a disk writes atomically.
 pub(super) const BLOCK_SIZE: usize = 512;
-const TAG: usize = 8;
-const HEAD: usize = TAG + 16;
-/// So many bytes are read first; the facts of most frames are shorter.
-const FIRST_READ: usize = BLOCK_SIZE;
-/// Facts are never longer: entries are taken together up to some thousand.
-const LONGEST_FACTS: usize = 64 << 20;
+const TAG_SIZE: usize = 8;
+const HEADER_SIZE: usize = TAG_SIZE + 16;
+/// Size of the first read of a frame, which usually covers all of its metadata.
+const INITIAL_READ_SIZE: usize = BLOCK_SIZE;
+/// Upper bound on the metadata size. A frame holds at most a few thousand entries.
+const MAX_META_SIZE: usize = 64 << 20;
 
-/// What a log knows besides its entries. Every frame has all of it: the last one counts.
+/// The log's state apart from its entries. Every frame carries a full copy, and the last one wins.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct LogState {
     /// Term, vote and commit index.
     pub(super) hard_state: (u64, u64, u64),
-    /// The membership (eraftpb.ConfState), and the index of the entry that made it.
+    /// The encoded `ConfState`, and the index of the entry that established it.
     pub(super) membership: (serde_bytes::ByteBuf, u64),
-    /// (index, term) of the entry before the first one that counts.
+    /// The (index, term) of the entry just before the first retained one.
     pub(super) truncated: (u64, u64),
-    /// The generation of the state that is live.
+    /// The live generation of the state.
     pub(super) generation: u32,
 }
 
@@ -49,28 +51,28 @@ pub(super) struct EntryMeta {
     pub(super) term: u64,
     kind: u8,
     context: serde_bytes::ByteBuf,
-    /// Bytes of its data.
+    /// Length of the entry's data, in bytes.
     pub(super) length: u32,
 }
 
-/// What a frame says besides the data of its entries.
+/// The contents of a frame apart from the entries' data.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct FrameMeta {
-    /// In the first frame of a segment, if the log goes on from another one: its number, how many bytes it has, and the last entry
-    /// so far.
+    /// Set in the first frame of a segment that continues another one: that segment's number, its length in
+    /// bytes, and the log's last index at that point.
     pub(super) previous_segment: Option<(u32, u32, u64)>,
     pub(super) state: LogState,
-    /// The index of the first entry. It and those behind it take the place of what the log had there.
+    /// The index of the frame's first entry. The frame replaces all earlier entries from this index on.
     pub(super) first_index: u64,
     pub(super) entries: Vec<EntryMeta>,
 }
 
-/// A frame that was found whole.
+/// A frame whose header and metadata are valid. [`Frame::read_data`] verifies the data.
 pub(super) struct Frame {
     pub(super) meta: FrameMeta,
-    /// Where in the file its data begins.
+    /// The file offset of the first entry's data.
     pub(super) data_offset: u32,
-    /// Where the next frame begins.
+    /// The file offset of the next frame.
     pub(super) end: u32,
     checksum: u32,
 }
@@ -108,7 +110,7 @@ impl EntryMeta {
         }
     }
 
-    /// The entry at `index`. None if its kind is not known.
+    /// Rebuilds the entry at `index`. Returns `None` if the entry type is unknown.
     pub(super) fn to_entry(&self, index: u64, data: Vec<u8>) -> Option<Entry> {
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
         let entry_type = kinds.into_iter().find(|kind| *kind as u8 == self.kind)?;
@@ -129,82 +131,85 @@ pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> Salt {
 }
 
 /// The tag of a header with these `fields`.
-fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG] {
+fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG_SIZE] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&secret.to_le_bytes()).update(&segment.to_le_bytes()).update(&offset.to_le_bytes());
-    let mut tag = [0; TAG];
-    tag.copy_from_slice(&hasher.update(fields).finalize().as_bytes()[..TAG]);
+    let mut tag = [0; TAG_SIZE];
+    tag.copy_from_slice(&hasher.update(fields).finalize().as_bytes()[..TAG_SIZE]);
     tag
 }
 
 /// The verified fields of a frame header.
 pub(super) struct Header {
-    facts_length: usize,
+    meta_length: usize,
     data_length: u32,
     data_checksum: u32,
-    facts_checksum: u32,
+    meta_checksum: u32,
 }
 
 impl Header {
     /// The header at the start of `block`, if one was written there with this `salt`.
     pub(super) fn parse(block: &[u8], salt: Salt) -> Option<Header> {
-        let (found, fields) = block.get(..HEAD)?.split_at(TAG);
+        let (found, fields) = block.get(..HEADER_SIZE)?.split_at(TAG_SIZE);
         let numbers: [[u8; 4]; 4] = fields.as_chunks().0.try_into().ok()?;
-        let [facts_length, data_length, data_checksum, facts_checksum] = numbers.map(u32::from_le_bytes);
-        let facts_length = facts_length as usize;
-        let is_valid = (1..=LONGEST_FACTS).contains(&facts_length) && found == tag(salt, fields);
-        is_valid.then_some(Header { facts_length, data_length, data_checksum, facts_checksum })
+        let [meta_length, data_length, data_checksum, meta_checksum] = numbers.map(u32::from_le_bytes);
+        let meta_length = meta_length as usize;
+        let is_valid = (1..=MAX_META_SIZE).contains(&meta_length) && found == tag(salt, fields);
+        is_valid.then_some(Header { meta_length, data_length, data_checksum, meta_checksum })
     }
 }
 
-/// Puts the beginning of a frame in place of what `buffer` holds, up to the data of the entries.
+/// Replaces the contents of `buffer` with a frame's header and metadata. The caller appends the entries' data
+/// and the padding.
 pub(super) fn encode(
     buffer: &mut Vec<u8>,
     salt: Salt,
-    facts: &FrameMeta,
+    meta: &FrameMeta,
     entries: &[Entry],
 ) -> io::Result<()> {
     buffer.clear();
-    buffer.resize(HEAD, 0);
-    postcard::to_io(facts, &mut *buffer).map_err(io::Error::other)?;
-    let data = buffer.len();
+    buffer.resize(HEADER_SIZE, 0);
+    postcard::to_io(meta, &mut *buffer).map_err(io::Error::other)?;
+    let meta_end = buffer.len();
     let length: usize = entries.iter().map(|entry| entry.data.len()).sum();
     let checksum = entries.iter().fold(0, |checksum, entry| crc32c::crc32c_append(checksum, &entry.data));
-    let numbers = [(data - HEAD) as u32, length as u32, checksum, crc32c::crc32c(&buffer[HEAD..])];
-    for (number, place) in numbers.into_iter().zip(buffer[TAG..HEAD].chunks_exact_mut(4)) {
-        place.copy_from_slice(&number.to_le_bytes());
+    let numbers =
+        [(meta_end - HEADER_SIZE) as u32, length as u32, checksum, crc32c::crc32c(&buffer[HEADER_SIZE..])];
+    for (number, field) in numbers.into_iter().zip(buffer[TAG_SIZE..HEADER_SIZE].chunks_exact_mut(4)) {
+        field.copy_from_slice(&number.to_le_bytes());
     }
-    let tag = tag(salt, &buffer[TAG..HEAD]);
-    buffer[..TAG].copy_from_slice(&tag);
+    let tag = tag(salt, &buffer[TAG_SIZE..HEADER_SIZE]);
+    buffer[..TAG_SIZE].copy_from_slice(&tag);
     Ok(())
 }
 
-/// The frame that begins at `offset`, without a look at its data. None if there is no whole one.
+/// Reads the header and metadata of the frame at `offset`. Returns `None` if there is no valid frame.
 pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<Option<Frame>> {
-    let mut bytes = vec![0; FIRST_READ];
+    let mut bytes = vec![0; INITIAL_READ_SIZE];
     let read = file.read_at(&mut bytes, offset.into())?;
     let Some(header) = Header::parse(&bytes[..read], salt) else { return Ok(None) };
-    let Header { facts_length: facts, data_length: length, data_checksum: checksum, facts_checksum } = header;
-    if HEAD + facts > bytes.len() {
-        bytes.resize(HEAD + facts, 0);
-        if file.read_at(&mut bytes, offset.into())? < HEAD + facts {
+    let Header { meta_length, data_length: length, data_checksum: checksum, meta_checksum } = header;
+    if HEADER_SIZE + meta_length > bytes.len() {
+        bytes.resize(HEADER_SIZE + meta_length, 0);
+        if file.read_at(&mut bytes, offset.into())? < HEADER_SIZE + meta_length {
             return Ok(None);
         }
     }
-    if crc32c::crc32c(&bytes[HEAD..HEAD + facts]) != facts_checksum {
+    if crc32c::crc32c(&bytes[HEADER_SIZE..HEADER_SIZE + meta_length]) != meta_checksum {
         return Ok(None);
     }
-    let data = offset + (HEAD + facts) as u32;
-    let Some(end) = data.checked_add(length).and_then(|end| end.checked_next_multiple_of(BLOCK_SIZE as u32))
+    let data_offset = offset + (HEADER_SIZE + meta_length) as u32;
+    let Some(end) =
+        data_offset.checked_add(length).and_then(|end| end.checked_next_multiple_of(BLOCK_SIZE as u32))
     else {
         return Ok(None);
     };
-    let facts: Option<FrameMeta> = postcard::from_bytes(&bytes[HEAD..HEAD + facts]).ok();
-    Ok(facts.map(|facts| Frame { meta: facts, data_offset: data, end, checksum }))
+    let meta: Option<FrameMeta> = postcard::from_bytes(&bytes[HEADER_SIZE..HEADER_SIZE + meta_length]).ok();
+    Ok(meta.map(|meta| Frame { meta, data_offset, end, checksum }))
 }
 
 impl Frame {
-    /// The data of all entries. None if it is not what was written.
+    /// Reads the concatenated data of all entries. Returns `None` if it is truncated or fails its checksum.
     pub(super) fn read_data(&self, file: &dyn DiskFile) -> io::Result<Option<Vec<u8>>> {
         let length: usize = self.meta.entries.iter().map(|entry| entry.length as usize).sum();
         let mut data = vec![0; length];
@@ -218,7 +223,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn facts() -> FrameMeta {
+    fn sample_meta() -> FrameMeta {
         let membership = (ConfState { voters: vec![1, 2], ..ConfState::default() }, 5);
         let hard_state = HardState { term: 3, vote: 1, commit: 6, ..HardState::default() };
         let entry = Entry { term: 3, data: b"happy".to_vec().into(), ..Entry::default() };
@@ -232,7 +237,7 @@ mod tests {
 
     fn frame() -> Vec<u8> {
         let (mut buffer, entry) = (Vec::new(), Entry { data: b"happy".to_vec().into(), ..Entry::default() });
-        encode(&mut buffer, salt(9, 8, 512), &facts(), std::slice::from_ref(&entry)).unwrap();
+        encode(&mut buffer, salt(9, 8, 512), &sample_meta(), std::slice::from_ref(&entry)).unwrap();
         buffer.extend_from_slice(&entry.data);
         buffer.resize(BLOCK_SIZE, 0);
         buffer
@@ -242,23 +247,23 @@ mod tests {
     fn golden_frame() {
         let frame = frame();
         assert_eq!(frame.len(), BLOCK_SIZE);
-        assert_eq!(&frame[HEAD..HEAD + 29], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05happy\x00");
+        assert_eq!(&frame[HEADER_SIZE..HEADER_SIZE + 29], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05happy\x00");
     }
 
     #[test]
-    fn a_frame_counts_in_its_place_only_and_whole() {
+    fn frame_is_valid_only_if_intact_and_at_its_own_position() {
         let file = tempfile::tempfile().unwrap();
         file.write_at(&frame(), 512).unwrap();
         let found = read(&file, salt(9, 8, 512), 512).unwrap().unwrap();
-        assert_eq!((&found.meta, found.end), (&facts(), 1024));
+        assert_eq!((&found.meta, found.end), (&sample_meta(), 1024));
         assert_eq!(found.read_data(&file).unwrap().as_deref(), Some(&b"happy"[..]));
         for (secret, segment, offset) in [(8, 8, 512), (9, 7, 512), (9, 8, 1024)] {
             assert!(read(&file, salt(secret, segment, offset), 512).unwrap().is_none());
         }
-        for bit in 0..8 * (HEAD + 27) {
-            let mut rotten = frame();
-            rotten[bit / 8] ^= 1 << (bit % 8);
-            file.write_at(&rotten, 512).unwrap();
+        for bit in 0..8 * (HEADER_SIZE + 27) {
+            let mut corrupted = frame();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            file.write_at(&corrupted, 512).unwrap();
             let found = read(&file, salt(9, 8, 512), 512).unwrap();
             let data = found.and_then(|frame| frame.read_data(&file).unwrap());
             assert_eq!(data, None, "bit {bit}");

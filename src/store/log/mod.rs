@@ -1,5 +1,7 @@
-//! The Raft log. [`SegmentLog`] keeps it in files, in production and in the simulation, where a bug can stand between the two
-//! and this trait.
+//! The Raft log.
+//!
+//! [`SegmentLog`] implements it on files, both in production and in the simulator. The [`RaftLog`] trait lets
+//! the simulator wrap it to inject bugs.
 
 mod frame;
 mod segments;
@@ -13,48 +15,52 @@ use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use raft::eraftpb::{ConfState, Entry, HardState};
 
-/// Everything that one `Ready` of Raft wants on disk; written atomically, and synced.
+/// Everything that one Raft `Ready` needs to persist. It is written atomically and synced.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogWrite {
-    /// Entries to append, contiguous; entries beyond the last of them are deleted.
+    /// Contiguous entries to append. They replace all existing entries from their first index on.
     pub entries: Vec<Entry>,
     /// Term, vote and commit index.
     pub hard_state: Option<HardState>,
-    /// Membership and the index of the entry that made it.
+    /// The membership, and the index of the entry that established it.
     pub membership: Option<(ConfState, u64)>,
-    /// The generation of the state that is live from here on.
+    /// The generation of the state that becomes live with this write.
     pub generation: Option<u32>,
 }
 
-/// Checks that `log` goes on from a state that has applied the entry `index` of this term. Errors: `Damaged`.
+/// Checks that `log` can continue from a state whose last applied entry is (`index`, `term`).
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] if the log ends before that entry or before its own commit index, or does not
+/// contain the entry with that term.
 pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<()> {
-    let damaged = |what: String| Err(Error::new(ErrorCode::Corrupt, what).hint(super::CORRUPTION_HINT));
+    let corrupt = |detail: String| Err(Error::new(ErrorCode::Corrupt, detail).hint(super::CORRUPTION_HINT));
     let (last, needed) = (log.last_index(), index.max(log.hard_state().commit));
     if last < needed {
-        return damaged(format!(
-            "the log is shorter than the state or its own commit index: it ends at entry {last}, not {needed}"
+        return corrupt(format!(
+            "the log is shorter than the state or its own commit index: last entry {last}, expected {needed}"
         ));
     }
     if log.term(index)? != Some(term) {
-        return damaged(format!(
-            "entry {index} of term {term}, which the state has applied, is not in the log"
-        ));
+        return corrupt(format!("the last applied entry (index {index}, term {term}) is not in the log"));
     }
     Ok(())
 }
 
-/// The entries, the hard state and the membership of one member. One thread owns it.
+/// The durable Raft state of one replica: entries, hard state and membership. It is owned by one thread.
 ///
-/// Indices start at 1. `truncated` is the (index, term) before the first entry: (0, 0) in a new log. Errors are as
-/// for [`super::state::State`]; after an error of a write every later write fails.
+/// Indices start at 1. Methods fail like those of [`super::state::State`], and after a failed write all later
+/// writes fail too.
 pub trait RaftLog: Send {
-    /// (index, term) of the entry before the first one that is kept.
+    /// The (index, term) of the entry just before the first retained one; (0, 0) for a new log.
     fn truncated(&self) -> (u64, u64);
 
     /// Index of the last entry; `truncated().0` if there is none.
     fn last_index(&self) -> u64;
 
-    /// Entries with `low <= index < high`, at least one if any exists, at most about `max_bytes`.
+    /// Returns the entries with `low <= index < high`, limited to about `max_bytes`. At least one is returned
+    /// if any exists.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>>;
 
     /// The term of the entry at `index`, for `truncated().0 <= index <= last_index()`; `None` outside.
@@ -63,45 +69,47 @@ pub trait RaftLog: Send {
     /// Term, vote and commit index as last written.
     fn hard_state(&self) -> HardState;
 
-    /// Membership as last written, and the index of the entry that made it.
+    /// The membership as last written, and the index of the entry that established it.
     fn membership(&self) -> (ConfState, u64);
 
-    /// Returns once the disk has it. A commit index that comes alone waits in memory for the next write.
+    /// Persists `write` and syncs it. A write that changes only the commit index is deferred to the next one.
     fn write(&mut self, write: LogWrite) -> Result<()>;
 
-    /// Forgets entries up to and including `index`. They must be applied and in tables. Their data stay where they are.
+    /// Discards the entries up to and including `index`, which must be applied and flushed. Their data stays
+    /// on disk as part of the value log.
     fn compact_to(&mut self, index: u64) -> Result<()>;
 
-    /// Forgets every entry, starts behind (index, term), and writes the membership and which generation of the state is
-    /// live, in one synced step: the install of a snapshot. Term and vote stay, the commit index is raised to `index` at least.
+    /// Installs a snapshot in one synced step: discards all entries, continues after (`index`, `term`), and
+    /// records the membership and the live generation. The current term and vote are kept, and the commit
+    /// index is raised to at least `index`.
     fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()>;
 
-    /// Where the data of the entry at `index` begin, while the log has that entry.
+    /// The location of the data of the entry at `index`, or `None` if the log does not contain it.
     fn data_pointer(&self, index: u64) -> Option<ValuePointer>;
 
-    /// The first segment that the log needs. Those before it hold nothing but values that rows may name.
+    /// The oldest segment that the log needs. Earlier segments matter only to the value log.
     fn first_segment(&self) -> u32;
 
-    /// How many syncs this log did since it was opened.
+    /// The number of synced writes since the log was opened.
     fn sync_count(&self) -> u64;
 
-    /// Bytes that the log takes on disk, about.
+    /// The approximate size of the log on disk.
     fn size_bytes(&self) -> u64;
 
-    /// Called now and then. Where nothing was written since the last time, it says in the log that all was synced: damage of the last
-    /// entries cannot pass for a torn end then.
+    /// Appends an empty frame if nothing was written since the previous call, so that corruption of the last
+    /// entries cannot be mistaken for a torn write. Call this periodically.
     fn seal_if_idle(&mut self) -> Result<()>;
 }
 
-/// Bugs that a test plants for its own thread, to show that it would find them.
+/// Thread-local switches that inject bugs, to prove that the tests detect them.
 #[cfg(test)]
 pub(super) mod injected_bugs {
     use std::cell::Cell;
 
     thread_local! {
-        /// All segments have the same salt.
+        /// Leaves the segment number out of the salt.
         pub static SAME_SALT: Cell<bool> = const { Cell::new(false) };
-        /// A frame that is not whole is the end, whatever follows it.
+        /// Treats the first invalid frame as the end of the log, even if valid frames follow.
         pub static ALWAYS_TORN: Cell<bool> = const { Cell::new(false) };
     }
 }

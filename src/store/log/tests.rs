@@ -1,11 +1,11 @@
-//! The log in a folder and on a simulated disk, crashed at each of its steps, cut, and with flipped bits.
+//! Tests of the Raft log on real and simulated disks, including crashes, truncated files and bit flips.
 
 use super::{LogWrite, MAX_ENTRY_SIZE, RaftLog, SegmentLog};
 use crate::error::{ErrorCode, Result};
 use crate::store::disk::SystemDisk;
 use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::state::Batch;
-use crate::store::suite_test::{all_entries, append, entries, entry};
+use crate::store::tests::{all_entries, append, entries, entry};
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::fs;
 use std::path::Path;
@@ -13,26 +13,26 @@ use std::sync::Arc;
 
 const SECRET: u64 = 7;
 
-fn try_open(path: &Path, full: u32) -> Result<SegmentLog> {
-    SegmentLog::open(Arc::new(SystemDisk::new(path)), SECRET, full)
+fn try_open(path: &Path, segment_size: u32) -> Result<SegmentLog> {
+    SegmentLog::open(Arc::new(SystemDisk::new(path)), SECRET, segment_size)
 }
 
-/// Opens the log in this folder, which is made if the folder is empty.
-fn open(path: &Path, full: u32) -> SegmentLog {
+/// Opens the log in `path`, creating it if the directory is empty.
+fn open(path: &Path, segment_size: u32) -> SegmentLog {
     if fs::read_dir(path).unwrap().next().is_none() {
         let disk = Arc::new(SystemDisk::new(path));
-        SegmentLog::create(disk, SECRET, full, ConfState::default()).unwrap();
+        SegmentLog::create(disk, SECRET, segment_size, ConfState::default()).unwrap();
     }
-    try_open(path, full).unwrap()
+    try_open(path, segment_size).unwrap()
 }
 
 type Session<'a> = &'a dyn Fn(&mut dyn RaftLog);
 
-/// Runs each session on a log that is opened again in between, first in a folder, then on a simulated disk.
-fn both_logs(sessions: &[Session<'_>]) {
-    let folder = tempfile::tempdir().unwrap();
+/// Runs the sessions in order, reopening the log for each: first on a real disk, then on a simulated one.
+fn on_both_disks(sessions: &[Session<'_>]) {
+    let dir = tempfile::tempdir().unwrap();
     for session in sessions {
-        session(&mut open(folder.path(), 2048));
+        session(&mut open(dir.path(), 2048));
     }
     let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     for session in sessions {
@@ -41,8 +41,8 @@ fn both_logs(sessions: &[Session<'_>]) {
 }
 
 #[test]
-fn a_new_log_begins_behind_nothing() {
-    both_logs(&[&|log: &mut dyn RaftLog| {
+fn new_log_is_empty() {
+    on_both_disks(&[&|log: &mut dyn RaftLog| {
         assert_eq!((log.truncated(), log.last_index()), ((0, 0), 0));
         assert_eq!(log.term(0).unwrap(), Some(0));
         assert_eq!(log.term(1).unwrap(), None);
@@ -53,10 +53,10 @@ fn a_new_log_begins_behind_nothing() {
 }
 
 #[test]
-fn what_was_written_is_there_after_reopening() {
+fn writes_persist_across_reopen() {
     let hard_state = HardState { term: 2, vote: 1, commit: 3, ..HardState::default() };
     let membership = (ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, 2);
-    both_logs(&[
+    on_both_disks(&[
         &|log: &mut dyn RaftLog| {
             let write = LogWrite {
                 entries: entries(1..4, 1),
@@ -81,8 +81,8 @@ fn what_was_written_is_there_after_reopening() {
 }
 
 #[test]
-fn an_overlapping_append_deletes_the_tail_for_good() {
-    both_logs(&[
+fn overlapping_append_durably_truncates_the_tail() {
+    on_both_disks(&[
         &|log: &mut dyn RaftLog| {
             append(log, entries(1..11, 1));
             append(log, entries(4..6, 2));
@@ -98,9 +98,9 @@ fn an_overlapping_append_deletes_the_tail_for_good() {
 }
 
 #[test]
-fn a_segment_may_go_once_all_its_entries_were_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path(), 2048);
+fn segment_can_be_deleted_once_all_its_entries_are_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path(), 2048);
     let next = |log: &mut SegmentLog| {
         let index = log.last_index() + 1;
         append(log, entries(index..index + 1, 1));
@@ -110,13 +110,13 @@ fn a_segment_may_go_once_all_its_entries_were_replaced() {
     append(&mut log, entries(1..3, 2));
     assert_eq!(log.first_segment(), 2);
     drop(log);
-    fs::remove_file(folder.path().join("00000001.log")).unwrap();
-    assert_eq!(all_entries(&open(folder.path(), 2048)), entries(1..3, 2));
+    fs::remove_file(dir.path().join("00000001.log")).unwrap();
+    assert_eq!(all_entries(&open(dir.path(), 2048)), entries(1..3, 2));
 }
 
 #[test]
-fn a_cut_keeps_the_term_before_the_first_entry() {
-    both_logs(&[
+fn compaction_keeps_the_term_of_the_last_discarded_entry() {
+    on_both_disks(&[
         &|log: &mut dyn RaftLog| {
             append(log, [entries(1..6, 1), entries(6..11, 2)].concat());
             log.compact_to(7).unwrap();
@@ -139,11 +139,11 @@ fn a_cut_keeps_the_term_before_the_first_entry() {
 }
 
 #[test]
-fn a_reset_forgets_every_entry_before_and_behind() {
+fn reset_discards_all_entries() {
     let membership = (ConfState { voters: vec![1, 5], ..ConfState::default() }, 4);
     for (index, commit) in [(5, 9), (50, 50)] {
         let hard_state = HardState { term: 7, vote: 3, commit: 9, ..HardState::default() };
-        both_logs(&[
+        on_both_disks(&[
             &|log: &mut dyn RaftLog| {
                 let hard_state = Some(hard_state.clone());
                 let write = LogWrite { entries: entries(1..21, 1), hard_state, ..LogWrite::default() };
@@ -170,12 +170,12 @@ fn a_reset_forgets_every_entry_before_and_behind() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_changes_nothing() {
-    both_logs(&[&|log: &mut dyn RaftLog| {
+fn non_contiguous_append_is_rejected_without_side_effects() {
+    on_both_disks(&[&|log: &mut dyn RaftLog| {
         append(log, entries(1..6, 1));
         log.compact_to(2).unwrap();
-        for wrong in [entries(7..8, 1), entries(2..4, 1), vec![entry(6, 1, b""), entry(8, 1, b"")]] {
-            let write = LogWrite { entries: wrong, ..LogWrite::default() };
+        for invalid in [entries(7..8, 1), entries(2..4, 1), vec![entry(6, 1, b""), entry(8, 1, b"")]] {
+            let write = LogWrite { entries: invalid, ..LogWrite::default() };
             assert_eq!(log.write(write).unwrap_err().code(), ErrorCode::StorageFailure);
         }
         append(log, entries(6..7, 1));
@@ -184,10 +184,10 @@ fn what_does_not_fit_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn the_largest_entry_works_and_a_larger_one_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
+fn entry_size_limit_is_enforced() {
+    let dir = tempfile::tempdir().unwrap();
     let large = vec![7; MAX_ENTRY_SIZE];
-    let mut log = open(folder.path(), 1 << 20);
+    let mut log = open(dir.path(), 1 << 20);
     let too_large =
         LogWrite { entries: vec![entry(1, 1, &vec![7; MAX_ENTRY_SIZE + 1])], ..LogWrite::default() };
     assert_eq!(log.write(too_large).unwrap_err().code(), ErrorCode::RequestTooLarge);
@@ -195,14 +195,14 @@ fn the_largest_entry_works_and_a_larger_one_is_refused() {
     append(&mut log, entries(3..4, 1));
     assert_eq!(log.entries(1, 4, 1).unwrap(), [entry(1, 1, &large)]);
     drop(log);
-    let log = open(folder.path(), 1 << 20);
+    let log = open(dir.path(), 1 << 20);
     assert_eq!(log.entries(2, 4, u64::MAX).unwrap(), [vec![entry(2, 1, &large)], entries(3..4, 1)].concat());
 }
 
 #[test]
-fn what_is_cut_is_forgotten() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path(), 1 << 20);
+fn compaction_releases_segments() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path(), 1 << 20);
     let data = vec![5; 100 << 10];
     for index in 1..=300 {
         append(&mut log, vec![entry(index, index / 100 + 1, &data)]);
@@ -213,7 +213,7 @@ fn what_is_cut_is_forgotten() {
     assert!(log.size_bytes() <= 8 << 20, "{} bytes", log.size_bytes());
     log.close().unwrap();
     for _ in 0..2 {
-        let mut log = open(folder.path(), 1 << 20);
+        let mut log = open(dir.path(), 1 << 20);
         assert_eq!((log.truncated(), log.last_index()), ((260, 3), 300));
         let kept = all_entries(&log);
         assert_eq!(kept.len(), 40);
@@ -222,8 +222,8 @@ fn what_is_cut_is_forgotten() {
     }
 }
 
-/// A log of 60 entries in several files; `sealed`: it was closed.
-fn filled(path: &Path, sealed: bool) {
+/// Writes a log of 60 entries in several segments, and closes it cleanly if `sealed` is set.
+fn write_sample_log(path: &Path, sealed: bool) {
     fs::create_dir(path).unwrap();
     let mut log = open(path, 8192);
     (1..=60).for_each(|index| append(&mut log, entries(index..index + 1, index / 20)));
@@ -233,10 +233,10 @@ fn filled(path: &Path, sealed: bool) {
 }
 
 #[test]
-fn a_torn_end_is_cut_off_and_written_over() {
-    let folder = tempfile::tempdir().unwrap();
+fn torn_tail_is_discarded_and_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
     for cut in [1, 30, 400, 511] {
-        let path = folder.path().join(format!("{cut}"));
+        let path = dir.path().join(format!("{cut}"));
         fs::create_dir(&path).unwrap();
         let mut log = open(&path, 1 << 20);
         append(&mut log, entries(1..4, 1));
@@ -256,12 +256,12 @@ fn a_torn_end_is_cut_off_and_written_over() {
 }
 
 #[test]
-fn damage_is_named_unless_it_may_be_a_torn_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut named, mut shorter, mut random) = (0, 0, SeededRng::new(3));
+fn corruption_is_reported_unless_it_could_be_a_torn_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut detected, mut shorter, mut random) = (0, 0, SeededRng::new(3));
     for sealed in [true, false] {
-        let (good, bad) = (folder.path().join(format!("{sealed}")), folder.path().join("bad"));
-        filled(&good, sealed);
+        let (good, bad) = (dir.path().join(format!("{sealed}")), dir.path().join("bad"));
+        write_sample_log(&good, sealed);
         let mut files: Vec<_> =
             fs::read_dir(&good).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         files.sort();
@@ -295,15 +295,15 @@ fn damage_is_named_unless_it_may_be_a_torn_end() {
                 Err(error) => {
                     assert_eq!(error.code(), ErrorCode::Corrupt, "{error}");
                     assert!(error.detail().contains(bad.to_str().unwrap()), "{error}");
-                    named += 1;
+                    detected += 1;
                 }
             }
         }
     }
-    assert!(named > 80 && shorter > 0, "{named} named, {shorter} shorter");
+    assert!(detected > 80 && shorter > 0, "{detected} detected, {shorter} shorter");
 }
 
-/// What a log must hold.
+/// The expected contents of a log.
 #[derive(Default, Clone, PartialEq, Debug)]
 struct Model {
     truncated: (u64, u64),
@@ -312,7 +312,7 @@ struct Model {
 }
 
 impl Model {
-    fn of(log: &SegmentLog) -> Result<Model> {
+    fn from_log(log: &SegmentLog) -> Result<Model> {
         let (truncated, term) = (log.truncated(), log.hard_state().term);
         let entries = log.entries(truncated.0 + 1, log.last_index() + 1, u64::MAX)?;
         Ok(Model { truncated, entries, term })
@@ -323,17 +323,17 @@ impl Model {
     }
 }
 
-/// Does something to a log, and to what it must hold.
+/// Applies one random operation to both the log and the model.
 fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Result<()> {
     let (first, last) = (model.truncated.0, model.last());
-    let some = first + random.up_to((last - first) as usize) as u64;
+    let random_index = first + random.up_to((last - first) as usize) as u64;
     model.term += 1;
     match random.up_to(12) {
-        0 if some > first => {
-            model.truncated = (some, model.entries[(some - first - 1) as usize].term);
-            model.entries.drain(..(some - first) as usize);
+        0 if random_index > first => {
+            model.truncated = (random_index, model.entries[(random_index - first - 1) as usize].term);
+            model.entries.drain(..(random_index - first) as usize);
             model.term -= 1;
-            log.compact_to(some)
+            log.compact_to(random_index)
         }
         1 if random.up_to(3) == 0 => {
             let index = last + random.up_to(5) as u64;
@@ -357,7 +357,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Resu
             log.write(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() })
         }
         choice => {
-            let from = if choice < 5 { some + 1 } else { last + 1 };
+            let from = if choice < 5 { random_index + 1 } else { last + 1 };
             let count = 1 + random.up_to(4) as u64;
             let data = vec![random.next_u64() as u8; random.up_to(900)];
             let new: Vec<Entry> = (from..from + count).map(|index| entry(index, model.term, &data)).collect();
@@ -369,9 +369,9 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Resu
     }
 }
 
-/// Lives and dies some times; a start may die too. True if each life found what the one before was told is there, and at most the
-/// step more that a crash has hit.
-fn survives(seed: u64, ignores_syncs: bool) -> bool {
+/// Crashes and recovers a log repeatedly, with crashes during recovery too. Returns whether every recovery
+/// found all acknowledged operations, plus at most the interrupted one.
+fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
     let mut random = SeededRng::new(seed);
     let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     disk.ignore_syncs(ignores_syncs);
@@ -390,8 +390,8 @@ fn survives(seed: u64, ignores_syncs: bool) -> bool {
                 Err(_) => disk.kill(),
             }
         };
-        // What a disk that ignores syncs has lost may lie before the end.
-        let Ok(found) = Model::of(&log) else { return false };
+        // A disk that ignores syncs can also lose data in the middle of the log.
+        let Ok(found) = Model::from_log(&log) else { return false };
         if found != before && found != after {
             return false;
         }
@@ -401,8 +401,8 @@ fn survives(seed: u64, ignores_syncs: bool) -> bool {
             _ => disk.crash_at(1 + random.up_to(60) as u64),
         }
         while step(&mut log, &mut after, &mut random).is_ok() {
-            // A crash may have hit what is removed behind a cut.
-            if let Ok(found) = Model::of(&log) {
+            // The injected fault may already have hit, in which case the log cannot be read.
+            if let Ok(found) = Model::from_log(&log) {
                 assert_eq!(found, after, "seed {seed}");
             }
             before.clone_from(&after);
@@ -413,14 +413,14 @@ fn survives(seed: u64, ignores_syncs: bool) -> bool {
 }
 
 #[test]
-fn what_was_written_survives_crashes_at_every_step_also_of_a_start() {
-    assert_eq!((0..500).find(|seed| !survives(*seed, false)), None, "a seed that loses something");
-    let found = (0..300).filter(|seed| !survives(*seed, true)).count();
-    assert!(found > 100, "only {found} seeds see a disk that ignores syncs");
+fn acknowledged_writes_survive_crashes_including_during_recovery() {
+    assert_eq!((0..500).find(|seed| !survives_crashes(*seed, false)), None, "this seed loses data");
+    let found = (0..300).filter(|seed| !survives_crashes(*seed, true)).count();
+    assert!(found > 100, "only {found} seeds detect a disk that ignores syncs");
 }
 
-/// True if a log loses synced entries without a word, after a bit of its newest segment has rotted.
-fn loses_to_rot(seed: u64) -> bool {
+/// Whether a bit flip in the newest segment makes the log lose synced entries without reporting an error.
+fn loses_entries_silently(seed: u64) -> bool {
     let (mut random, mut model) = (SeededRng::new(seed), Model::default());
     let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     let (mut log, _) = disk.open();
@@ -428,13 +428,13 @@ fn loses_to_rot(seed: u64) -> bool {
     log.close().unwrap();
     disk.crash(random.next_u64());
     disk.corrupt_newest_file(".log", &mut random);
-    let found = disk.try_open().and_then(|(log, _)| Model::of(&log));
+    let found = disk.try_open().and_then(|(log, _)| Model::from_log(&log));
     found.is_ok_and(|found| found != model)
 }
 
 #[test]
-fn rot_is_not_taken_for_a_torn_end_and_the_planted_bug_is_found() {
-    assert_eq!((0..2000).find(|seed| loses_to_rot(*seed)), None);
+fn corruption_is_not_mistaken_for_a_torn_write() {
+    assert_eq!((0..2000).find(|seed| loses_entries_silently(*seed)), None);
     super::injected_bugs::ALWAYS_TORN.set(true);
-    assert!((0..2000).any(loses_to_rot));
+    assert!((0..2000).any(loses_entries_silently));
 }
