@@ -1,12 +1,27 @@
-//! Addresses as people type them: `3000`, `host:3000`, `http://host:3000`, `[::1]:3000`. Inside, and in documents,
-//! an address is always `host:port`. No I/O here.
+//! Parsing of node addresses.
 
 use crate::error::{Error, ErrorCode, Result};
 use std::net::Ipv6Addr;
 
-/// Brings an address into the form `host:port`.
+/// Normalizes a node address to `host:port`, the form used in the cluster topology.
 ///
-/// Errors: [`Kind::Usage`].
+/// Accepts `3000`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to `127.0.0.1`. Host
+/// names are not resolved.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Usage`] if `text` has none of these forms.
+///
+/// # Examples
+///
+/// ```
+/// use catstore::client::parse_address;
+///
+/// assert_eq!(parse_address("3000")?, "127.0.0.1:3000");
+/// assert_eq!(parse_address("http://db1:3000/")?, "db1:3000");
+/// assert!(parse_address("db1").is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn parse_address(text: &str) -> Result<String> {
     let rest = text.trim().trim_start_matches("http://").trim_end_matches('/');
     let (host, digits) = rest.rsplit_once(':').unwrap_or(("127.0.0.1", rest));
@@ -15,8 +30,8 @@ pub fn parse_address(text: &str) -> Result<String> {
     let is_host = is_name || ipv6.is_some_and(|ipv6| ipv6.parse::<Ipv6Addr>().is_ok());
     match digits.parse::<u16>() {
         Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
-        _ => Err(Error::new(ErrorCode::Usage, format!("{text:?} is not an address"))
-            .hint("write 3000, host:3000, [::1]:3000 or http://host:3000; for TLS add --ca FILE")),
+        _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {text:?}"))
+            .hint("use 3000, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
     }
 }
 
@@ -25,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_in_every_form() {
+    fn valid_addresses_are_normalized() {
         for (text, expected) in [
             ("3000", "127.0.0.1:3000"),
             (" 3000 ", "127.0.0.1:3000"),
@@ -41,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_addresses_are_refused() {
+    fn malformed_addresses_are_rejected() {
         for text in [
             "",
             ":",

@@ -1,4 +1,4 @@
-//! What operators ask for: nodes are opened, closed and verified, groups cleared, drained and revived.
+//! Administrative operations: status, opening and closing nodes, verification, topology changes and backups.
 
 use super::http::{NodeRequest, NodeResponse};
 use super::kv::percent_encode;
@@ -17,70 +17,118 @@ use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// The pause before a node is asked again for rows of a backup.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay before retrying a failed read of a backup.
+const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
-    /// The cluster as a node of it sees it now, masters asked first; as it was last known if nobody answers any more.
+    /// Refreshes and returns the cluster topology, querying the masters first.
+    ///
+    /// If no node responds, this returns the [cached topology](Client::cached_view) instead of an error.
     pub fn cluster(&self) -> Result<ClusterView> {
         let _ = self.refresh_routes(Instant::now() + self.timeout / 3);
         Ok((*self.cached_view()).clone())
     }
 
-    /// What the masters at `addresses` know of workers and groups, in the same order.
+    /// Queries the masters at `addresses` concurrently and returns their status in the same order.
     ///
-    /// Errors, each for one master: `Closed` if it is closed (to ask `/master` itself would open it), `Unreachable`.
+    /// # Errors
+    ///
+    /// An entry is [`ErrorCode::Closed`] if that master is closed, or [`ErrorCode::Unreachable`] if it does
+    /// not respond.
     pub fn master_statuses(&self, addresses: &[String]) -> Vec<Result<MasterStatus>> {
-        parallel_map(addresses, |address| match self.ask_node(address, Method::GET, "/health") {
-            // One that knows no leader still tells what it has heard.
-            Err(error) if error.code() != ErrorCode::NoQuorum => Err(error),
-            _ => json(self.ask_node(address, Method::GET, "/master")?),
+        parallel_map(addresses, |address| match self.query_node(address, Method::GET, "/health") {
+            // `GET /master` would reopen a closed master, so `/health` is checked first. A master without a
+            // leader can still report its status.
+            Err(error) if !error.code().is_unavailable() => Err(error),
+            _ => parse_json(self.query_node(address, Method::GET, "/master")?),
         })
     }
 
-    /// What worker `index` says of itself. Errors: `Closed` if it is closed (to ask `/worker` itself would open it).
+    /// Returns the status that worker `index` reports for itself.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Closed`] if the worker is closed.
     pub fn worker_report(&self, index: u32) -> Result<WorkerReport> {
-        let address = self.worker(index)?;
-        self.ask_node(&address, Method::GET, "/health")?;
-        json(self.ask_node(&address, Method::GET, "/worker")?)
+        let address = self.worker_address(index)?;
+        // `GET /worker` would reopen a closed worker, so `/health` is checked first.
+        self.query_node(&address, Method::GET, "/health")?;
+        parse_json(self.query_node(&address, Method::GET, "/worker")?)
     }
 
-    /// Closes the store of worker `index`; its process stays.
+    /// Closes the store of worker `index`. The process keeps running.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::UnknownOutcome`] if the response was lost. The request is not retried.
     pub fn close_worker(&self, index: u32) -> Result<()> {
-        self.control(&self.worker(index)?, &format!("/close/{index}"))
+        self.send_control(&self.worker_address(index)?, &format!("/close/{index}"))
     }
 
-    /// Opens the store of worker `index` again.
+    /// Reopens the store of worker `index`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::close_worker`].
     pub fn open_worker(&self, index: u32) -> Result<()> {
-        self.control(&self.worker(index)?, &format!("/worker/{index}"))
+        self.send_control(&self.worker_address(index)?, &format!("/worker/{index}"))
     }
 
-    /// Closes the master at `address`: changes of the topology go on with the others, data traffic in any case.
+    /// Closes the master at `address`. Reads and writes are not affected, and topology changes continue if
+    /// the remaining masters have a quorum.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Usage`] if `address` is invalid.
+    /// - [`ErrorCode::UnknownOutcome`] if the response was lost. The request is not retried.
     pub fn close_master(&self, address: &str) -> Result<()> {
-        self.control(address, "/close")
+        self.send_control(address, "/close")
     }
 
-    /// Opens the master at `address` again.
+    /// Reopens the master at `address`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::close_master`].
     pub fn open_master(&self, address: &str) -> Result<()> {
-        self.control(address, "/master")
+        self.send_control(address, "/master")
     }
 
-    /// Begins to verify everything that worker `index` holds, and says how far that is. One that is under way goes on; one
-    /// whose end nobody has heard of is told instead. The worker is asked once, and not for long; to ask again is safe.
+    /// Starts verifying all data on worker `index` and returns the progress.
     ///
-    /// Errors: `NotFound` for no such worker; `Closed`; `Unreachable`.
+    /// If a verification is already running, or has finished without its result being fetched, that one is
+    /// returned instead. The request is sent once, with a short timeout, and is safe to repeat.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Closed`] if the worker is closed.
     pub fn start_verification(&self, index: u32) -> Result<Verification> {
-        json(self.ask_node(&self.worker(index)?, Method::POST, &format!("/verify/{index}"))?)
+        parse_json(self.query_node(
+            &self.worker_address(index)?,
+            Method::POST,
+            &format!("/verify/{index}"),
+        )?)
     }
 
-    /// How far the verification of worker `index` is, or how its last one ended. It is asked once, and not for long.
+    /// Returns the progress or result of the latest verification on worker `index`. The request is sent once,
+    /// with a short timeout.
     ///
-    /// Errors: as [`Client::verify`]; `NotFound` also if there was none since the worker was opened.
+    /// # Errors
+    ///
+    /// As for [`Client::start_verification`]. Also returns [`ErrorCode::NotFound`] if no verification has run
+    /// since the worker was opened.
     pub fn verification_status(&self, index: u32) -> Result<Verification> {
-        json(self.ask_node(&self.worker(index)?, Method::GET, &format!("/verify/{index}"))?)
+        parse_json(self.query_node(&self.worker_address(index)?, Method::GET, &format!("/verify/{index}"))?)
     }
 
-    /// Removes every key of group `group`; how many there were.
+    /// Deletes every key in `group` and returns the number of keys deleted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::UnknownOutcome`] if the group may or may not have been cleared.
     pub fn clear_group(&self, group: u32) -> Result<u64> {
         let request = NodeRequest::write(Method::POST, format!("/clear/{group}"), &[]);
         let cleared: serde_json::Value =
@@ -88,107 +136,136 @@ impl Client {
         Ok(cleared["cleared"].as_u64().unwrap_or_default())
     }
 
-    /// Revives the group of worker `index` from its copy, without the majority that is lost. Unless `accept_data_loss`
-    /// is true it only says what may be missing, or why it would be refused. A repeat changes nothing.
+    /// Recovers a group that has permanently lost its quorum, using the replica on worker `index`.
     ///
-    /// Errors: `NotFound` for no such worker; `Conflict` if nothing needs to be lost, or another copy holds more;
-    /// `NoMajority` if no master leads.
+    /// Unless `accept_data_loss` is set, this is a dry run that reports what could be lost, or why the
+    /// promotion would be rejected. The request is idempotent.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Conflict`] if the group can recover without data loss, or another replica is more up to
+    ///   date.
+    /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn promote(&self, index: u32, accept_data_loss: bool) -> Result<PromoteReply> {
         let request = PromoteRequest { index, accept_data_loss };
-        self.order("/internal/promote", &request, !accept_data_loss)
+        self.change_topology("/internal/promote", &request, !accept_data_loss)
     }
 
-    /// Moves slots until every group has its share, or only says what would move where. A repeat changes nothing.
+    /// Starts migrating slots so that every group owns its share, and returns the plan. A dry run only
+    /// returns the plan. The request is idempotent.
     ///
-    /// Errors: `NoMajority` if no master leads.
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn rebalance(&self, request: RebalanceRequest) -> Result<Plan> {
-        self.order("/internal/rebalance", &request, request.dry_run)
+        self.change_topology("/internal/rebalance", &request, request.dry_run)
     }
 
-    /// Lets a group give its slots away and dissolves it, or one worker leave its group. A repeat says how far it is.
+    /// Removes a worker from its group, or migrates all slots away from a group and then removes the group.
+    /// Repeating the request reports its progress.
     ///
-    /// Errors: `NotFound` for no such worker; `Conflict` if it cannot be spared; `NoMajority` if no
-    /// master leads.
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Conflict`] if the cluster cannot do without the worker or group.
+    /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn drain(&self, request: DrainRequest) -> Result<DrainReply> {
-        self.order("/internal/drain", &request, request.dry_run)
+        self.change_topology("/internal/drain", &request, request.dry_run)
     }
 
-    /// Asks the master that leads for a change, or with `is_dry` only for what it would be.
-    fn order<T: DeserializeOwned>(&self, path: &str, order: &impl Serialize, is_dry: bool) -> Result<T> {
-        let json = encode_json(order)?;
-        let settled_by = &[ErrorCode::NotFound, ErrorCode::Conflict];
-        let request = NodeRequest::write(Method::POST, path, settled_by).body("application/json", &json);
-        let request = NodeRequest { is_write: !is_dry, is_idempotent: true, ..request };
+    /// Sends a topology change to the leader of the masters. A dry run does not count as a write.
+    fn change_topology<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        change: &impl Serialize,
+        dry_run: bool,
+    ) -> Result<T> {
+        let json = encode_json(change)?;
+        let definitive_errors = &[ErrorCode::NotFound, ErrorCode::Conflict];
+        let request =
+            NodeRequest::write(Method::POST, path, definitive_errors).body("application/json", &json);
+        let request = NodeRequest { is_write: !dry_run, is_idempotent: true, ..request };
         self.execute(Target::Masters, &request, NodeResponse::json).map_err(|error| match error.code() {
-            ErrorCode::Moved | ErrorCode::Unreachable | ErrorCode::NoQuorum => {
+            code if code.is_misdirected() || code.is_unavailable() || code == ErrorCode::Unreachable => {
                 Error::new(ErrorCode::NoQuorum, error.detail())
-                    .hint("a majority of the masters must be up: catstore status shows them")
+                    .hint("a majority of the masters must be running; check `catstore status`")
             }
             _ => error,
         })
     }
 
-    /// Has the leader of `group` hold all rows of it as they are now. Errors: as [`Client::get`]; `Frozen` while slots change hands.
+    /// Takes a snapshot of `group` on its leader. Read it with [`Client::read_backup`] and release it with
+    /// [`Client::end_backup`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Migrating`] if a slot migration blocks the snapshot until the timeout.
     pub fn begin_backup(&self, group: u32) -> Result<BackupView> {
         let request = NodeRequest::idempotent(Method::GET, format!("/internal/backup?group={group}"));
         self.execute(Target::Group(group), &request, NodeResponse::json)
     }
 
-    /// The rows of a backup behind the row `after`, as nodes give each other their rows.
+    /// Returns the next chunk of a backup, starting after the row key `after`. The chunk uses the format of
+    /// snapshot transfers between nodes.
     ///
-    /// Errors: `NotFound` if the node does not hold them any longer; `ValueHurt` if a value is damaged and no member has it whole;
-    /// `Unreachable`.
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the node has released the snapshot.
+    /// - [`ErrorCode::ValueUnrecoverable`] if a value is corrupt and no replica has an intact copy.
     pub fn read_backup(&self, backup: &BackupView, after: &[u8]) -> Result<Vec<u8>> {
         let path = format!("/internal/snapshot/{}/0?after={}", backup.id, percent_encode(after));
-        let end = Instant::now() + self.timeout / 3;
+        let deadline = Instant::now() + self.timeout / 3;
         loop {
-            let read = self.send_to_node(
+            let result = self.send_to_node(
                 &backup.node,
                 &NodeRequest::idempotent(Method::GET, &path),
                 MAX_ATTEMPT_TIMEOUT,
             );
-            match read.and_then(NodeResponse::bytes).map_err(|failure| failure.error) {
-                Err(error) if error.code().retry_advice() != RetryAdvice::Never && Instant::now() < end => {
-                    std::thread::sleep(PAUSE);
+            match result.and_then(NodeResponse::bytes).map_err(|failure| failure.error) {
+                Err(error)
+                    if error.code().retry_advice() != RetryAdvice::Never && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(BACKUP_RETRY_DELAY);
                 }
-                read => return read,
+                result => return result,
             }
         }
     }
 
-    /// Tells the node that a backup is read; one that does not hear it lets go of the rows after a minute.
+    /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot
+    /// after a minute.
     pub fn end_backup(&self, backup: &BackupView) {
-        let _ = self.ask_node(&backup.node, Method::DELETE, &format!("/internal/backup/{}", backup.id));
+        let _ = self.query_node(&backup.node, Method::DELETE, &format!("/internal/backup/{}", backup.id));
     }
 
-    /// The address of worker `index`.
-    fn worker(&self, index: u32) -> Result<String> {
+    /// Looks up the address of worker `index` in the cached topology.
+    fn worker_address(&self, index: u32) -> Result<String> {
         let address = self.cached_view().worker(index).map(|(_, member)| member.address.clone());
         address.ok_or_else(|| {
-            Error::new(ErrorCode::NotFound, format!("the cluster has no worker {index}"))
-                .hint("`catstore status` lists the workers")
+            Error::new(ErrorCode::NotFound, format!("worker {index} does not exist"))
+                .hint("run `catstore status` to list the workers")
         })
     }
 
-    fn control(&self, address: &str, path: &str) -> Result<()> {
+    fn send_control(&self, address: &str, path: &str) -> Result<()> {
         let request = NodeRequest::write(Method::POST, path, &[]);
         let sent = self.send_to_node(&parse_address(address)?, &request, MAX_ATTEMPT_TIMEOUT);
         sent.map(drop).map_err(|failure| failure.error)
     }
 
-    /// One question to one node.
-    fn ask_node(&self, address: &str, method: Method, path: &str) -> Result<NodeResponse> {
+    /// Sends a request to one specific node with a short timeout and no retries.
+    fn query_node(&self, address: &str, method: Method, path: &str) -> Result<NodeResponse> {
         self.send_to_node(address, &NodeRequest::idempotent(method, path), METADATA_TIMEOUT)
             .map_err(|failure| failure.error)
     }
 }
 
-fn json<T: DeserializeOwned>(answer: NodeResponse) -> Result<T> {
-    answer.json().map_err(|failure| failure.error)
+fn parse_json<T: DeserializeOwned>(response: NodeResponse) -> Result<T> {
+    response.json().map_err(|failure| failure.error)
 }
 
 pub(super) fn encode_json(document: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(document).map_err(|error| {
-        Error::new(ErrorCode::BadRequest, "the request cannot be written as JSON").cause(error)
-    })
+    serde_json::to_vec(document)
+        .map_err(|error| Error::new(ErrorCode::BadRequest, "cannot encode the request as JSON").cause(error))
 }

@@ -1,5 +1,7 @@
-//! Values as streams, checked against their checksum. One that breaks off goes on from where it was, at whatever node has it, as long as
-//! it keeps its version.
+//! Streaming reads with checksum verification.
+//!
+//! An interrupted download resumes with a range request, on any node that can serve the key, provided that
+//! the value still has the same version.
 
 use super::Client;
 use super::http::NodeRequest;
@@ -11,42 +13,54 @@ use std::sync::mpsc::{channel, sync_channel};
 use std::thread;
 use ureq::http::Method;
 
-/// So many bytes are read and written at once. Whole pieces cost a file system less than those that the network brings.
-const PIECE: usize = 512 << 10;
-/// So many pieces wait for the writer.
-const PIECES: usize = 4;
-/// A value may break off so often, and once more for each of its MiB that came.
-const BREAKS: u64 = 5;
+/// Size of the buffers passed to the writer. File systems handle large writes more efficiently than the small
+/// reads that the network delivers.
+const BUFFER_SIZE: usize = 512 << 10;
+/// Maximum number of filled buffers waiting for the writer.
+const MAX_QUEUED_BUFFERS: usize = 4;
+/// Number of interruptions that a download tolerates, plus one for each MiB received.
+const MAX_INTERRUPTIONS: u64 = 5;
 
-/// What is known of a value before its first byte.
+/// The metadata of a value, available before its contents are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValueMetadata {
-    /// Its version.
+    /// The version, which changes with every write to the key.
     pub version: u64,
-    /// Its content type; empty if the node named none.
+    /// The content type, or an empty string if the node sent none.
     pub content_type: String,
-    /// How many bytes it has.
+    /// The size of the complete value, in bytes.
     pub size: u64,
-    /// For a stale read, how far behind the replica may be, as the node says it.
+    /// For a stale read, how far the replica may lag behind the leader: a number of milliseconds, or
+    /// `unknown`.
     pub replica_lag: Option<String>,
     checksum: Option<u32>,
 }
 
-/// The beginning of a value.
+/// The length and checksum of the prefix of a value that the caller already has.
+///
+/// Pass it to [`Client::download`] to fetch only the remainder. The default starts at the beginning, and
+/// bytes written through [`Write`] extend the prefix.
 #[derive(Debug, Clone, Default)]
 pub struct ResumePoint {
-    /// The version that it is of, if that is known.
+    /// The version that the prefix belongs to, if known.
     version: Option<u64>,
     length: u64,
     checksum: crc32fast::Hasher,
 }
 
 impl ResumePoint {
-    /// The next `length` bytes of `reader` are the beginning of a value; of which version, only the checksum will tell.
+    /// Reads up to `length` bytes from `reader` and treats them as the prefix of a value.
+    ///
+    /// If they belong to a different version of the value, the download fails its final checksum
+    /// verification.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from `reader`.
     pub fn from_reader(reader: &mut dyn Read, length: u64) -> io::Result<ResumePoint> {
-        let mut part = ResumePoint::default();
-        io::copy(&mut reader.take(length), &mut part)?;
-        Ok(part)
+        let mut resume = ResumePoint::default();
+        io::copy(&mut reader.take(length), &mut resume)?;
+        Ok(resume)
     }
 }
 
@@ -62,163 +76,211 @@ impl Write for ResumePoint {
     }
 }
 
-/// A value on its way.
+/// A streaming read of one value. Created by [`Client::download`].
+///
+/// The checksum is verified at the end, so do not trust the data until [`Download::read`] has returned
+/// `Ok(0)` or [`Download::copy_to`] has succeeded.
 pub struct Download<'a> {
     client: &'a Client,
     key: Vec<u8>,
-    is_stale: bool,
-    info: ValueMetadata,
-    part: ResumePoint,
+    allow_stale: bool,
+    metadata: ValueMetadata,
+    received: ResumePoint,
     body: Box<dyn Read + Send>,
-    breaks: u64,
+    interruptions: u64,
 }
 
 impl Client {
-    /// Begins to read the value of `key`, if it exists. If `is_stale` any replica may answer, even one that is behind.
+    /// Starts streaming the value of `key`, or returns `None` if the key does not exist. Memory use does not
+    /// depend on the size of the value.
     ///
-    /// Without the bytes of `part`, unless the value has another version than they; [`Download::position`] says so.
+    /// If `allow_stale` is set, any replica may serve the read, even one that lags behind the leader.
     ///
-    /// Errors: `OutOfRange` if the value has no more bytes than `part`.
+    /// The download skips the prefix described by `resume`, unless the node sends the complete value instead.
+    /// [`Download::position`] returns the offset at which it starts.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::OutOfRange`] if `resume` is not empty and the value is not longer than that
+    /// prefix.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # let client = catstore::client::Client::connect("localhost:3000")?;
+    /// use catstore::client::ResumePoint;
+    /// use std::fs::File;
+    ///
+    /// if let Some(mut download) = client.download("film", false, ResumePoint::default())? {
+    ///     println!("downloading {} bytes", download.metadata().size);
+    ///     download.copy_to(&mut File::create("film.mkv")?)?;
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn download(
         &self,
         key: impl AsRef<[u8]>,
-        is_stale: bool,
-        part: ResumePoint,
+        allow_stale: bool,
+        resume: ResumePoint,
     ) -> Result<Option<Download<'_>>> {
         let key = validate_key(key.as_ref())?;
         let (target, query) =
-            if is_stale { (Target::Replica(key), "?consistency=stale") } else { (Target::Key(key), "") };
+            if allow_stale { (Target::Replica(key), "?consistency=stale") } else { (Target::Key(key), "") };
         let mut request = NodeRequest::idempotent(Method::GET, key_path(key) + query);
-        if part.length > 0 {
-            request.headers.push(("Range", format!("bytes={}-", part.length)));
-            request.headers.extend(part.version.map(|version| ("If-Range", format!("\"{version}\""))));
+        if resume.length > 0 {
+            request.headers.push(("Range", format!("bytes={}-", resume.length)));
+            request.headers.extend(resume.version.map(|version| ("If-Range", format!("\"{version}\""))));
         }
-        let Some(answer) = not_found_as_none(self.execute(target, &request, Ok))? else { return Ok(None) };
-        // `bytes 5-9/10`: from where, and how many there are in all.
-        let range = |text: &str| {
+        let Some(response) = not_found_as_none(self.execute(target, &request, Ok))? else { return Ok(None) };
+        // Extracts the start offset and the total size from a header such as `bytes 5-9/10`.
+        let parse_range = |text: &str| {
             let mut numbers =
                 text.strip_prefix("bytes ")?.split(['-', '/']).map(|number| number.parse().ok());
             Some((numbers.next()??, numbers.nth(1)??))
         };
-        let place = match answer.header("Content-Range").filter(|_| answer.status() == 206) {
-            Some(text) => range(text),
-            None => answer.parse_header("Content-Length").map(|length| (0, length)),
+        let extent = match response.header("Content-Range").filter(|_| response.status() == 206) {
+            Some(text) => parse_range(text),
+            None => response.parse_header("Content-Length").map(|length| (0, length)),
         };
-        let (Some(version), Some((first, length))) = (answer.parse_header("ETag"), place) else {
-            return Err(answer.protocol_error("the value has no version or no length"));
+        let (Some(version), Some((offset, length))) = (response.parse_header("ETag"), extent) else {
+            return Err(response.protocol_error("missing version or length header"));
         };
-        let part = match first {
+        let resume = match offset {
             0 => ResumePoint::default(),
-            _ if first == part.length && part.version.is_none_or(|known| known == version) => part,
-            _ => return Err(answer.protocol_error("it sent another part of the value")),
+            _ if offset == resume.length && resume.version.is_none_or(|known| known == version) => resume,
+            _ => return Err(response.protocol_error("unexpected byte range")),
         };
-        let part = ResumePoint { version: Some(version), ..part };
-        let checksum = answer.header("Catstore-Checksum").and_then(|text| text.strip_prefix("crc32="));
-        let info = ValueMetadata {
+        let resume = ResumePoint { version: Some(version), ..resume };
+        let checksum = response.header("Catstore-Checksum").and_then(|text| text.strip_prefix("crc32="));
+        let metadata = ValueMetadata {
             version,
             size: length,
-            content_type: answer.header("Content-Type").unwrap_or_default().to_owned(),
-            replica_lag: answer.header("Catstore-Applied-Lag").map(str::to_owned),
+            content_type: response.header("Content-Type").unwrap_or_default().to_owned(),
+            replica_lag: response.header("Catstore-Applied-Lag").map(str::to_owned),
             checksum: checksum.and_then(|digits| u32::from_str_radix(digits, 16).ok()),
         };
-        let (key, body) = (key.to_owned(), Box::new(answer.into_reader()));
-        Ok(Some(Download { client: self, key, is_stale, info, part, body, breaks: 0 }))
+        let (key, body) = (key.to_owned(), Box::new(response.into_reader()));
+        Ok(Some(Download {
+            client: self,
+            key,
+            allow_stale,
+            metadata,
+            received: resume,
+            body,
+            interruptions: 0,
+        }))
     }
 }
 
 impl Download<'_> {
-    /// What is known of the value.
-    pub fn info(&self) -> &ValueMetadata {
-        &self.info
+    /// Returns the metadata of the value.
+    pub fn metadata(&self) -> &ValueMetadata {
+        &self.metadata
     }
 
-    /// How many bytes came before the next one.
+    /// Returns the offset within the value of the next byte to be read.
     pub fn position(&self) -> u64 {
-        self.part.length
+        self.received.length
     }
 
-    /// The next bytes; 0 at the end.
+    /// Reads the next bytes into `buffer` and returns their number. `Ok(0)` means that the value is complete
+    /// and verified. `buffer` must not be empty while bytes remain.
     ///
-    /// Errors: `Damaged` if all of the value does not match its checksum; `Conflict` if it broke off, and was changed meanwhile.
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Corrupt`] if the complete value does not match its checksum.
+    /// - [`ErrorCode::Conflict`] if the transfer was interrupted and the value changed before it could
+    ///   resume.
+    /// - [`ErrorCode::Unreachable`] if the transfer was interrupted too often.
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         loop {
-            let broke = match self.body.read(buffer) {
-                Ok(0) if self.part.length == self.info.size => return self.check().map(|()| 0),
+            let interruption = match self.body.read(buffer) {
+                Ok(0) if self.received.length == self.metadata.size => {
+                    return self.verify_checksum().map(|()| 0);
+                }
                 Ok(0) => None,
                 Ok(count) => {
-                    self.part.checksum.update(&buffer[..count]);
-                    self.part.length += count as u64;
+                    self.received.checksum.update(&buffer[..count]);
+                    self.received.length += count as u64;
                     return Ok(count);
                 }
                 Err(error) => Some(error),
             };
-            self.go_on(broke)?;
+            self.reconnect(interruption)?;
         }
     }
 
-    /// Writes all of it to `writer`, on a thread of its own: while that writes, the next bytes come.
+    /// Copies the rest of the value to `writer` and flushes it. Writing happens on a separate thread, so that
+    /// it overlaps with receiving.
     ///
-    /// Errors: as [`Download::next`]; `System` if `writer` fails.
+    /// # Errors
+    ///
+    /// As for [`Download::read`]. Also returns [`ErrorCode::Io`] if `writer` fails.
     pub fn copy_to(&mut self, writer: &mut (dyn Write + Send)) -> Result<()> {
-        let unwritable =
-            |error| Error::new(ErrorCode::Io, "the value cannot be written to its destination").cause(error);
-        let ((filled, to_write), (written, to_fill)) = (sync_channel::<Vec<u8>>(PIECES), channel());
+        let write_error =
+            |error| Error::new(ErrorCode::Io, "cannot write the value to its destination").cause(error);
+        let ((filled, to_write), (written, to_fill)) =
+            (sync_channel::<Vec<u8>>(MAX_QUEUED_BUFFERS), channel());
         thread::scope(|scope| {
             let write = move || -> io::Result<()> {
-                for piece in to_write {
-                    writer.write_all(&piece)?;
-                    // Nobody fills it any more behind the last one.
-                    let _ = written.send(piece);
+                for buffer in to_write {
+                    writer.write_all(&buffer)?;
+                    // Return the buffer for reuse. It is not needed after the last read.
+                    let _ = written.send(buffer);
                 }
                 writer.flush()
             };
-            let writing = thread::Builder::new().spawn_scoped(scope, write).map_err(unwritable)?;
+            let writer_thread = thread::Builder::new().spawn_scoped(scope, write).map_err(write_error)?;
             let read = loop {
-                let mut piece = to_fill.try_recv().unwrap_or_default();
-                piece.resize(PIECE, 0);
-                let (mut length, mut read) = (0, Ok(PIECE));
-                while length < PIECE && matches!(read, Ok(1..)) {
-                    read = self.read(&mut piece[length..]).inspect(|count| length += count);
+                let mut buffer = to_fill.try_recv().unwrap_or_default();
+                buffer.resize(BUFFER_SIZE, 0);
+                let (mut length, mut read) = (0, Ok(BUFFER_SIZE));
+                while length < BUFFER_SIZE && matches!(read, Ok(1..)) {
+                    read = self.read(&mut buffer[length..]).inspect(|count| length += count);
                 }
-                piece.truncate(length);
-                // A writer that has failed takes no more, and says why.
-                if filled.send(piece).is_err() || length < PIECE {
+                buffer.truncate(length);
+                // Sending fails if the writer has failed. Its error is collected below.
+                if filled.send(buffer).is_err() || length < BUFFER_SIZE {
                     break read.map(drop);
                 }
             };
             drop(filled);
-            let written = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            written.map_err(unwritable).and(read)
+            let written = writer_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            written.map_err(write_error).and(read)
         })
     }
 
-    /// Asks for the rest.
-    fn go_on(&mut self, broke: Option<io::Error>) -> Result<()> {
-        self.breaks += 1;
-        let length = self.part.length;
-        if self.breaks > BREAKS + (length >> 20) {
-            let detail = format!("the value broke off after {length} bytes, again and again");
-            let cause = broke.unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
-            return Err(Error::new(ErrorCode::Unreachable, detail).cause(cause).hint("get it again"));
+    /// Requests the rest of the value after an interruption.
+    fn reconnect(&mut self, interruption: Option<io::Error>) -> Result<()> {
+        self.interruptions += 1;
+        let length = self.received.length;
+        if self.interruptions > MAX_INTERRUPTIONS + (length >> 20) {
+            let detail = format!("the download was interrupted repeatedly; giving up after {length} bytes");
+            let cause = interruption.unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
+            return Err(Error::new(ErrorCode::Unreachable, detail).cause(cause).hint("retry the download"));
         }
-        match self.client.download(&self.key, self.is_stale, self.part.clone())? {
-            Some(rest) if rest.info.version == self.info.version && rest.part.length == length => {
+        match self.client.download(&self.key, self.allow_stale, self.received.clone())? {
+            Some(rest)
+                if rest.metadata.version == self.metadata.version && rest.received.length == length =>
+            {
                 self.body = rest.body;
                 Ok(())
             }
             _ => {
-                let detail = format!("the value was changed or removed when {length} bytes of it had come");
-                Err(Error::new(ErrorCode::Conflict, detail).hint("get it again, from its beginning"))
+                let detail =
+                    format!("the value was modified or deleted after {length} bytes were downloaded");
+                Err(Error::new(ErrorCode::Conflict, detail).hint("restart the download from the beginning"))
             }
         }
     }
 
-    fn check(&self) -> Result<()> {
-        let checksum = self.part.checksum.clone().finalize();
-        if self.info.checksum.is_none_or(|expected| expected == checksum) {
+    fn verify_checksum(&self) -> Result<()> {
+        let checksum = self.received.checksum.clone().finalize();
+        if self.metadata.checksum.is_none_or(|expected| expected == checksum) {
             return Ok(());
         }
-        Err(Error::new(ErrorCode::Corrupt, "the value that came does not match its checksum")
-            .hint("get it again; if it persists, `catstore verify` finds the disk that is damaged"))
+        Err(Error::new(ErrorCode::Corrupt, "the downloaded value does not match its checksum").hint(
+            "retry the download; if the error persists, run `catstore verify` to find the corrupt replica",
+        ))
     }
 }

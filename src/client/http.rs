@@ -1,4 +1,6 @@
-//! One attempt: a request to one node over HTTP, and what came of it. Only this file knows `ureq`, which repeats nothing by itself.
+//! The HTTP transport: sends one request to one node and classifies the result.
+//!
+//! `ureq` never retries on its own. Retry decisions are made in [`super::retry`].
 
 use super::{Client, MAX_BUFFERED_BYTES};
 use crate::cluster::view::Problem;
@@ -13,16 +15,15 @@ use ureq::http::{Method, Request as HttpRequest, Response, StatusCode};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::{Agent, AsSendBody, Body, Timeout};
 
-/// Which cluster a request is for, and which one answered it.
-const CLUSTER: &str = "Catstore-Cluster";
-/// A node that lives accepts a connection within this time.
-const CONNECT: Duration = Duration::from_secs(2);
-/// A body that is on its way makes some progress within this time.
-const PROGRESS: Duration = Duration::from_secs(12);
-/// So many idle connections are kept to a node.
-const IDLE: usize = 512;
+/// Header that carries the cluster ID in requests and responses.
+const CLUSTER_HEADER: &str = "Catstore-Cluster";
+/// Time limit for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for each socket read or write, which detects stalled transfers.
+const IO_TIMEOUT: Duration = Duration::from_secs(12);
+const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 512;
 
-/// A request, ready to be sent any number of times.
+/// A request that can be sent to any node, any number of times.
 #[derive(Clone)]
 pub(super) struct NodeRequest<'a> {
     pub method: Method,
@@ -30,17 +31,17 @@ pub(super) struct NodeRequest<'a> {
     pub path: String,
     pub headers: Vec<(&'static str, String)>,
     pub body: Option<&'a [u8]>,
-    /// It matters whether it was done.
+    /// Whether the request changes state, so that a lost response leaves its outcome unknown.
     pub is_write: bool,
-    /// It may be sent again when nobody knows whether it was done.
+    /// Whether the request is safe to resend after an attempt with an unknown outcome.
     pub is_idempotent: bool,
-    /// Refusals that come from the state machine alone. It remembers ids: if an earlier attempt had been done, this one would have got
-    /// its reply.
+    /// Errors that only the state machine returns. The state machine deduplicates by request ID and would
+    /// have replayed the reply of an earlier successful attempt, so these errors prove that none was applied.
     pub definitive_errors: &'static [ErrorCode],
 }
 
 impl<'a> NodeRequest<'a> {
-    /// A request that changes nothing, or the same however often it is sent.
+    /// Creates a read, or another request that has the same effect however often it is sent.
     pub fn idempotent(method: Method, path: impl Into<String>) -> NodeRequest<'a> {
         let (headers, path) = (Vec::new(), path.into());
         NodeRequest {
@@ -54,21 +55,21 @@ impl<'a> NodeRequest<'a> {
         }
     }
 
-    /// A request that changes something.
+    /// Creates a write, which is not safe to resend until it is given a request ID.
     pub fn write(
         method: Method,
         path: impl Into<String>,
-        settled_by: &'static [ErrorCode],
+        definitive_errors: &'static [ErrorCode],
     ) -> NodeRequest<'a> {
         NodeRequest {
             is_write: true,
             is_idempotent: false,
-            definitive_errors: settled_by,
+            definitive_errors,
             ..NodeRequest::idempotent(method, path)
         }
     }
 
-    /// The same with a body.
+    /// Sets the body and its content type.
     pub fn body(mut self, content_type: &str, body: &'a [u8]) -> NodeRequest<'a> {
         self.headers.push(("Content-Type", content_type.to_owned()));
         self.body = Some(body);
@@ -76,15 +77,15 @@ impl<'a> NodeRequest<'a> {
     }
 }
 
-/// A failed attempt.
+/// The failure of a single attempt.
 #[derive(Debug)]
 pub(super) struct AttemptError {
     pub error: Error,
-    /// What the node says of when to ask again.
+    /// The minimum backoff that the node requested with `Retry-After`.
     pub retry_after: Duration,
-    /// The node gave no answer.
+    /// Whether the node failed to respond at all.
     pub no_response: bool,
-    /// Nothing is to be tried again, whatever the kind of the error.
+    /// Whether retrying is forbidden, regardless of the error code.
     pub is_final: bool,
 }
 
@@ -94,32 +95,33 @@ impl From<Error> for AttemptError {
     }
 }
 
-/// The connections of a client.
-pub(super) fn build_agent(authorities: Option<&Arc<CaBundle>>) -> Agent {
+/// Creates the connection pool. All connections use TLS if `ca_bundle` is given.
+pub(super) fn build_agent(ca_bundle: Option<&Arc<CaBundle>>) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
-        // Nodes are asked directly, whatever the environment says.
+        // Ignore proxy settings in the environment.
         .proxy(None)
         .user_agent(concat!("catstore/", env!("CARGO_PKG_VERSION")))
         .accept_encoding("")
-        .timeout_per_read(Some(PROGRESS))
-        .timeout_per_write(Some(PROGRESS))
-        .max_idle_connections(8 * IDLE)
-        .max_idle_connections_per_host(IDLE);
-    Agent::with_parts(config.build(), connector(authorities), DefaultResolver::default())
+        .timeout_per_read(Some(IO_TIMEOUT))
+        .timeout_per_write(Some(IO_TIMEOUT))
+        .max_idle_connections(8 * MAX_IDLE_CONNECTIONS_PER_NODE)
+        .max_idle_connections_per_host(MAX_IDLE_CONNECTIONS_PER_NODE);
+    Agent::with_parts(config.build(), connector(ca_bundle), DefaultResolver::default())
 }
 
 impl Client {
-    /// Sends `request` to `address` and waits at most `wait` for the head of the answer. Only 2xx of a node of our cluster, once that is
-    /// known, is an answer.
+    /// Sends `request` to `address` and waits up to `timeout` for the response headers.
+    ///
+    /// Succeeds only on a 2xx response. Once the cluster ID is known, the response must also carry that ID.
     pub(super) fn send(
         &self,
         address: &str,
         request: &NodeRequest<'_>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<NodeResponse, AttemptError> {
-        // A name that leads nowhere is told from a connection that breaks.
+        // Resolve the name first, so that a DNS failure is not mistaken for a broken connection.
         address.to_socket_addrs().map_err(|error| unreachable(address, error))?;
         let uri = format!("http://{address}{}", request.path);
         let mut builder = HttpRequest::builder().method(&request.method).uri(uri);
@@ -128,18 +130,18 @@ impl Client {
         }
         let view = self.cached_view();
         if !view.cluster.is_empty() {
-            builder = builder.header(CLUSTER, &view.cluster);
+            builder = builder.header(CLUSTER_HEADER, &view.cluster);
         }
         if let Some(token) = &self.token {
             builder = builder.header("Authorization", format!("Bearer {token}"));
         }
-        // A node that forwards has time to say why not.
-        builder = builder.header("Catstore-Deadline", (wait * 4 / 5).as_millis().to_string());
-        let sent = match request.body {
-            Some(body) => self.exchange(builder.body(body), wait),
-            None => self.exchange(builder.body(()), wait),
+        // Give a forwarding node a shorter deadline, so that its error arrives before this attempt times out.
+        builder = builder.header("Catstore-Deadline", (timeout * 4 / 5).as_millis().to_string());
+        let result = match request.body {
+            Some(body) => self.exchange(builder.body(body), timeout),
+            None => self.exchange(builder.body(()), timeout),
         };
-        let response = sent.map_err(|error| unanswered(address, request.is_write, error, wait))?;
+        let response = result.map_err(|error| transport_error(address, request.is_write, error, timeout))?;
         NodeResponse { address: address.to_owned(), is_write: request.is_write, response }
             .check(&view.cluster)
     }
@@ -147,38 +149,41 @@ impl Client {
     fn exchange(
         &self,
         request: Result<HttpRequest<impl AsSendBody>, ureq::http::Error>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<Response<Body>, ureq::Error> {
         let request = self.agent.configure_request(request?);
-        let request = request.timeout_connect(Some(wait.min(CONNECT))).timeout_recv_response(Some(wait));
+        let request =
+            request.timeout_connect(Some(timeout.min(CONNECT_TIMEOUT))).timeout_recv_response(Some(timeout));
         self.agent.run(request.build())
     }
 
-    /// Sends a request about the node at `address` to that node, once. Where it cannot be reached, the node that gave the routes sends it
-    /// on: behind a mapped port no other address leads anywhere.
+    /// Sends a request that only the node at `address` can handle, without retries.
+    ///
+    /// If that node is unreachable, the request is relayed through the node that supplied the topology.
+    /// Behind port forwarding, that may be the only node the client can reach.
     pub(super) fn send_to_node(
         &self,
         address: &str,
         request: &NodeRequest<'_>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<NodeResponse, AttemptError> {
         let contact = self.contact_address();
-        match self.send(address, request, wait) {
-            // Nobody was there, or somebody else: nothing was done.
+        match self.send(address, request, timeout) {
+            // The request did not reach the intended node, so relaying cannot apply it twice.
             Err(failure) if failure.error.code() == ErrorCode::Unreachable && contact != address => {
                 let mut relayed = request.clone();
                 relayed.headers.push(("Catstore-Node", address.to_owned()));
-                let relayed = self.send(&contact, &relayed, wait);
+                let relayed = self.send(&contact, &relayed, timeout);
                 relayed.map_err(
                     |relay| if relay.error.code() == ErrorCode::Unreachable { failure } else { relay },
                 )
             }
-            sent => sent,
+            result => result,
         }
     }
 }
 
-/// An answer, with its body still to be read.
+/// A response whose body has not been read yet.
 pub(super) struct NodeResponse {
     address: String,
     is_write: bool,
@@ -190,96 +195,103 @@ impl NodeResponse {
         self.response.status()
     }
 
-    /// A header as text.
+    /// Returns a header value, or `None` if it is missing or not ASCII.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.response.headers().get(name)?.to_str().ok()
     }
 
-    /// A header that is a number, or one in quotes.
+    /// Parses a header value, ignoring surrounding quotes such as those of an `ETag`.
     pub fn parse_header<T: FromStr>(&self, name: &str) -> Option<T> {
         self.header(name)?.trim_matches('"').parse().ok()
     }
 
-    /// The body as a document.
+    /// Reads the body and parses it as JSON.
     pub fn json<T: serde::de::DeserializeOwned>(mut self) -> Result<T, AttemptError> {
-        serde_json::from_slice(&self.read()?).map_err(|error| {
-            self.protocol_error("what it sent is no document of catstore").cause(error).into()
-        })
+        serde_json::from_slice(&self.read()?)
+            .map_err(|error| self.protocol_error("unexpected response body").cause(error).into())
     }
 
-    /// The whole body.
+    /// Reads the body, up to [`MAX_BUFFERED_BYTES`].
     pub fn bytes(mut self) -> Result<Vec<u8>, AttemptError> {
         self.read()
     }
 
     fn read(&mut self) -> Result<Vec<u8>, AttemptError> {
         let bytes = self.response.body_mut().with_config().limit(MAX_BUFFERED_BYTES).read_to_vec();
-        bytes.map_err(|error| unanswered(&self.address, self.is_write, error, PROGRESS))
+        bytes.map_err(|error| transport_error(&self.address, self.is_write, error, IO_TIMEOUT))
     }
 
-    /// The body as a stream.
+    /// Returns a reader for the body, with no size limit.
     pub fn into_reader(self) -> impl Read + Send {
         self.response.into_body().into_with_config().limit(u64::MAX).reader()
     }
 
-    /// The error for something that does not behave like a node of catstore.
-    pub fn protocol_error(&self, why: &str) -> Error {
-        Error::new(ErrorCode::Unreachable, format!("{} does not answer like catstore: {why}", self.address))
-            .hint("check the address, or start a master with `catstore master 3000`")
+    /// Builds the error for a response that a catstore node would not send.
+    pub fn protocol_error(&self, reason: &str) -> Error {
+        Error::new(
+            ErrorCode::Unreachable,
+            format!("{} did not respond like a catstore node: {reason}", self.address),
+        )
+        .hint("check the address, or start a master with `catstore master 3000`")
     }
 
-    /// What is no node of our cluster says nothing about our keys.
+    /// Checks the status and the cluster ID. A response from outside the cluster is never trusted: its 404,
+    /// for example, does not mean that the key is missing.
     fn check(self, cluster: &str) -> Result<NodeResponse, AttemptError> {
-        let (status, theirs) = (self.status(), self.header(CLUSTER));
-        // A node of ours that only begins to start does not know its cluster yet.
-        let is_ours = cluster.is_empty() || theirs == Some(cluster) || (theirs.is_none() && status == 503);
-        let who = format!("{} does not answer like a node of this cluster", self.address);
+        let (status, peer_cluster) = (self.status(), self.header(CLUSTER_HEADER));
+        // A node that is still starting does not know its cluster ID yet.
+        let is_same_cluster =
+            cluster.is_empty() || peer_cluster == Some(cluster) || (peer_cluster.is_none() && status == 503);
+        let detail = format!("{} did not identify itself as a node of this cluster", self.address);
         match status.is_success() {
-            true if is_ours => Ok(self),
-            false if is_ours => Err(self.refusal()),
-            // It may have passed the write on without its id: a repeat could do it twice.
-            done if self.is_write && (done || status == 504) => {
-                let error = unknown(format!("{who}; the change may have been made"));
+            true if is_same_cluster => Ok(self),
+            false if is_same_cluster => Err(self.into_error()),
+            // The peer may have forwarded the write without its request ID, so a retry could apply it twice.
+            succeeded if self.is_write && (succeeded || status == 504) => {
+                let error = unknown_outcome(format!("{detail}; the write may have been applied"));
                 Err(AttemptError { is_final: true, ..error.into() })
             }
-            _ => Err(Error::new(ErrorCode::Unreachable, who)
-                .hint("`catstore status` says which nodes of this cluster are down")
+            _ => Err(Error::new(ErrorCode::Unreachable, detail)
+                .hint("run `catstore status` to see which nodes are down")
                 .into()),
         }
     }
 
-    /// An answer that is no success: its problem document, else what its status says.
-    fn refusal(mut self) -> AttemptError {
+    /// Converts an error response, using its problem document if it has one and its status otherwise.
+    fn into_error(mut self) -> AttemptError {
         let (status, address) = (self.status(), &self.address);
         let body = self.response.body_mut().with_config().limit(64 << 10).read_to_vec().unwrap_or_default();
         let problem: Option<Problem> = serde_json::from_slice(&body).ok();
         let error = match problem.and_then(|problem| Some((ErrorCode::parse(&problem.kind)?, problem))) {
-            // A read has no outcome that could be unknown: a node that says so could not reach the owner.
+            // For a read, this only means that the forwarding node could not reach the owning group.
             Some((ErrorCode::UnknownOutcome, problem)) if !self.is_write => {
                 Error::new(ErrorCode::Unreachable, problem.detail)
             }
-            Some((kind, Problem { detail, hint: Some(hint), .. })) => Error::new(kind, detail).hint(hint),
-            Some((kind, problem)) => Error::new(kind, problem.detail),
-            // A proxy that has lost the answer.
+            Some((code, Problem { detail, hint: Some(hint), .. })) => Error::new(code, detail).hint(hint),
+            Some((code, problem)) => Error::new(code, problem.detail),
+            // Probably a proxy that forwarded the write and lost the response.
             None if self.is_write && status.is_server_error() => {
-                unknown(format!("{address} answered {status}; the change may have been made"))
+                unknown_outcome(format!("{address} returned {status}; the write may have been applied"))
             }
-            None => self.protocol_error(&format!("it said {status} and no reason that is known")),
+            None => self.protocol_error(&format!("status {status} without a known error code")),
         };
-        // An election takes less than what nodes ask to wait for.
+        // Honor `Retry-After` only for overload. A leader election usually ends sooner than it suggests.
         let seconds = self.parse_header("Retry-After").filter(|_| error.code() == ErrorCode::Overloaded);
         AttemptError { retry_after: Duration::from_secs(seconds.unwrap_or_default()), ..error.into() }
     }
 }
 
-/// The failure of an attempt that brought no whole answer. What counts as not sent comes up only while connecting.
-fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duration) -> AttemptError {
+/// Classifies an attempt that did not produce a complete response.
+///
+/// Only errors that can occur solely while connecting prove that nothing was sent. After any other transport
+/// error, the outcome of a write is unknown.
+fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: Duration) -> AttemptError {
     use io::ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
-    const CONNECTING: [io::ErrorKind; 4] =
+    const CONNECT_ERRORS: [io::ErrorKind; 4] =
         [AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable];
-    let what = match &error {
+    let detail = match &error {
         ureq::Error::Http(_) => {
-            return Error::new(ErrorCode::BadRequest, "the request cannot be written as HTTP")
+            return Error::new(ErrorCode::BadRequest, "cannot encode the request as HTTP")
                 .cause(error)
                 .into();
         }
@@ -288,31 +300,34 @@ fn unanswered(address: &str, is_write: bool, error: ureq::Error, waited: Duratio
         | ureq::Error::Timeout(Timeout::Connect) => {
             return unreachable(address, error);
         }
-        // A refused handshake: the node lives, and was sent nothing.
-        ureq::Error::Other(why) => {
-            return Error::new(ErrorCode::Unreachable, format!("{address}: {why}")).into();
+        // The TLS handshake was rejected: the node is up, but the request was not sent.
+        ureq::Error::Other(reason) => {
+            return Error::new(ErrorCode::Unreachable, format!("{address}: {reason}")).into();
         }
-        ureq::Error::Io(cause) if CONNECTING.contains(&cause.kind()) => return unreachable(address, error),
+        ureq::Error::Io(cause) if CONNECT_ERRORS.contains(&cause.kind()) => {
+            return unreachable(address, error);
+        }
         ureq::Error::Timeout(Timeout::RecvResponse | Timeout::PerRead) => {
-            format!("{address} did not answer within {} s", waited.as_secs_f64().ceil())
+            format!("{address} did not respond within {} s", timeout.as_secs_f64().ceil())
         }
-        error => format!("{address} did not answer: {error}"),
+        error => format!("{address} did not respond: {error}"),
     };
     let error = match is_write {
-        true => unknown(format!("{what}; the change may have been made")),
-        false => Error::new(ErrorCode::Unreachable, what).hint("`catstore status` says which nodes are up"),
+        true => unknown_outcome(format!("{detail}; the write may have been applied")),
+        false => Error::new(ErrorCode::Unreachable, detail)
+            .hint("run `catstore status` to see which nodes are down"),
     };
     AttemptError { no_response: true, ..error.into() }
 }
 
 fn unreachable(address: &str, cause: impl std::error::Error + Send + Sync + 'static) -> AttemptError {
-    let error = Error::new(ErrorCode::Unreachable, format!("{address} cannot be reached")).cause(cause);
+    let error = Error::new(ErrorCode::Unreachable, format!("cannot connect to {address}")).cause(cause);
     AttemptError { no_response: true, ..error.into() }
 }
 
-/// The error for a write that may have been done.
-fn unknown(detail: String) -> Error {
-    Error::new(ErrorCode::UnknownOutcome, detail).hint("read it back before you write again")
+/// Builds the error for a write that may have been applied.
+fn unknown_outcome(detail: String) -> Error {
+    Error::new(ErrorCode::UnknownOutcome, detail).hint("check whether it was applied before retrying")
 }
 
 #[cfg(test)]
@@ -331,7 +346,7 @@ mod tests {
             (ureq::Error::Timeout(Timeout::RecvResponse), ErrorCode::UnknownOutcome),
             (ureq::Error::Timeout(Timeout::SendRequest), ErrorCode::UnknownOutcome),
         ] {
-            let failure = unanswered("a:1", true, error, Duration::from_secs(5));
+            let failure = transport_error("a:1", true, error, Duration::from_secs(5));
             assert_eq!(failure.error.code(), expected, "{}", failure.error);
         }
     }

@@ -1,14 +1,22 @@
-//! The client library: `Client::connect("localhost:3000")?.put("A", "happy")?`.
+//! A blocking client for a catstore cluster.
 //!
-//! A client asks the nodes that it is told of for `GET /cluster`, and from then on knows who owns which key (`routes`). `http`
-//! makes one attempt at one node; whether and where there is another one, `retry` decides by its one rule. `values` has what is done
-//! with keys, `upload` and `download` bring values of any size in constant memory, and `admin` has what operators ask for.
+//! Start with [`Client`]. The [crate documentation](crate) is a guide to common tasks.
 //!
-//! Invariants: a write is sent again only under its id, by which it is done once, and ends as `unknown_outcome` if it may have
-//! been done and nobody could tell; every request names the cluster, so that no node of another one acts on it; a value that does
-//! not match its checksum is never returned whole.
+//! # Routing
 //!
-//! Left out: what commands print (`cmd`).
+//! The client fetches the topology (`GET /cluster`) from one of the addresses it is given, and then sends
+//! each request directly to the leader of the group that owns the key. If that node fails, the client tries
+//! the other members of the group, followed by any node that can forward the request. It refreshes the
+//! topology after a retry, and when a response reports a newer epoch.
+//!
+//! # Guarantees
+//!
+//! - A write is applied at most once. Every attempt carries the same request ID, which the group uses to
+//!   detect duplicates.
+//! - If a write may have been applied and no later attempt confirms the result, it fails with
+//!   [`ErrorCode::UnknownOutcome`].
+//! - Once connected, every request carries the cluster ID, so a node of another cluster never executes it.
+//! - Reading a value never completes successfully if the data does not match its checksum.
 
 mod address;
 mod admin;
@@ -37,17 +45,44 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::Agent;
 
-/// The longest key in bytes.
+/// Maximum length of a key, in bytes.
 pub const MAX_KEY_LEN: usize = 4096;
-/// The largest value that [`Client::get`] returns, in bytes; [`Client::download`] brings larger ones.
+/// Maximum size of a value returned by [`Client::get`], in bytes. Use [`Client::download`] for larger values.
 pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
-/// No request goes on for longer than this: its id is forgotten after ten minutes.
-const LONGEST_DEADLINE: Duration = Duration::from_secs(300);
+/// Upper bound on the request timeout. Retries must end well before a group forgets the request ID, which it
+/// does after ten minutes.
+const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A node that only begins to start is asked again after this time.
-const STARTING: Duration = Duration::from_millis(200);
+/// Delay between connection attempts while the node is still starting.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A client of one cluster. Blocking; may be shared between threads.
+/// A blocking client for one catstore cluster.
+///
+/// The client pools connections, caches the cluster topology and retries failed requests. It is `Send` and
+/// `Sync`, so create one and share it between threads. In asynchronous code, call it from a blocking task.
+///
+/// # Errors
+///
+/// In addition to the errors that they list, methods that contact the cluster can fail with:
+///
+/// - [`ErrorCode::Unreachable`], [`ErrorCode::NoQuorum`] or another transient error, if retrying did not help
+///   before the [timeout](ClientBuilder::timeout).
+/// - [`ErrorCode::Unauthorized`] if the token is missing or wrong.
+/// - [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`] unless the key is 1 to [`MAX_KEY_LEN`] bytes long.
+///
+/// # Examples
+///
+/// ```no_run
+/// use catstore::client::Client;
+///
+/// let client = Client::connect("localhost:3000")?;
+/// std::thread::scope(|scope| {
+///     let writer = scope.spawn(|| client.put("A", "happy"));
+///     client.put("B", "sleepy")?;
+///     writer.join().expect("the writer panicked")
+/// })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct Client {
     agent: Agent,
     token: Option<String>,
@@ -58,77 +93,121 @@ pub struct Client {
     sessions: SessionPool,
 }
 
-/// How to make a [`Client`].
+/// Configures and connects a [`Client`]. Created by [`Client::builder`].
 pub struct ClientBuilder {
     nodes: String,
-    ca: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
     client: Client,
 }
 
 impl ClientBuilder {
-    /// The token that every request carries.
+    /// Sets the bearer token that is sent with every request. By default, no token is sent.
     pub fn token(mut self, token: Option<String>) -> ClientBuilder {
         self.client.token = token;
         self
     }
 
-    /// Speaks TLS, and only to nodes that an authority in this PEM file vouches for. The file may be replaced while the client lives.
-    pub fn ca(mut self, file: Option<PathBuf>) -> ClientBuilder {
-        self.ca = file;
-        self
-    }
-
-    /// A write ends within this time, a read within a third of it; 30 s by default, 5 minutes at most. Each part of a long
-    /// value is a write.
-    pub fn timeout(mut self, deadline: Duration) -> ClientBuilder {
-        self.client.timeout = deadline.min(LONGEST_DEADLINE);
-        self
-    }
-
-    /// Called with what a request waits for, if it takes longer than a second, and with `None` once it ends.
-    pub fn on_retry(mut self, tell: impl Fn(Option<&str>) + Send + Sync + 'static) -> ClientBuilder {
-        self.client.on_retry = Some(Arc::new(tell));
-        self
-    }
-
-    /// Finds the cluster, within the time of a read.
+    /// Enables TLS and trusts only the certificate authorities in the given PEM file. `None`, the default,
+    /// uses plain HTTP.
     ///
-    /// Errors: [`Kind::Usage`] for an address, a token or a file of authorities that is none; [`Kind::Unreachable`] if no node answers.
+    /// The file is reloaded for each new connection, so it can be replaced while the client is in use.
+    pub fn ca_file(mut self, file: Option<PathBuf>) -> ClientBuilder {
+        self.ca_file = file;
+        self
+    }
+
+    /// Sets the time limit for a write, including retries. Reads and topology changes get a third of it.
+    ///
+    /// The default is 30 seconds, and values above 5 minutes are clamped. For a large upload, the limit
+    /// applies to each chunk separately.
+    pub fn timeout(mut self, timeout: Duration) -> ClientBuilder {
+        self.client.timeout = timeout.min(MAX_TIMEOUT);
+        self
+    }
+
+    /// Sets a callback that reports slow requests, for example in a status line.
+    ///
+    /// Once a request has taken more than a second, the callback receives the reason for each retry, and
+    /// `None` when the request ends.
+    pub fn on_retry(mut self, callback: impl Fn(Option<&str>) + Send + Sync + 'static) -> ClientBuilder {
+        self.client.on_retry = Some(Arc::new(callback));
+        self
+    }
+
+    /// Fetches the cluster topology and returns the client. Waits at most a third of the
+    /// [timeout](Self::timeout).
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Usage`] if an address, the token or the CA file is invalid.
+    /// - [`ErrorCode::Unreachable`] if no node responds or the TLS handshake fails.
+    /// - [`ErrorCode::Unauthorized`] if the node rejects the token.
     pub fn connect(self) -> Result<Client> {
-        let ClientBuilder { mut nodes, ca, mut client } = self;
-        if let Some(file) = ca {
+        let ClientBuilder { mut nodes, ca_file, mut client } = self;
+        if let Some(file) = ca_file {
             client.agent = http::build_agent(Some(&CaBundle::open(&file)?));
             nodes = nodes.replace("https://", "");
         }
         client.seeds = nodes.split(',').map(parse_address).collect::<Result<_>>()?;
-        let visible = |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        if !client.token.as_ref().is_none_or(visible) {
+        let is_valid =
+            |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+        if !client.token.as_ref().is_none_or(is_valid) {
             return Err(Error::new(
                 ErrorCode::Usage,
-                "the token is empty or not of visible ASCII characters",
+                "the token must be a non-empty string of visible ASCII characters",
             ));
         }
-        let end = Instant::now() + client.timeout / 3;
+        let deadline = Instant::now() + client.timeout / 3;
         loop {
-            match client.refresh_routes(end) {
-                Err(error) if error.code() == ErrorCode::NoQuorum && Instant::now() < end => {
-                    std::thread::sleep(STARTING);
+            match client.refresh_routes(deadline) {
+                Err(error) if error.code().is_unavailable() && Instant::now() < deadline => {
+                    std::thread::sleep(STARTUP_POLL_INTERVAL);
                 }
-                found => return found.map(|()| client),
+                result => return result.map(|()| client),
             }
         }
     }
 }
 
 impl Client {
-    /// A client of the cluster that `nodes` belong to: any of them, as `localhost:3000`, several with commas.
+    /// Connects to a cluster with the default settings.
     ///
-    /// Errors: as [`Builder::connect`].
+    /// `nodes` is a comma-separated list of masters or workers, in any form that [`parse_address`] accepts.
+    /// One reachable node is enough to discover the others.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientBuilder::connect`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use catstore::client::Client;
+    ///
+    /// let client = Client::connect("db1:3000,db2:3000,db3:3000")?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn connect(nodes: &str) -> Result<Client> {
         Client::builder(nodes).connect()
     }
 
-    /// The same with options.
+    /// Returns a builder for a client with custom settings. See [`Client::connect`] for the format of
+    /// `nodes`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use catstore::client::Client;
+    /// use std::time::Duration;
+    ///
+    /// let token = std::fs::read_to_string("catstore-token")?;
+    /// let client = Client::builder("db1:3000")
+    ///     .token(Some(token.trim().to_owned()))
+    ///     .ca_file(Some("catstore-ca.pem".into()))
+    ///     .timeout(Duration::from_secs(10))
+    ///     .connect()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn builder(nodes: &str) -> ClientBuilder {
         let client = Client {
             agent: http::build_agent(None),
@@ -139,6 +218,6 @@ impl Client {
             routes: Mutex::default(),
             sessions: SessionPool::default(),
         };
-        ClientBuilder { nodes: nodes.to_owned(), ca: None, client }
+        ClientBuilder { nodes: nodes.to_owned(), ca_file: None, client }
     }
 }

@@ -1,10 +1,13 @@
-//! The one rule by which requests are sent again:
+//! The retry policy.
 //!
-//! - A refusal that no repetition changes ends the request. So does an unknown outcome, unless the request carries an id.
-//! - Any other failure sends it to the next node that may answer; at once if the last one was of no use, after a pause if that asked
-//!   for one, or if everybody was asked. Pauses double, and new routes are learned after each.
-//! - From the moment on at which a write may have been done, only an answer of the state machine ends it before its deadline. Whoever
-//!   else refuses says that *this attempt* wrote nothing, and nothing of the earlier one. Without such an answer it ends as unknown.
+//! - A permanent error ends the request. So does an unknown outcome, unless the request is idempotent. Writes
+//!   become idempotent by carrying a request ID.
+//! - After any other failure, the next candidate node is tried. The client backs off first if the error asks
+//!   it to wait or if every candidate has been tried. The backoff is exponential, and the topology is
+//!   refreshed after each one.
+//! - Once an attempt may have been applied, only a reply from the state machine settles the request. Any
+//!   other rejection proves that *that* attempt wrote nothing, but not that the earlier one did not. If no
+//!   such reply arrives before the deadline, the request fails with [`ErrorCode::UnknownOutcome`].
 
 use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::routes::{Candidates, Target};
@@ -15,217 +18,245 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// The first pause; each further one doubles.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// No pause grows beyond this, unless the node asked for more.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// An attempt waits so long for its answer at first, and twice as long after each pause.
-const FIRST_WAIT: Duration = Duration::from_secs(3);
-/// A node answers within 10 s of the last byte of the body; some more for the way.
+/// The first backoff. Each subsequent one is twice as long.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// Upper bound on the backoff, unless the node requests a longer one.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Timeout of the first attempt of an idempotent request. It doubles after each backoff, up to
+/// [`MAX_ATTEMPT_TIMEOUT`].
+const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node responds within 10 seconds of receiving the request body. The rest allows for network delay.
 pub(super) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long a request waits for the first worker of a cluster to appear.
-const FIRST_WORKER: Duration = Duration::from_secs(5);
-/// A request that takes longer than this says what it waits for.
-const QUIET: Duration = Duration::from_secs(1);
-/// A request that has its answer spends at most so long on learning the way for the next one.
-const LEARNING: Duration = Duration::from_millis(500);
+/// How long a request waits for an empty cluster to get its first worker.
+const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retries are reported to the callback only after a request has taken this long.
+const RETRY_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Time limit for refreshing the topology after a request has already succeeded.
+const ROUTE_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Told what a request waits for, and `None` once it waits no more.
+/// Receives the reason for each retry, and `None` when the request ends.
 pub(super) type RetryCallback = Arc<dyn Fn(Option<&str>) + Send + Sync>;
 
-/// What follows a failed attempt.
+/// What to do after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
-    /// Ask the next node at once.
-    Elsewhere,
-    /// Pause first, and learn new routes.
-    Later,
+enum RetryAction {
+    /// Try the next node immediately.
+    NextNode,
+    /// Back off and refresh the topology before trying again.
+    BackOff,
     GiveUp,
 }
 
-/// Where a request stands after an attempt.
+/// The inputs to the retry decision, apart from the error code.
 #[derive(Debug, Clone, Copy)]
 struct AttemptState {
-    is_repeatable: bool,
-    /// An attempt may have been done, and no answer has told since.
-    is_unknown: bool,
-    /// Nodes that were not asked yet: members of the owning group, and all.
+    is_idempotent: bool,
+    /// Whether an attempt may have been applied and no later reply has settled it.
+    outcome_unknown: bool,
+    /// Whether any member of the owning group has not been tried yet.
     members_left: bool,
+    /// Whether any candidate has not been tried yet.
     any_left: bool,
 }
 
-fn next(kind: ErrorCode, state: AttemptState) -> Next {
-    match (kind, kind.retry_advice()) {
-        _ if state.is_unknown && !state.is_repeatable => Next::GiveUp,
-        // People and broken disks close a store; waiting opens none. Only a member of the same group can help.
-        (ErrorCode::Closed | ErrorCode::StorageFailure, _) if state.members_left => Next::Elsewhere,
-        (ErrorCode::Closed | ErrorCode::StorageFailure, _) | (_, RetryAdvice::Never) if !state.is_unknown => {
-            Next::GiveUp
+fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
+    match (code, code.retry_advice()) {
+        _ if state.outcome_unknown && !state.is_idempotent => RetryAction::GiveUp,
+        // A store that an operator closed or whose disk failed does not recover by waiting. Only another
+        // member of the group can serve the request.
+        (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal, _) if state.members_left => {
+            RetryAction::NextNode
         }
-        (ErrorCode::Moved, _) | (_, RetryAdvice::Later) => Next::Later,
-        _ if state.any_left => Next::Elsewhere,
-        _ => Next::Later,
+        (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal, _)
+        | (_, RetryAdvice::Never)
+            if !state.outcome_unknown =>
+        {
+            RetryAction::GiveUp
+        }
+        (code, advice) if code.is_misdirected() || advice == RetryAdvice::Later => RetryAction::BackOff,
+        _ if state.any_left => RetryAction::NextNode,
+        _ => RetryAction::BackOff,
     }
 }
 
-/// Half of it is fixed, half is by chance, so that many clients do not come back at once.
-fn pause(pauses: u32) -> Duration {
-    let full = FIRST_PAUSE.saturating_mul(1 << pauses.min(16)).min(LONGEST_PAUSE);
-    let chance = getrandom::u32().map_or(0.5, |number| f64::from(number) / f64::from(u32::MAX));
-    full.mul_f64(0.5 + 0.5 * chance)
+/// Returns an exponential backoff with jitter, between 50% and 100% of the nominal delay, so that clients do
+/// not retry in lockstep.
+fn backoff(backoff_count: u32) -> Duration {
+    let nominal = INITIAL_BACKOFF.saturating_mul(1 << backoff_count.min(16)).min(MAX_BACKOFF);
+    let jitter = getrandom::u32().map_or(0.5, |random| f64::from(random) / f64::from(u32::MAX));
+    nominal.mul_f64(0.5 + 0.5 * jitter)
 }
 
 impl Client {
-    /// Sends a write under an id, the same for each attempt: a group that gets it twice answers as the first time.
+    /// Executes a write with the same request ID on every attempt. A group that receives a duplicate replays
+    /// its original reply.
     pub(super) fn execute_write<T>(
         &self,
         target: Target<'_>,
         mut request: NodeRequest<'_>,
-        read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
+        parse: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
         let session = self.sessions.acquire()?;
         request.headers.push(("Catstore-Request-Id", session.request_id()));
         request.is_idempotent = true;
-        let done = self.execute(target, &request, read);
+        let result = self.execute(target, &request, parse);
         self.sessions.release(session);
-        done
+        result
     }
 
-    /// Sends a request until it is answered or given up. `read` takes the answer; where it fails, the attempt has failed.
+    /// Sends a request until it succeeds or the retry policy gives up. An error from `parse` counts as a
+    /// failed attempt.
     pub(super) fn execute<T>(
         &self,
         target: Target<'_>,
         request: &NodeRequest<'_>,
-        read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
+        parse: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
         let is_short = matches!(request.method, Method::GET | Method::HEAD) || target == Target::Masters;
-        let deadline = if is_short { self.timeout / 3 } else { self.timeout };
+        let timeout = if is_short { self.timeout / 3 } else { self.timeout };
         let start = Instant::now();
-        let attempts = Attempts { start, end: start + deadline, tried: Vec::new(), pauses: 0, unknown: None };
-        let result = self.attempt(attempts, target, request, read);
-        if let Some(tell) = self.on_retry.as_ref().filter(|_| start.elapsed() > QUIET) {
-            tell(None);
+        let attempts =
+            Attempts { start, deadline: start + timeout, tried: Vec::new(), backoff_count: 0, unknown: None };
+        let result = self.run_attempts(attempts, target, request, parse);
+        if let Some(callback) = self.on_retry.as_ref().filter(|_| start.elapsed() > RETRY_REPORT_DELAY) {
+            callback(None);
         }
         result
     }
 
-    fn attempt<T>(
+    fn run_attempts<T>(
         &self,
         mut attempts: Attempts,
         target: Target<'_>,
         request: &NodeRequest<'_>,
-        mut read: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
+        mut parse: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
         loop {
             let nodes = self.candidates(target);
             let address = attempts.choose(&nodes)?;
-            let wait = attempts.wait(request);
+            let timeout = attempts.next_timeout(request);
             let sent = match target {
-                Target::Masters => self.send_to_node(&address, request, wait),
-                _ => self.send(&address, request, wait),
+                Target::Masters => self.send_to_node(&address, request, timeout),
+                _ => self.send(&address, request, timeout),
             };
-            let epoch = sent.as_ref().ok().and_then(|answer| answer.parse_header("Catstore-Epoch"));
-            let failure = match sent.and_then(&mut read) {
-                Ok(done) => {
+            let epoch = sent.as_ref().ok().and_then(|response| response.parse_header("Catstore-Epoch"));
+            let failure = match sent.and_then(&mut parse) {
+                Ok(value) => {
                     self.record_attempt(&address, false);
-                    if attempts.tried.len() > 1 || attempts.pauses > 0 || self.should_refresh_routes(epoch) {
-                        let _ = self.refresh_routes(Instant::now() + LEARNING);
+                    if attempts.tried.len() > 1
+                        || attempts.backoff_count > 0
+                        || self.should_refresh_routes(epoch)
+                    {
+                        let _ = self.refresh_routes(Instant::now() + ROUTE_REFRESH_TIMEOUT);
                     }
-                    return Ok(done);
+                    return Ok(value);
                 }
                 Err(failure) => failure,
             };
             log::debug!("{address}: {}", failure.error);
             self.record_attempt(&address, failure.no_response);
-            let waits_for = format!("{}; trying again", failure.error.detail());
-            let pause = attempts.fail(request, &nodes, failure)?;
-            if let Some(tell) = self.on_retry.as_ref().filter(|_| attempts.start.elapsed() + pause > QUIET) {
-                tell(Some(&waits_for));
+            let reason = format!("{}; retrying", failure.error.detail());
+            let backoff = attempts.record_failure(request, &nodes, failure)?;
+            if let Some(callback) =
+                self.on_retry.as_ref().filter(|_| attempts.start.elapsed() + backoff > RETRY_REPORT_DELAY)
+            {
+                callback(Some(&reason));
             }
-            if !pause.is_zero() {
-                std::thread::sleep(pause);
-                // The old routes may do.
-                let _ = self.refresh_routes(attempts.end);
+            if !backoff.is_zero() {
+                std::thread::sleep(backoff);
+                // If the refresh fails, the cached topology may still work.
+                let _ = self.refresh_routes(attempts.deadline);
             }
         }
     }
 }
 
-/// What a request has gone through.
+/// The retry state of one request.
 struct Attempts {
     start: Instant,
-    end: Instant,
-    /// Whom it asked since everybody was asked.
+    deadline: Instant,
+    /// The nodes tried in the current round. Cleared once every candidate has been tried.
     tried: Vec<String>,
-    pauses: u32,
-    /// Why it is not known whether the write was done.
+    backoff_count: u32,
+    /// The error of the latest attempt that may have been applied.
     unknown: Option<Error>,
 }
 
 impl Attempts {
-    /// The best node that was not asked yet.
+    /// Picks the best node that has not been tried in this round.
     fn choose(&mut self, nodes: &Candidates) -> Result<String> {
         let untried = nodes.addresses.iter().find(|address| !self.tried.contains(address));
         let address = untried.or(nodes.addresses.first()).cloned();
         let address = address.ok_or_else(|| {
-            Error::new(ErrorCode::Unreachable, "the address of the node that could do it is not known")
+            Error::new(ErrorCode::Unreachable, "no address is known for a node that can serve the request")
         })?;
         self.tried.push(address.clone());
         Ok(address)
     }
 
-    /// How long the next attempt may wait for its answer.
-    fn wait(&self, request: &NodeRequest<'_>) -> Duration {
-        let longest =
-            if request.is_idempotent { FIRST_WAIT * (1 << self.pauses.min(2)) } else { MAX_ATTEMPT_TIMEOUT };
-        longest.min(self.end.saturating_duration_since(Instant::now())).max(FIRST_PAUSE)
+    /// Returns the timeout for the next attempt.
+    fn next_timeout(&self, request: &NodeRequest<'_>) -> Duration {
+        let limit = if request.is_idempotent {
+            INITIAL_ATTEMPT_TIMEOUT * (1 << self.backoff_count.min(2))
+        } else {
+            MAX_ATTEMPT_TIMEOUT
+        };
+        limit.min(self.deadline.saturating_duration_since(Instant::now())).max(INITIAL_BACKOFF)
     }
 
-    /// The pause before the next attempt; none before another node is asked at once. Errors: that was the last one.
-    fn fail(
+    /// Records a failed attempt and returns the backoff before the next one, which is zero for an immediate
+    /// retry. Returns the final error if the request must not be retried.
+    fn record_failure(
         &mut self,
         request: &NodeRequest<'_>,
         nodes: &Candidates,
         failure: AttemptError,
     ) -> Result<Duration> {
-        let kind = failure.error.code();
-        if request.definitive_errors.contains(&kind) {
+        let code = failure.error.code();
+        if request.definitive_errors.contains(&code) {
             self.unknown = None;
-        } else if request.is_write && kind == ErrorCode::UnknownOutcome {
+        } else if request.is_write && code == ErrorCode::UnknownOutcome {
             self.unknown = Some(failure.error.clone());
         }
-        let left = |addresses: &[String]| addresses.iter().any(|address| !self.tried.contains(address));
+        let has_untried =
+            |addresses: &[String]| addresses.iter().any(|address| !self.tried.contains(address));
         let state = AttemptState {
-            is_repeatable: request.is_idempotent,
-            is_unknown: self.unknown.is_some(),
-            members_left: left(&nodes.addresses[..nodes.member_count]),
-            any_left: left(&nodes.addresses),
+            is_idempotent: request.is_idempotent,
+            outcome_unknown: self.unknown.is_some(),
+            members_left: has_untried(&nodes.addresses[..nodes.member_count]),
+            any_left: has_untried(&nodes.addresses),
         };
-        let next = if failure.is_final { Next::GiveUp } else { next(kind, state) };
-        let pause = match next {
-            Next::GiveUp => return Err(self.last_word(failure.error)),
-            Next::Elsewhere => Duration::ZERO,
-            Next::Later => pause(self.pauses).max(failure.retry_after),
+        let action = if failure.is_final { RetryAction::GiveUp } else { decide(code, state) };
+        let backoff = match action {
+            RetryAction::GiveUp => return Err(self.final_error(failure.error)),
+            RetryAction::NextNode => Duration::ZERO,
+            RetryAction::BackOff => backoff(self.backoff_count).max(failure.retry_after),
         };
-        let end =
-            if kind == ErrorCode::NoWorkers { self.end.min(self.start + FIRST_WORKER) } else { self.end };
-        if Instant::now() + pause >= end {
-            return Err(self.last_word(failure.error));
+        let deadline = if code == ErrorCode::NoWorkers {
+            self.deadline.min(self.start + NO_WORKERS_TIMEOUT)
+        } else {
+            self.deadline
+        };
+        if Instant::now() + backoff >= deadline {
+            return Err(self.final_error(failure.error));
         }
-        if !pause.is_zero() {
-            self.pauses += 1;
+        if !backoff.is_zero() {
+            self.backoff_count += 1;
             if !state.any_left {
                 self.tried.clear();
             }
         }
-        Ok(pause)
+        Ok(backoff)
     }
 
-    /// The error that the request ends with: whatever the last attempt met, an earlier one may have been done.
-    fn last_word(&mut self, last: Error) -> Error {
+    /// Returns the error to report. An unsettled earlier attempt takes precedence over the last error.
+    fn final_error(&mut self, last: Error) -> Error {
         match self.unknown.take() {
             Some(unknown) if unknown.detail() != last.detail() => {
-                let hint = format!("the last time: {}; read it back before you write again", last.detail());
+                let hint = format!(
+                    "last attempt: {}; check whether the write was applied before retrying",
+                    last.detail()
+                );
                 unknown.hint(hint)
             }
             Some(unknown) => unknown,
@@ -234,35 +265,41 @@ impl Attempts {
     }
 }
 
-/// A random name that counts its requests. Nodes remember its last request alone, so it has one under way at a time.
+/// A random session ID and a sequence number, which together form a request ID.
+///
+/// Nodes remember only the latest request of each session, so a session must have at most one request in
+/// flight.
 pub(super) struct WriteSession {
-    name: u128,
-    number: u64,
+    id: u128,
+    sequence: u64,
 }
 
 impl WriteSession {
-    /// The id of its request, as it travels in `Catstore-Request-Id`.
+    /// Returns the value of the `Catstore-Request-Id` header.
     pub fn request_id(&self) -> String {
-        format!("{:032x}:{}", self.name, self.number)
+        format!("{:032x}:{}", self.id, self.sequence)
     }
 }
 
-/// The sessions of a client that are not in use: as many as writes were ever under way at once.
+/// Idle sessions. The pool grows to the peak number of concurrent writes.
 #[derive(Default)]
 pub(super) struct SessionPool(Mutex<Vec<WriteSession>>);
 
 impl SessionPool {
-    /// A session for the next write. Errors: `System` if there are no random numbers.
+    /// Takes an idle session and advances its sequence number, or creates a new session.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Io`] if the operating system cannot supply random bytes.
     pub fn acquire(&self) -> Result<WriteSession> {
         let idle = self.0.lock().pop();
-        if let Some(WriteSession { name, number }) = idle {
-            return Ok(WriteSession { name, number: number + 1 });
+        if let Some(WriteSession { id, sequence }) = idle {
+            return Ok(WriteSession { id, sequence: sequence + 1 });
         }
-        let mut name = [0; 16];
-        getrandom::fill(&mut name).map_err(|error| {
-            Error::new(ErrorCode::Io, format!("the system gives no random bytes: {error}"))
-        })?;
-        Ok(WriteSession { name: u128::from_be_bytes(name), number: 1 })
+        let mut id = [0; 16];
+        getrandom::fill(&mut id)
+            .map_err(|error| Error::new(ErrorCode::Io, format!("cannot generate a session ID: {error}")))?;
+        Ok(WriteSession { id: u128::from_be_bytes(id), sequence: 1 })
     }
 
     pub fn release(&self, session: WriteSession) {
@@ -274,71 +311,88 @@ impl SessionPool {
 mod tests {
     use super::*;
 
-    const LAST: AttemptState =
-        AttemptState { is_repeatable: true, is_unknown: false, members_left: false, any_left: false };
-    const OTHERS: AttemptState = AttemptState { any_left: true, ..LAST };
-    const MEMBERS: AttemptState = AttemptState { members_left: true, ..OTHERS };
+    const NONE_LEFT: AttemptState =
+        AttemptState { is_idempotent: true, outcome_unknown: false, members_left: false, any_left: false };
+    const OTHERS_LEFT: AttemptState = AttemptState { any_left: true, ..NONE_LEFT };
+    const MEMBERS_LEFT: AttemptState = AttemptState { members_left: true, ..OTHERS_LEFT };
 
     #[test]
-    fn table() {
-        let unknown = |state| AttemptState { is_unknown: true, ..state };
-        let once = |state| AttemptState { is_repeatable: false, ..state };
-        for (name, kind, state, expected) in [
-            ("silence, others left", ErrorCode::Unreachable, OTHERS, Next::Elsewhere),
-            ("silence, nobody left", ErrorCode::Unreachable, LAST, Next::Later),
-            ("unknown, with an id", ErrorCode::UnknownOutcome, unknown(OTHERS), Next::Elsewhere),
-            ("unknown, without one", ErrorCode::UnknownOutcome, unknown(once(OTHERS)), Next::GiveUp),
-            ("not sent, without an id", ErrorCode::Unreachable, once(OTHERS), Next::Elsewhere),
-            ("overloaded", ErrorCode::Overloaded, OTHERS, Next::Later),
-            ("no leader", ErrorCode::NoQuorum, MEMBERS, Next::Later),
-            ("moved", ErrorCode::Moved, OTHERS, Next::Later),
-            ("closed, a member left", ErrorCode::Closed, MEMBERS, Next::Elsewhere),
-            ("closed", ErrorCode::Closed, OTHERS, Next::GiveUp),
-            ("disk broken", ErrorCode::StorageFailure, LAST, Next::GiveUp),
-            ("closed after unknown", ErrorCode::Closed, unknown(LAST), Next::Later),
-            ("refused after unknown", ErrorCode::DiskFull, unknown(LAST), Next::Later),
-            ("not found", ErrorCode::NotFound, OTHERS, Next::GiveUp),
-            ("disk full", ErrorCode::DiskFull, OTHERS, Next::GiveUp),
+    fn retry_decisions() {
+        let unknown = |state| AttemptState { outcome_unknown: true, ..state };
+        let without_id = |state| AttemptState { is_idempotent: false, ..state };
+        for (case, code, state, expected) in [
+            ("unreachable, other nodes left", ErrorCode::Unreachable, OTHERS_LEFT, RetryAction::NextNode),
+            ("unreachable, no nodes left", ErrorCode::Unreachable, NONE_LEFT, RetryAction::BackOff),
+            (
+                "unknown outcome, with a request ID",
+                ErrorCode::UnknownOutcome,
+                unknown(OTHERS_LEFT),
+                RetryAction::NextNode,
+            ),
+            (
+                "unknown outcome, no request ID",
+                ErrorCode::UnknownOutcome,
+                unknown(without_id(OTHERS_LEFT)),
+                RetryAction::GiveUp,
+            ),
+            (
+                "not sent, no request ID",
+                ErrorCode::Unreachable,
+                without_id(OTHERS_LEFT),
+                RetryAction::NextNode,
+            ),
+            ("overloaded", ErrorCode::Overloaded, OTHERS_LEFT, RetryAction::BackOff),
+            ("no leader", ErrorCode::NoQuorum, MEMBERS_LEFT, RetryAction::BackOff),
+            ("moved", ErrorCode::Moved, OTHERS_LEFT, RetryAction::BackOff),
+            ("closed, a member left", ErrorCode::Closed, MEMBERS_LEFT, RetryAction::NextNode),
+            ("closed", ErrorCode::Closed, OTHERS_LEFT, RetryAction::GiveUp),
+            ("storage failure", ErrorCode::StorageFailure, NONE_LEFT, RetryAction::GiveUp),
+            ("closed after unknown", ErrorCode::Closed, unknown(NONE_LEFT), RetryAction::BackOff),
+            ("rejected after unknown", ErrorCode::DiskFull, unknown(NONE_LEFT), RetryAction::BackOff),
+            ("not found", ErrorCode::NotFound, OTHERS_LEFT, RetryAction::GiveUp),
+            ("disk full", ErrorCode::DiskFull, OTHERS_LEFT, RetryAction::GiveUp),
         ] {
-            assert_eq!(next(kind, state), expected, "{name}");
+            assert_eq!(decide(code, state), expected, "{case}");
         }
     }
 
     #[test]
-    fn a_write_that_may_have_been_done_is_repeated_with_an_id_and_never_without() {
-        for kind in ErrorCode::ALL {
-            for state in [LAST, OTHERS, MEMBERS] {
-                let state = AttemptState { is_unknown: true, ..state };
-                assert_ne!(next(kind, state), Next::GiveUp, "{kind:?}");
+    fn unknown_outcome_is_retried_only_with_a_request_id() {
+        for code in ErrorCode::ALL {
+            for state in [NONE_LEFT, OTHERS_LEFT, MEMBERS_LEFT] {
+                let state = AttemptState { outcome_unknown: true, ..state };
+                assert_ne!(decide(code, state), RetryAction::GiveUp, "{code:?}");
                 assert_eq!(
-                    next(kind, AttemptState { is_repeatable: false, ..state }),
-                    Next::GiveUp,
-                    "{kind:?}"
+                    decide(code, AttemptState { is_idempotent: false, ..state }),
+                    RetryAction::GiveUp,
+                    "{code:?}"
                 );
             }
         }
     }
 
     #[test]
-    fn what_can_never_succeed_is_never_repeated() {
-        for kind in ErrorCode::ALL.into_iter().filter(|kind| kind.retry_advice() == RetryAdvice::Never) {
-            assert_eq!(next(kind, MEMBERS), Next::GiveUp);
+    fn permanent_errors_are_not_retried() {
+        for code in ErrorCode::ALL.into_iter().filter(|code| code.retry_advice() == RetryAdvice::Never) {
+            assert_eq!(decide(code, MEMBERS_LEFT), RetryAction::GiveUp);
         }
     }
 
     #[test]
-    fn pauses_grow_to_a_bound() {
-        assert!(pause(0) <= FIRST_PAUSE && pause(40) <= LONGEST_PAUSE && pause(40) >= LONGEST_PAUSE / 2);
+    fn backoff_is_capped() {
+        assert!(
+            backoff(0) <= INITIAL_BACKOFF && backoff(40) <= MAX_BACKOFF && backoff(40) >= MAX_BACKOFF / 2
+        );
     }
 
     #[test]
-    fn a_session_counts_and_is_used_by_one_write_at_a_time() {
+    fn sessions_are_exclusive_and_advance_on_reuse() {
         let sessions = SessionPool::default();
         let first = sessions.acquire().unwrap();
-        let (name, other) = (first.name, sessions.acquire().unwrap());
-        assert!(first.request_id().ends_with(":1") && first.request_id().len() == 34 && other.name != name);
+        let (id, other) = (first.id, sessions.acquire().unwrap());
+        assert!(first.request_id().ends_with(":1") && first.request_id().len() == 34 && other.id != id);
         sessions.release(first);
-        let again = sessions.acquire().unwrap();
-        assert_eq!((again.name, again.number), (name, 2));
+        let reused = sessions.acquire().unwrap();
+        assert_eq!((reused.id, reused.sequence), (id, 2));
     }
 }

@@ -1,4 +1,4 @@
-//! What the client knows of the cluster, and which nodes it asks for a request, in which order.
+//! The cached cluster topology, and the order in which nodes are tried for a request.
 
 use super::Client;
 use super::http::{AttemptError, NodeRequest};
@@ -9,54 +9,54 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// A node that gave no answer is asked last for so long.
-const SUSPICION: Duration = Duration::from_secs(10);
-/// Routes that are old are asked for anew at most once in this time.
-const RENEWAL: Duration = Duration::from_millis(200);
-/// A node that lives answers `GET /cluster`, and what else it has in memory, within this time.
+/// How long an unresponsive node is tried after the other candidates.
+const SUSPECT_DURATION: Duration = Duration::from_secs(10);
+/// Minimum interval between topology refreshes triggered by a newer epoch.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for requests that a node serves from memory, such as `GET /cluster`.
 pub(super) const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is known of the cluster.
+/// The client's view of the topology and of which nodes respond.
 #[derive(Default)]
 pub(super) struct RoutingTable {
     view: Arc<ClusterView>,
-    /// The address that led to the view: it may help where the view's addresses do not.
+    /// The address that supplied the view. It may be reachable even if the advertised addresses are not.
     contact: String,
-    /// Nodes that gave no answer, and since when.
+    /// Nodes that failed to respond, with the time of the latest failure.
     suspects: Vec<(String, Instant)>,
-    /// When routes were last asked for.
-    renewed: Option<Instant>,
+    /// When a newer epoch last triggered a refresh.
+    last_refresh: Option<Instant>,
 }
 
-/// What a request is for.
+/// The destination of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target<'a> {
-    /// The group that owns a key; any other node forwards.
+    /// The leader of the group that owns a key. Other nodes forward the request.
     Key(&'a [u8]),
-    /// Any member of the group that owns a key.
+    /// Any member of the group that owns a key, for stale reads.
     Replica(&'a [u8]),
-    /// A group by its id; any other node forwards.
+    /// The leader of the group with this ID. Other nodes forward the request.
     Group(u32),
     /// Any node.
     Any,
-    /// The master that leads.
+    /// The leader of the masters.
     Masters,
 }
 
-/// The nodes to ask, best first.
+/// The nodes to try, in order of preference.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Candidates {
     pub addresses: Vec<String>,
-    /// How many of them, from the front, are members of the owning group.
+    /// The number of leading entries in `addresses` that are members of the owning group.
     pub member_count: usize,
 }
 
 impl RoutingTable {
     fn is_suspect(&self, address: &String) -> bool {
-        self.suspects.iter().any(|(suspect, since)| suspect == address && since.elapsed() < SUSPICION)
+        self.suspects.iter().any(|(suspect, since)| suspect == address && since.elapsed() < SUSPECT_DURATION)
     }
 
-    fn nodes(&self, target: Target<'_>, seeds: &[String]) -> Candidates {
+    fn candidates(&self, target: Target<'_>, seeds: &[String]) -> Candidates {
         let view = &self.view;
         let group = match target {
             Target::Key(key) | Target::Replica(key) => view.group_of_key(key),
@@ -66,17 +66,19 @@ impl RoutingTable {
         let mut members: Vec<&MemberView> = group.iter().flat_map(|group| &group.members).collect();
         let leader = group.and_then(GroupView::preferred_member).map(|member| member.index);
         members.sort_by_key(|member| {
-            let (leads, is_near) = (leader == Some(member.index), seeds.contains(&member.address));
+            let (is_leader, is_seed) = (leader == Some(member.index), seeds.contains(&member.address));
             let preferred = match target {
-                // One that was named may be on the same machine; the others have less to do than the leader.
-                Target::Replica(_) => (!is_near, !member.voter, leads),
-                _ => (!leads, false, false),
+                // Prefer a seed node, which may be local, then followers, which are less busy than the
+                // leader. Learners come last because they may not have the data yet.
+                Target::Replica(_) => (!is_seed, !member.voter, is_leader),
+                _ => (!is_leader, false, false),
             };
             (self.is_suspect(&member.address), preferred)
         });
         let mut others: Vec<&String> = view.masters.iter().collect();
         if target != Target::Masters {
-            let groups = view.groups.iter().filter(|other| group.is_none_or(|own| own.group != other.group));
+            let groups =
+                view.groups.iter().filter(|other| group.is_none_or(|owner| owner.group != other.group));
             others.extend(groups.flat_map(|group| &group.members).map(|member| &member.address));
             others.extend(Some(&self.contact).filter(|contact| !contact.is_empty()));
         }
@@ -88,19 +90,23 @@ impl RoutingTable {
 }
 
 impl Client {
-    /// Learns the routes from the first node that answers before `end`.
+    /// Fetches the topology from the first node that responds before `deadline`. The cached topology is never
+    /// replaced by an older one.
     ///
-    /// Errors: `NoMajority` if that only begins to start, and does not know its cluster yet; `Unreachable`. The routes stay as they are.
-    pub(super) fn refresh_routes(&self, end: Instant) -> Result<()> {
+    /// # Errors
+    ///
+    /// Returns the first error that a node responded with, such as that of a node that is still starting, or
+    /// [`ErrorCode::Unreachable`] if none responded. The cached topology is then unchanged.
+    pub(super) fn refresh_routes(&self, deadline: Instant) -> Result<()> {
         let mut nodes = self.candidates(Target::Any).addresses;
         nodes.extend_from_slice(&self.seeds);
-        let mut refused = None;
+        let mut first_error = None;
         for node in nodes {
-            let wait = end.saturating_duration_since(Instant::now()).min(METADATA_TIMEOUT);
-            if wait.is_zero() {
+            let timeout = deadline.saturating_duration_since(Instant::now()).min(METADATA_TIMEOUT);
+            if timeout.is_zero() {
                 break;
             }
-            match self.ask(&node, wait) {
+            match self.fetch_view(&node, timeout) {
                 Ok(view) => {
                     let mut routes = self.routes();
                     if view.version() >= routes.view.version() {
@@ -109,64 +115,66 @@ impl Client {
                     return Ok(());
                 }
                 Err(failure) if failure.no_response => log::debug!("{}", failure.error),
-                Err(failure) => refused = refused.or(Some(failure.error)),
+                Err(failure) => first_error = first_error.or(Some(failure.error)),
             }
         }
-        Err(refused.unwrap_or_else(|| {
-            let detail = format!("no node answers at {}", self.seeds.join(", "));
+        Err(first_error.unwrap_or_else(|| {
+            let detail = format!("no node responded at {}", self.seeds.join(", "));
             Error::new(ErrorCode::Unreachable, detail).hint(
-                "start it again, or name another node with --master ADDR; a new cluster begins with `catstore master 3000`",
+                "start the node or select another with --master ADDR; to create a cluster, run `catstore master 3000`",
             )
         }))
     }
 
-    fn ask(&self, address: &str, wait: Duration) -> Result<ClusterView, AttemptError> {
-        let sent = self.send(address, &NodeRequest::idempotent(Method::GET, "/cluster"), wait);
+    fn fetch_view(&self, address: &str, timeout: Duration) -> Result<ClusterView, AttemptError> {
+        let sent = self.send(address, &NodeRequest::idempotent(Method::GET, "/cluster"), timeout);
         self.record_attempt(address, sent.as_ref().is_err_and(|failure| failure.no_response));
         let view: ClusterView = sent?.json()?;
         if view.cluster.is_empty() {
-            return Err(
-                Error::new(ErrorCode::NoQuorum, format!("{address} starts, and has no cluster yet")).into()
-            );
+            return Err(Error::new(
+                ErrorCode::Starting,
+                format!("{address} is starting and has not joined a cluster yet"),
+            )
+            .into());
         }
         Ok(view)
     }
 
-    /// Remembers for a while that a node gave no answer, or forgets it when it gave one.
-    pub(super) fn record_attempt(&self, address: &str, is_silent: bool) {
+    /// Marks a node as suspect if it did not respond, and clears the mark if it did.
+    pub(super) fn record_attempt(&self, address: &str, no_response: bool) {
         let suspects = &mut self.routes().suspects;
-        suspects.retain(|(suspect, since)| suspect != address && since.elapsed() < SUSPICION);
-        if is_silent {
+        suspects.retain(|(suspect, since)| suspect != address && since.elapsed() < SUSPECT_DURATION);
+        if no_response {
             suspects.push((address.to_owned(), Instant::now()));
         }
     }
 
-    /// True if a node has answered by newer routes than the known ones, and it is time to ask for them.
+    /// Returns whether a response's `epoch` is newer than the cached topology and the rate limit allows a
+    /// refresh. Returning `true` restarts the rate limit.
     pub(super) fn should_refresh_routes(&self, epoch: Option<u64>) -> bool {
         let mut routes = self.routes();
-        let is_due = routes.renewed.is_none_or(|at| at.elapsed() >= RENEWAL);
+        let is_due = routes.last_refresh.is_none_or(|at| at.elapsed() >= MIN_REFRESH_INTERVAL);
         let is_outdated = epoch.is_some_and(|epoch| epoch > routes.view.epoch) && is_due;
         if is_outdated {
-            routes.renewed = Some(Instant::now());
+            routes.last_refresh = Some(Instant::now());
         }
         is_outdated
     }
 
     pub(super) fn candidates(&self, target: Target<'_>) -> Candidates {
-        self.routes().nodes(target, &self.seeds)
+        self.routes().candidates(target, &self.seeds)
     }
 
-    /// The cluster as it was last heard of.
+    /// Returns the cached cluster topology without contacting a node. [`Client::cluster`] refreshes it first.
     pub fn cached_view(&self) -> Arc<ClusterView> {
         self.routes().view.clone()
     }
 
-    /// The node that the view is from.
+    /// Returns the address of the node that supplied the cached topology.
     pub(super) fn contact_address(&self) -> String {
         self.routes().contact.clone()
     }
 
-    /// A poisoned lock only means that another thread panicked: routes are a cache and always whole.
     fn routes(&self) -> MutexGuard<'_, RoutingTable> {
         self.routes.lock()
     }
@@ -201,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_is_asked_first_then_whoever_forwards() {
+    fn owning_group_is_tried_before_forwarding_nodes() {
         let routes = routes();
-        let nodes = |target| routes.nodes(target, &[]);
-        let found = nodes(Target::Key(b"A"));
+        let nodes = |target| routes.candidates(target, &[]);
+        let candidates = nodes(Target::Key(b"A"));
         assert_eq!(
-            (found.member_count, found.addresses),
+            (candidates.member_count, candidates.addresses),
             (2, ["w2:1", "w0:1", "m:1", "w1:1", "s:1"].map(str::to_owned).to_vec())
         );
         assert_eq!(nodes(Target::Group(1)).addresses, ["w1:1", "m:1", "w0:1", "w2:1", "s:1"]);
@@ -215,20 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_begins_where_the_user_is() {
+    fn stale_reads_prefer_seeds_then_followers() {
         let mut routes = routes();
         let group = &mut Arc::make_mut(&mut routes.view).groups[0];
         group.members.extend([MemberView { voter: false, ..member(3) }, member(4)]);
-        let stale = |named: &[String]| routes.nodes(Target::Replica(b"A"), named).addresses;
-        assert_eq!(stale(&[])[..4], ["w0:1", "w4:1", "w2:1", "w3:1"], "learners may lack all");
+        let stale = |seeds: &[String]| routes.candidates(Target::Replica(b"A"), seeds).addresses;
+        assert_eq!(stale(&[])[..4], ["w0:1", "w4:1", "w2:1", "w3:1"], "learners come last");
         assert_eq!(stale(&["w3:1".to_owned()])[..2], ["w3:1", "w0:1"]);
     }
 
     #[test]
-    fn nodes_that_gave_no_answer_are_asked_last() {
+    fn unresponsive_nodes_are_tried_last() {
         let mut routes = routes();
         routes.suspects = ["w2:1", "m:1"].map(|address| (address.to_owned(), Instant::now())).to_vec();
-        let found = routes.nodes(Target::Key(b"A"), &[]);
-        assert_eq!(found.addresses, ["w0:1", "w2:1", "w1:1", "s:1", "m:1"]);
+        let candidates = routes.candidates(Target::Key(b"A"), &[]);
+        assert_eq!(candidates.addresses, ["w0:1", "w2:1", "w1:1", "s:1", "m:1"]);
     }
 }

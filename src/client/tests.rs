@@ -1,4 +1,4 @@
-//! The client against servers that misbehave on purpose: what it repeats, where, and what it never does.
+//! Tests of the client against mock nodes that inject failures.
 
 use super::{Client, Condition, MAX_BUFFERED_BYTES, PutOptions, Result, ResumePoint, ValueMetadata};
 use crate::cluster::slots::SlotTable;
@@ -16,19 +16,19 @@ mod groups;
 mod retries;
 mod uploads;
 
-/// What the server does with a request.
+/// How a mock node handles a request.
 enum MockAction {
-    /// Sends this.
+    /// Sends this raw response, adding the cluster ID of the request.
     Respond(String),
-    /// Sends this as somebody who knows no cluster.
+    /// Sends this raw response without adding a cluster ID.
     RespondAsForeignNode(String),
     /// Closes the connection.
     Disconnect,
-    /// Keeps the connection open and says nothing, as a stopped process does.
+    /// Keeps the connection open without responding, like a suspended process.
     Hang,
 }
 
-/// A request as the server saw it.
+/// A request received by a mock node.
 #[derive(Debug, Clone)]
 struct RecordedRequest {
     line: String,
@@ -36,57 +36,56 @@ struct RecordedRequest {
     body: Vec<u8>,
 }
 
-/// A server on a free port that answers one request per connection.
+/// An HTTP server on an ephemeral port that handles one request per connection.
 struct MockNode {
     address: String,
-    seen: Arc<Mutex<Vec<RecordedRequest>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
 impl MockNode {
-    fn start(act: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static) -> MockNode {
+    fn start(handler: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static) -> MockNode {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        MockNode::with_listener(listener, address, act)
+        MockNode::with_listener(listener, address, handler)
     }
 
     fn with_listener(
         listener: TcpListener,
         address: String,
-        mut act: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static,
+        mut handler: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static,
     ) -> MockNode {
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let list = seen.clone();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = requests.clone();
         std::thread::spawn(move || {
-            let mut kept = Vec::new();
+            let mut hung_connections = Vec::new();
             for stream in listener.incoming().map_while(Result::ok) {
-                let Some(request) = read(&stream) else { continue };
-                let act = act(&request);
-                let text = match act {
-                    MockAction::Respond(text) => name_cluster(text, &request),
+                let Some(request) = read_request(&stream) else { continue };
+                let text = match handler(&request) {
+                    MockAction::Respond(text) => add_cluster_header(text, &request),
                     MockAction::RespondAsForeignNode(text) => text,
                     MockAction::Disconnect => String::new(),
                     MockAction::Hang => {
-                        list.lock().push(request);
-                        kept.push(stream);
+                        recorded.lock().push(request);
+                        hung_connections.push(stream);
                         continue;
                     }
                 };
-                list.lock().push(request);
+                recorded.lock().push(request);
                 let _ = (&stream).write_all(text.as_bytes());
             }
         });
-        MockNode { address, seen }
+        MockNode { address, requests }
     }
 
-    /// The requests other than `GET /cluster`.
-    fn seen(&self) -> Vec<RecordedRequest> {
-        let seen = self.seen.lock();
-        seen.iter().filter(|request| !request.line.starts_with("GET /cluster")).cloned().collect()
+    /// Returns the recorded requests, except for `GET /cluster`.
+    fn requests(&self) -> Vec<RecordedRequest> {
+        let requests = self.requests.lock();
+        requests.iter().filter(|request| !request.line.starts_with("GET /cluster")).cloned().collect()
     }
 }
 
-/// Lets a node answer for the cluster that it was asked for, unless it names one itself.
-fn name_cluster(text: String, request: &RecordedRequest) -> String {
+/// Echoes the cluster ID of the request, unless the response already has one.
+fn add_cluster_header(text: String, request: &RecordedRequest) -> String {
     match (cluster_header(request), text.split_once("\r\n")) {
         (Some(cluster), Some((first, rest))) if !rest.contains("Catstore-Cluster: ") => {
             format!("{first}\r\nCatstore-Cluster: {cluster}\r\n{rest}")
@@ -95,13 +94,12 @@ fn name_cluster(text: String, request: &RecordedRequest) -> String {
     }
 }
 
-/// The cluster that a request names.
 fn cluster_header(request: &RecordedRequest) -> Option<String> {
     let head = request.head.to_ascii_lowercase();
     head.lines().find_map(|line| line.strip_prefix("catstore-cluster: ")).map(str::to_owned)
 }
 
-fn read(stream: &TcpStream) -> Option<RecordedRequest> {
+fn read_request(stream: &TcpStream) -> Option<RecordedRequest> {
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let mut reader = BufReader::new(stream);
     let (line, head, length) = read_head(&mut reader)?;
@@ -113,7 +111,7 @@ fn read(stream: &TcpStream) -> Option<RecordedRequest> {
     Some(RecordedRequest { line: line.trim().to_owned(), head, body })
 }
 
-/// The line and the headers of a request, and the length of its body as they name it.
+/// Reads the request line and headers, and returns them with the `Content-Length`.
 fn read_head(reader: &mut impl BufRead) -> Option<(String, String, usize)> {
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|count| *count > 0)?;
@@ -127,19 +125,19 @@ fn read_head(reader: &mut impl BufRead) -> Option<(String, String, usize)> {
     Some((line, head, length.unwrap_or(0)))
 }
 
-/// A body whose length is told as it comes; nothing if it breaks off.
+/// Reads a body with chunked transfer encoding. Returns `None` if it is truncated.
 fn read_chunked(reader: &mut impl BufRead) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = String::new();
         reader.read_line(&mut line).ok().filter(|count| *count > 0)?;
         let length = usize::from_str_radix(line.trim(), 16).ok()?;
-        let mut piece = vec![0; length + 2];
-        reader.read_exact(&mut piece).ok()?;
+        let mut chunk = vec![0; length + 2];
+        reader.read_exact(&mut chunk).ok()?;
         if length == 0 {
             return Some(body);
         }
-        body.extend_from_slice(&piece[..length]);
+        body.extend_from_slice(&chunk[..length]);
     }
 }
 
@@ -150,11 +148,11 @@ fn respond(status: &str, headers: &str, body: &str) -> MockAction {
     ))
 }
 
-fn problem_response(status: &str, kind: ErrorCode, headers: &str) -> MockAction {
+fn problem_response(status: &str, code: ErrorCode, headers: &str) -> MockAction {
     let body = format!(
-        "{{\"type\":\"{}\",\"title\":\"t\",\"detail\":\"said {}\",\"hint\":\"h\"}}",
-        kind.as_str(),
-        kind.as_str()
+        "{{\"type\":\"{}\",\"title\":\"t\",\"detail\":\"mock {}\",\"hint\":\"h\"}}",
+        code.as_str(),
+        code.as_str()
     );
     respond(status, &format!("Content-Type: application/problem+json\r\n{headers}"), &body)
 }
@@ -185,18 +183,18 @@ fn view_response(view: &ClusterView) -> MockAction {
     respond("200 OK", "Content-Type: application/json\r\n", &serde_json::to_string(view).unwrap())
 }
 
-/// A node that is the whole cluster: it answers `/cluster` with itself, and everything else with `act`.
-fn single_node_cluster(mut act: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static) -> MockNode {
+/// Starts a node that reports itself as the only worker and passes all other requests to `handler`.
+fn single_node_cluster(mut handler: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static) -> MockNode {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let view = view("c", &[], &[&address]);
     MockNode::with_listener(listener, address, move |request| {
-        if request.line.starts_with("GET /cluster") { view_response(&view) } else { act(request) }
+        if request.line.starts_with("GET /cluster") { view_response(&view) } else { handler(request) }
     })
 }
 
-/// An address at which nobody listens.
-fn nobody() -> String {
+/// Returns a local address that refuses connections.
+fn unused_address() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
@@ -208,57 +206,55 @@ fn put(client: &Client) -> Result<super::PutResponse, ErrorCode> {
     client.put("A", "happy").map_err(|error| error.code())
 }
 
-/// Reads `A` as a stream.
+/// Streams the key `A` to `writer`.
 fn download_to(
     client: &Client,
-    is_stale: bool,
-    part: ResumePoint,
+    allow_stale: bool,
+    resume: ResumePoint,
     writer: &mut (dyn Write + Send),
 ) -> Result<Option<ValueMetadata>> {
-    let Some(mut download) = client.download("A", is_stale, part)? else { return Ok(None) };
+    let Some(mut download) = client.download("A", allow_stale, resume)? else { return Ok(None) };
     download.copy_to(writer)?;
-    Ok(Some(download.info().clone()))
+    Ok(Some(download.metadata().clone()))
 }
 
 const ETAG_HEADER: &str = "ETag: \"7\"\r\n";
 
-/// The request id that a request carries.
 fn request_id_header(request: &RecordedRequest) -> Option<String> {
     let head = request.head.to_ascii_lowercase();
     head.lines().find_map(|line| line.strip_prefix("catstore-request-id: ")).map(str::to_owned)
 }
 
-/// Asserts that all of `seen` are attempts of one request, and returns its id.
-fn assert_same_request(seen: &[RecordedRequest]) -> String {
-    let id = request_id_header(&seen[0]).expect("a write carries an id");
-    for request in seen {
-        assert_eq!((&request.line, &request.body), (&seen[0].line, &seen[0].body));
+/// Asserts that all `requests` are attempts of the same write, and returns its request ID.
+fn assert_same_request(requests: &[RecordedRequest]) -> String {
+    let id = request_id_header(&requests[0]).expect("a write has a request ID");
+    for request in requests {
+        assert_eq!((&request.line, &request.body), (&requests[0].line, &requests[0].body));
         assert_eq!(request_id_header(request).as_ref(), Some(&id));
     }
     id
 }
 
-/// A client that gives up soon.
 fn short_timeout_client(seed: &str) -> Client {
     Client::builder(seed).timeout(Duration::from_millis(600)).connect().unwrap()
 }
 
-/// Answers the first `count` requests with `first`, and all others with `then`.
+/// Handles the first `count` requests with `first` and the rest with `then`.
 fn first_n_then(
     count: usize,
     mut first: impl FnMut() -> MockAction + Send + 'static,
     mut then: impl FnMut() -> MockAction + Send + 'static,
 ) -> impl FnMut(&RecordedRequest) -> MockAction + Send + 'static {
-    let mut seen = 0;
+    let mut handled = 0;
     move |_| {
-        seen += 1;
-        if seen <= count { first() } else { then() }
+        handled += 1;
+        if handled <= count { first() } else { then() }
     }
 }
 
 #[test]
-fn an_owner_that_refuses_connections_is_gone_around() {
-    let owner = nobody();
+fn write_is_forwarded_when_the_owner_refuses_connections() {
+    let owner = unused_address();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let master = listener.local_addr().unwrap().to_string();
     let view = view("c", &[&master], &[&owner]);
@@ -271,11 +267,11 @@ fn an_owner_that_refuses_connections_is_gone_around() {
     });
     let stored = put(&client(&master.address)).unwrap();
     assert_eq!((stored.version, stored.created), (7, true));
-    assert_eq!(master.seen().len(), 1);
+    assert_eq!(master.requests().len(), 1);
 }
 
 #[test]
-fn an_overloaded_node_is_asked_again_when_it_said_so() {
+fn overloaded_node_is_retried_after_the_requested_delay() {
     let mut count = 0;
     let node = single_node_cluster(move |_| {
         count += 1;
@@ -288,20 +284,20 @@ fn an_overloaded_node_is_asked_again_when_it_said_so() {
     let start = Instant::now();
     assert_eq!(put(&client(&node.address)).map(|stored| stored.created), Ok(false));
     assert!(start.elapsed() >= Duration::from_secs(1));
-    assert_eq!(node.seen().len(), 2);
+    assert_eq!(node.requests().len(), 2);
 }
 
 #[test]
-fn a_closed_store_is_not_waited_for() {
+fn closed_store_is_not_retried() {
     let node = single_node_cluster(|_| {
         problem_response("503 Service Unavailable", ErrorCode::Closed, "Retry-After: 1\r\n")
     });
     let error = client(&node.address).put("A", "happy").unwrap_err();
     assert_eq!(
         (error.code(), error.detail(), error.hint_text()),
-        (ErrorCode::Closed, "said closed", Some("h"))
+        (ErrorCode::Closed, "mock closed", Some("h"))
     );
-    assert_eq!(node.seen().len(), 1);
+    assert_eq!(node.requests().len(), 1);
 }
 
 #[test]
@@ -322,11 +318,11 @@ fn moved_slots_are_followed() {
         }
     });
     assert!(put(&client(&old.address)).is_ok());
-    assert_eq!((old.seen().len(), owner.seen().len()), (1, 1));
+    assert_eq!((old.requests().len(), owner.requests().len()), (1, 1));
 }
 
 #[test]
-fn reads_are_repeated_when_they_break() {
+fn interrupted_reads_are_retried() {
     let mut count = 0;
     let node = single_node_cluster(move |_| {
         count += 1;
@@ -337,48 +333,51 @@ fn reads_are_repeated_when_they_break() {
         }
     });
     assert_eq!(client(&node.address).get("A").unwrap().unwrap().bytes, b"happy");
-    assert_eq!(node.seen().len(), 3);
+    assert_eq!(node.requests().len(), 3);
 }
 
 #[test]
-fn a_read_that_meets_silence_is_asked_elsewhere() {
+fn read_fails_over_from_an_unresponsive_node() {
     let owner = MockNode::start(|_| MockAction::Hang);
     let master = master_with_worker(&owner.address, |_| respond("200 OK", "ETag: \"3\"\r\n", "happy"));
     let value = Client::connect(&master.address).unwrap().get("A").unwrap().unwrap();
     assert_eq!(value.bytes, b"happy");
-    assert_eq!((owner.seen().len(), master.seen().len()), (1, 1));
+    assert_eq!((owner.requests().len(), master.requests().len()), (1, 1));
     let deadline = |request: &RecordedRequest| {
         let head = request.head.to_ascii_lowercase();
         head.lines().find_map(|line| line.strip_prefix("catstore-deadline: ")?.parse().ok())
     };
-    let left: u64 = deadline(&master.seen()[0]).unwrap();
-    assert!((1..5000).contains(&left), "whoever forwards has time to say why not: {left} ms");
+    let remaining_ms: u64 = deadline(&master.requests()[0]).unwrap();
+    assert!(
+        (1..5000).contains(&remaining_ms),
+        "the forwarding deadline must be shorter than the attempt timeout: {remaining_ms} ms"
+    );
 }
 
 #[test]
-fn a_read_that_nobody_answers_says_for_how_long() {
+fn slow_reads_report_the_timeout_and_retries() {
     let owner = single_node_cluster(|request| match request.line.starts_with("GET /kv/B ") {
         true => problem_response("503 Service Unavailable", ErrorCode::NoQuorum, ""),
         false => MockAction::Hang,
     });
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let list = told.clone();
+    let reports = Arc::new(Mutex::new(Vec::new()));
+    let shared = reports.clone();
     let builder = Client::builder(&owner.address).timeout(Duration::from_millis(7500));
-    let builder = builder.on_retry(move |text| list.lock().push(text.map(str::to_owned)));
+    let builder = builder.on_retry(move |text| shared.lock().push(text.map(str::to_owned)));
     let client = builder.connect().unwrap();
     let error = client.get("A").unwrap_err();
     assert_eq!(error.code(), ErrorCode::Unreachable);
-    assert!(error.to_string().contains("did not answer within 3 s"), "{error}");
-    told.lock().clear();
+    assert!(error.to_string().contains("did not respond within 3 s"), "{error}");
+    reports.lock().clear();
     let error = client.get("B").unwrap_err();
-    assert_eq!((error.code(), error.detail()), (ErrorCode::NoQuorum, "said no_majority"));
-    let told = told.lock();
-    assert!(told[0].as_ref().is_some_and(|text| text.starts_with("said no_majority; trying again")));
-    assert_eq!(told.last(), Some(&None), "{told:?}");
+    assert_eq!((error.code(), error.detail()), (ErrorCode::NoQuorum, "mock no_quorum"));
+    let reports = reports.lock();
+    assert!(reports[0].as_ref().is_some_and(|text| text.starts_with("mock no_quorum; retrying")));
+    assert_eq!(reports.last(), Some(&None), "{reports:?}");
 }
 
 #[test]
-fn values_and_what_is_known_of_them() {
+fn reads_return_the_value_and_its_metadata() {
     let checksum = crc32fast::hash(b"happy");
     let headers = format!("ETag: \"3\"\r\nContent-Type: a/b\r\nCatstore-Checksum: crc32={checksum:08x}\r\n");
     let node = single_node_cluster(move |request| match request.line.contains("/kv/A") {
@@ -392,15 +391,15 @@ fn values_and_what_is_known_of_them() {
         (b"happy".as_slice(), 3, "a/b")
     );
     let mut bytes = Vec::new();
-    let info = download_to(&client, true, ResumePoint::default(), &mut bytes).unwrap().unwrap();
-    assert_eq!((bytes.as_slice(), info.version, info.size), (b"happy".as_slice(), 3, 5));
-    assert!(node.seen()[1].line.starts_with("GET /kv/A?consistency=stale "));
+    let metadata = download_to(&client, true, ResumePoint::default(), &mut bytes).unwrap().unwrap();
+    assert_eq!((bytes.as_slice(), metadata.version, metadata.size), (b"happy".as_slice(), 3, 5));
+    assert!(node.requests()[1].line.starts_with("GET /kv/A?consistency=stale "));
     assert_eq!(client.get("B").unwrap(), None);
     assert!(!client.delete("B").unwrap());
 }
 
 #[test]
-fn a_value_that_does_not_match_its_checksum_is_never_returned() {
+fn get_rejects_a_checksum_mismatch() {
     let node = single_node_cluster(|_| {
         respond("200 OK", "ETag: \"3\"\r\nCatstore-Checksum: crc32=00000001\r\n", "happy")
     });
@@ -408,7 +407,7 @@ fn a_value_that_does_not_match_its_checksum_is_never_returned() {
 }
 
 #[test]
-fn conditions_travel_as_headers() {
+fn conditions_are_sent_as_headers() {
     let node =
         single_node_cluster(|_| problem_response("412 Precondition Failed", ErrorCode::ConditionFailed, ""));
     let client = client(&node.address);
@@ -419,9 +418,9 @@ fn conditions_travel_as_headers() {
         let options =
             PutOptions { condition, ttl, content_type: Some("x/y".into()), ..PutOptions::default() };
         assert_eq!(client.put_with("a/b", "", options).unwrap_err().code(), ErrorCode::ConditionFailed);
-        let seen = node.seen().pop().unwrap();
-        assert_eq!(seen.line, "PUT /kv/a%2Fb?ttl=60000ms HTTP/1.1");
-        let head = seen.head.to_ascii_lowercase();
+        let request = node.requests().pop().unwrap();
+        assert_eq!(request.line, "PUT /kv/a%2Fb?ttl=60000ms HTTP/1.1");
+        let head = request.head.to_ascii_lowercase();
         assert!(
             head.contains(header) && head.contains("content-length: 0") && head.contains("content-type: x/y"),
             "{head}"
@@ -430,17 +429,17 @@ fn conditions_travel_as_headers() {
 }
 
 #[test]
-fn keys_that_no_node_takes_are_not_sent() {
+fn invalid_keys_are_rejected_locally() {
     let node = single_node_cluster(|_| MockAction::Disconnect);
     let client = client(&node.address);
-    let kind = |key: &[u8], value: &[u8]| client.put(key, value).unwrap_err().code();
-    assert_eq!(kind(b"", b"x"), ErrorCode::KeyEmpty);
-    assert_eq!(kind(&[b'a'; 4097], b"x"), ErrorCode::KeyTooLong);
-    assert!(node.seen().is_empty());
+    let put_error = |key: &[u8], value: &[u8]| client.put(key, value).unwrap_err().code();
+    assert_eq!(put_error(b"", b"x"), ErrorCode::KeyEmpty);
+    assert_eq!(put_error(&[b'a'; 4097], b"x"), ErrorCode::KeyTooLong);
+    assert!(node.requests().is_empty());
 }
 
 #[test]
-fn lists_come_page_after_page_and_end() {
+fn scan_follows_pagination() {
     let node = single_node_cluster(|request| {
         let body = match () {
             () if request.line.contains("after=b") => {
@@ -453,25 +452,25 @@ fn lists_come_page_after_page_and_end() {
         respond("200 OK", "Content-Type: application/json\r\n", body)
     });
     let client = client(&node.address);
-    let keys: Vec<_> = client.scan("x/").map(|listed| listed.unwrap().key.0).collect();
+    let keys: Vec<_> = client.scan("x/").map(|entry| entry.unwrap().key.0).collect();
     assert_eq!(keys, [b"b", b"c"]);
-    assert_eq!(node.seen()[1].line, "GET /kv?prefix=x%2F&after=b&limit=1000 HTTP/1.1");
+    assert_eq!(node.requests()[1].line, "GET /kv?prefix=x%2F&after=b&limit=1000 HTTP/1.1");
 }
 
 #[test]
-fn one_seed_that_answers_is_enough() {
-    let (worker, gone) = (single_node_cluster(|_| respond("200 OK", ETAG_HEADER, "")), nobody());
-    let error = Client::connect(&gone).err().unwrap();
+fn connect_needs_only_one_reachable_seed() {
+    let (worker, dead) = (single_node_cluster(|_| respond("200 OK", ETAG_HEADER, "")), unused_address());
+    let error = Client::connect(&dead).err().unwrap();
     assert_eq!(error.code(), ErrorCode::Unreachable);
-    assert!(error.to_string().contains(&gone) && error.to_string().contains("catstore master"), "{error}");
-    assert!(put(&client(&format!("{gone},{}", worker.address))).is_ok());
-    let refuses = MockNode::start(|_| problem_response("401 Unauthorized", ErrorCode::Unauthorized, ""));
-    let refused = Client::connect(&format!("{gone},{}", refuses.address));
-    assert_eq!(refused.err().map(|error| error.code()), Some(ErrorCode::Unauthorized));
+    assert!(error.to_string().contains(&dead) && error.to_string().contains("catstore master"), "{error}");
+    assert!(put(&client(&format!("{dead},{}", worker.address))).is_ok());
+    let unauthorized = MockNode::start(|_| problem_response("401 Unauthorized", ErrorCode::Unauthorized, ""));
+    let result = Client::connect(&format!("{dead},{}", unauthorized.address));
+    assert_eq!(result.err().map(|error| error.code()), Some(ErrorCode::Unauthorized));
 }
 
 #[test]
-fn a_value_is_swapped_if_nobody_was_faster() {
+fn compare_and_swap_requires_a_matching_version() {
     let node =
         single_node_cluster(|request| match request.head.to_ascii_lowercase().contains("if-match: \"3\"") {
             true => respond("200 OK", ETAG_HEADER, ""),
@@ -483,7 +482,7 @@ fn a_value_is_swapped_if_nobody_was_faster() {
 }
 
 #[test]
-fn a_master_that_is_closed_is_not_opened_by_asking() {
+fn status_query_does_not_reopen_a_closed_master() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let view = view("c", &[&address], &[]);
@@ -492,23 +491,26 @@ fn a_master_that_is_closed_is_not_opened_by_asking() {
             Some("/cluster") => view_response(&view),
             _ => problem_response("503 Service Unavailable", ErrorCode::Closed, ""),
         });
-    let answers = client(&master.address).master_statuses(std::slice::from_ref(&master.address));
-    assert_eq!(answers[0].as_ref().unwrap_err().code(), ErrorCode::Closed);
-    assert_eq!(master.seen().into_iter().map(|seen| seen.line).collect::<Vec<_>>(), ["GET /health HTTP/1.1"]);
+    let statuses = client(&master.address).master_statuses(std::slice::from_ref(&master.address));
+    assert_eq!(statuses[0].as_ref().unwrap_err().code(), ErrorCode::Closed);
+    assert_eq!(
+        master.requests().into_iter().map(|request| request.line).collect::<Vec<_>>(),
+        ["GET /health HTTP/1.1"]
+    );
 }
 
 #[test]
-fn tokens_travel_and_strangers_are_named() {
+fn connect_sends_the_token_and_rejects_other_servers() {
     let node = MockNode::start(|_| respond("200 OK", "", "<html>"));
     let error = Client::builder(&node.address).token(Some("secret".into())).connect().err().unwrap();
-    assert!(error.to_string().contains("does not answer like catstore"), "{error}");
-    assert!(node.seen.lock()[0].head.to_ascii_lowercase().contains("authorization: bearer secret"));
-    let refused = Client::builder("3000").token(Some("a b".into())).connect();
-    assert_eq!(refused.err().map(|error| error.code()), Some(ErrorCode::Usage));
+    assert!(error.to_string().contains("did not respond like a catstore node"), "{error}");
+    assert!(node.requests.lock()[0].head.to_ascii_lowercase().contains("authorization: bearer secret"));
+    let result = Client::builder("3000").token(Some("a b".into())).connect();
+    assert_eq!(result.err().map(|error| error.code()), Some(ErrorCode::Usage));
 }
 
 #[test]
-fn a_name_that_does_not_resolve_has_got_nothing() {
+fn write_fails_over_after_a_dns_failure() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let master = listener.local_addr().unwrap().to_string();
     let view = view("c", &[&master], &["name.invalid:3001"]);
@@ -520,52 +522,52 @@ fn a_name_that_does_not_resolve_has_got_nothing() {
         }
     });
     assert!(put(&client(&master.address)).is_ok());
-    assert_eq!(master.seen().len(), 1);
+    assert_eq!(master.requests().len(), 1);
 }
 
-/// A master that routes to `owner`, and answers what comes to itself with `act`.
+/// Starts a master that reports `owner` as the only worker and passes all other requests to `handler`.
 fn master_with_worker(
     owner: &str,
-    mut act: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static,
+    mut handler: impl FnMut(&RecordedRequest) -> MockAction + Send + 'static,
 ) -> MockNode {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let view = view("c", &[&address], &[owner]);
     MockNode::with_listener(listener, address, move |request| {
-        if request.line.starts_with("GET /cluster") { view_response(&view) } else { act(request) }
+        if request.line.starts_with("GET /cluster") { view_response(&view) } else { handler(request) }
     })
 }
 
 #[test]
-fn a_node_that_has_no_cluster_yet_is_asked_again() {
-    let mut asked = 0;
+fn connect_waits_for_a_starting_node() {
+    let mut count = 0;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (unknown, known) = (view("", &[], &[]), view("c", &[], &[&address]));
     let node = MockNode::with_listener(listener, address, move |_| {
-        asked += 1;
-        view_response(if asked == 1 { &unknown } else { &known })
+        count += 1;
+        view_response(if count == 1 { &unknown } else { &known })
     });
     assert_eq!(Client::connect(&node.address).unwrap().cached_view().cluster, "c");
 }
 
 #[test]
-fn the_deadline_counts_from_the_search_for_a_node() {
-    let silent = MockNode::start(|_| MockAction::Hang);
+fn timeout_applies_to_connect() {
+    let unresponsive = MockNode::start(|_| MockAction::Hang);
     let start = Instant::now();
-    let found = Client::builder(&silent.address).timeout(Duration::from_millis(900)).connect();
-    assert_eq!(found.err().map(|error| error.code()), Some(ErrorCode::Unreachable));
+    let result = Client::builder(&unresponsive.address).timeout(Duration::from_millis(900)).connect();
+    assert_eq!(result.err().map(|error| error.code()), Some(ErrorCode::Unreachable));
     assert!(start.elapsed() < Duration::from_millis(900), "{:?}", start.elapsed());
 }
 
 #[test]
-fn no_deadline_is_too_long() {
+fn huge_timeout_does_not_overflow() {
     let node = single_node_cluster(|_| respond("200 OK", ETAG_HEADER, ""));
     assert!(put(&Client::builder(&node.address).timeout(Duration::MAX).connect().unwrap()).is_ok());
 }
 
 #[test]
-fn what_is_too_long_to_hold_is_refused_as_such() {
+fn get_rejects_values_above_the_buffer_limit() {
     let head =
         format!("HTTP/1.1 200 OK\r\nETag: \"3\"\r\nContent-Length: {}\r\n\r\n", MAX_BUFFERED_BYTES + 1);
     let node = single_node_cluster(move |_| MockAction::Respond(head.clone()));

@@ -1,6 +1,9 @@
-//! Long values go out in parts, a few at a time. Each part is sent until it is answered, wherever the leader is by then; one that is
-//! there already changes nothing. So an upload goes on over any failure, and a later one of the same name from where it was. At the end
-//! the store compares the checksum of everything that it has.
+//! Chunked, resumable uploads.
+//!
+//! A large value is sent as numbered chunks (`part` in the HTTP API), several at a time. Storing a chunk is
+//! idempotent, so each one is retried independently and an upload survives leader changes. A later upload
+//! with the same ID skips the chunks that are already stored. The final request commits the value if the
+//! checksum of the stored chunks matches that of the source.
 
 use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::kv::{
@@ -15,25 +18,45 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Seek, SeekFrom};
 use ureq::http::Method;
 
-/// Longer values go in parts of so many bytes.
+/// Size of a chunk. Values up to this size are sent in a single request.
 pub(super) const CHUNK_SIZE: usize = 1 << 20;
-/// So many parts are on their way at once.
-const AT_ONCE: usize = 8;
-/// The store takes a part that comes so many before one that it lacks.
-const AHEAD: u64 = 16;
+/// Maximum number of chunks in flight.
+const MAX_CONCURRENT_CHUNKS: usize = 8;
+/// The server accepts a chunk only within this distance of the first missing one.
+const CHUNK_WINDOW: u64 = 16;
 
-/// What can be read from any place: a file.
+/// A seekable source for [`Client::put_file`], such as a [`File`](std::fs::File) or a [`Cursor`](io::Cursor).
 pub trait ReadSeek: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> ReadSeek for T {}
 
 impl Client {
-    /// Stores all that `file` holds from where it stands. It is read while it is sent, so its size does not matter, and each of its parts
-    /// has the deadline of a request for itself.
+    /// Stores the contents of `file`, from its current position to its end, under `key`.
     ///
-    /// If [`PutOptions::upload`] names an upload that broke off, only what is missing is sent.
+    /// The file is streamed in chunks, so memory use does not depend on its size, and the
+    /// [timeout](super::ClientBuilder::timeout) applies to each chunk separately. If
+    /// [`PutOptions::upload_id`] identifies an interrupted upload, only the missing chunks are sent.
     ///
-    /// Errors: as [`Client::put`]; `System` if `file` cannot be read: nothing was written.
+    /// # Errors
+    ///
+    /// As for [`Client::put_with`]. Also returns [`ErrorCode::Io`], without storing the value, if `file`
+    /// cannot be read.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # let client = catstore::client::Client::connect("localhost:3000")?;
+    /// use catstore::client::PutOptions;
+    /// use std::fs::File;
+    ///
+    /// let options = PutOptions {
+    ///     content_type: Some("video/x-matroska".into()),
+    ///     progress: Some(&|bytes| eprintln!("{bytes} bytes uploaded")),
+    ///     ..PutOptions::default()
+    /// };
+    /// client.put_file("film", &mut File::open("film.mkv")?, options)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn put_file(
         &self,
         key: impl AsRef<[u8]>,
@@ -41,140 +64,153 @@ impl Client {
         options: PutOptions<'_>,
     ) -> Result<PutResponse> {
         let key = validate_key(key.as_ref())?;
-        let start = file.stream_position().map_err(unreadable)?;
-        let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?.saturating_sub(start);
-        file.seek(SeekFrom::Start(start)).map_err(unreadable)?;
+        let start = file.stream_position().map_err(read_error)?;
+        let length = file.seek(SeekFrom::End(0)).map_err(read_error)?.saturating_sub(start);
+        file.seek(SeekFrom::Start(start)).map_err(read_error)?;
         if length <= CHUNK_SIZE as u64 {
             let mut value = vec![0; length as usize];
-            file.read_exact(&mut value).map_err(unreadable)?;
+            file.read_exact(&mut value).map_err(read_error)?;
             return self.put_with(key, value, options);
         }
-        let name = match &options.upload_id {
-            Some(name) => name.clone(),
+        let upload_id = match &options.upload_id {
+            Some(upload_id) => upload_id.clone(),
             None => self.sessions.acquire().map(|session: WriteSession| session.request_id())?,
         };
-        let path = format!("{}?upload={}", key_path(key), percent_encode(name.as_bytes()));
-        let next_part = |answer: NodeResponse| answer.json::<u64>();
-        let asked = self.execute(Target::Key(key), &NodeRequest::idempotent(Method::GET, &path), next_part);
-        let mut held = not_found_as_none(asked)?.unwrap_or_default();
+        let path = format!("{}?upload={}", key_path(key), percent_encode(upload_id.as_bytes()));
+        let parse_count = |response: NodeResponse| response.json::<u64>();
+        let status =
+            self.execute(Target::Key(key), &NodeRequest::idempotent(Method::GET, &path), parse_count);
+        let mut stored_chunks = not_found_as_none(status)?.unwrap_or_default();
         loop {
-            let sent = self.send_parts(key, &path, PartReader::new(file, length, held), &options).and_then(
-                |checksum| {
-                    let path = format!("{path}&size={length}&checksum={checksum:08x}{}", options.ttl('&'));
-                    let settled_by = &[ErrorCode::ConditionFailed, ErrorCode::NotFound, ErrorCode::Conflict];
-                    let request = NodeRequest::write(Method::POST, path, settled_by);
-                    self.execute_write(Target::Key(key), options.apply_to(request, &[]), |answer| {
-                        parse_put_response(&answer)
+            let result = self
+                .send_chunks(key, &path, ChunkReader::new(file, length, stored_chunks), &options)
+                .and_then(|checksum| {
+                    let path =
+                        format!("{path}&size={length}&checksum={checksum:08x}{}", options.ttl_query('&'));
+                    let definitive_errors =
+                        &[ErrorCode::ConditionFailed, ErrorCode::NotFound, ErrorCode::Conflict];
+                    let request = NodeRequest::write(Method::POST, path, definitive_errors);
+                    self.execute_write(Target::Key(key), options.apply_to(request, &[]), |response| {
+                        parse_put_response(&response)
                     })
-                },
-            );
-            match sent {
-                // What was there is of another file, or forgotten.
+                });
+            match result {
+                // The chunks of the earlier upload belong to different content or have expired.
                 Err(error)
-                    if held > 0 && matches!(error.code(), ErrorCode::Conflict | ErrorCode::NotFound) =>
+                    if stored_chunks > 0
+                        && matches!(error.code(), ErrorCode::Conflict | ErrorCode::NotFound) =>
                 {
-                    log::info!("the upload begins anew: {error}");
+                    log::info!("restarting the upload: {error}");
                     not_found_as_none(self.execute(
                         Target::Key(key),
                         &NodeRequest::idempotent(Method::DELETE, &path),
-                        done,
+                        ignore_response,
                     ))?;
-                    file.seek(SeekFrom::Start(start)).map_err(unreadable)?;
-                    held = 0;
+                    file.seek(SeekFrom::Start(start)).map_err(read_error)?;
+                    stored_chunks = 0;
                 }
-                sent => return sent,
+                result => return result,
             }
         }
     }
 
-    /// Sends the parts from number `held` on, and returns the checksum of all.
-    fn send_parts(
+    /// Sends the chunks that the server does not have yet, and returns the checksum of the complete value.
+    fn send_chunks(
         &self,
         key: &[u8],
         path: &str,
-        parts: PartReader<'_>,
+        chunks: ChunkReader<'_>,
         options: &PutOptions<'_>,
     ) -> Result<u32> {
-        let (parts, answered) = (Mutex::new(parts), Condvar::new());
-        let lock = || parts.lock();
+        let (chunks, chunk_finished) = (Mutex::new(chunks), Condvar::new());
+        let lock = || chunks.lock();
         let send = |_: &()| {
             loop {
-                let is_too_far = |parts: &mut PartReader<'_>| parts.is_too_far();
-                let mut sending = lock();
-                answered.wait_while(&mut sending, is_too_far);
-                let next = sending.next();
-                let Some((number, part)) = next.inspect_err(|_| sending.failed = true)? else {
+                let is_window_full = |chunks: &mut ChunkReader<'_>| chunks.is_window_full();
+                let mut reader = lock();
+                chunk_finished.wait_while(&mut reader, is_window_full);
+                let next = reader.next();
+                let Some((number, chunk)) = next.inspect_err(|_| reader.failed = true)? else {
                     return Ok(());
                 };
-                drop(sending);
+                drop(reader);
                 let request = NodeRequest::idempotent(Method::PUT, format!("{path}&part={number}"));
-                let request = request.body("application/octet-stream", &part);
-                let sent = self.execute(Target::Key(key), &request, done);
-                let mut sending = lock();
-                sending.under_way.remove(&number);
-                sending.failed |= sent.is_err();
-                sending.done += part.len() as u64;
-                answered.notify_all();
-                sent?;
-                if let Some(tell) = options.progress {
-                    tell(sending.done);
+                let request = request.body("application/octet-stream", &chunk);
+                let result = self.execute(Target::Key(key), &request, ignore_response);
+                let mut reader = lock();
+                reader.in_flight.remove(&number);
+                reader.failed |= result.is_err();
+                reader.uploaded_bytes += chunk.len() as u64;
+                chunk_finished.notify_all();
+                result?;
+                if let Some(progress) = options.progress {
+                    progress(reader.uploaded_bytes);
                 }
             }
         };
-        parallel_map(&[(); AT_ONCE], send).into_iter().collect::<Result<()>>()?;
-        let sent = parts.into_inner();
-        Ok(sent.checksum.finalize())
+        parallel_map(&[(); MAX_CONCURRENT_CHUNKS], send).into_iter().collect::<Result<()>>()?;
+        Ok(chunks.into_inner().checksum.finalize())
     }
 }
 
-/// The parts of a file, as they go out.
-struct PartReader<'a> {
+/// Splits a file into chunks and tracks their progress. Shared by the upload threads.
+struct ChunkReader<'a> {
     file: &'a mut dyn ReadSeek,
     length: u64,
-    /// So many parts are there already.
-    held: u64,
+    /// The number of leading chunks that the server already has.
+    stored_chunks: u64,
     next: u64,
-    under_way: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
     checksum: crc32fast::Hasher,
-    /// So many bytes are done, those that were there already included.
-    done: u64,
+    /// Bytes uploaded so far, including those of skipped chunks.
+    uploaded_bytes: u64,
     failed: bool,
 }
 
-impl<'a> PartReader<'a> {
-    fn new(file: &'a mut dyn ReadSeek, length: u64, held: u64) -> PartReader<'a> {
-        let (under_way, checksum) = (BTreeSet::new(), crc32fast::Hasher::new());
-        PartReader { file, length, held, next: 0, under_way, checksum, done: 0, failed: false }
+impl<'a> ChunkReader<'a> {
+    fn new(file: &'a mut dyn ReadSeek, length: u64, stored_chunks: u64) -> ChunkReader<'a> {
+        let (in_flight, checksum) = (BTreeSet::new(), crc32fast::Hasher::new());
+        ChunkReader {
+            file,
+            length,
+            stored_chunks,
+            next: 0,
+            in_flight,
+            checksum,
+            uploaded_bytes: 0,
+            failed: false,
+        }
     }
 
-    /// True while the store would refuse the next part, because it lacks one long before it.
-    fn is_too_far(&self) -> bool {
-        !self.failed && self.under_way.first().is_some_and(|first| self.next >= first + AHEAD)
+    /// Returns whether the next chunk has to wait because it lies outside the [`CHUNK_WINDOW`].
+    fn is_window_full(&self) -> bool {
+        !self.failed && self.in_flight.first().is_some_and(|first| self.next >= first + CHUNK_WINDOW)
     }
 
-    /// The next part to send, with its number; none behind the last one, or if one could not be sent.
+    /// Returns the next chunk to send and its number, or `None` at the end of the file or after a failure.
+    /// Skipped chunks are still read, because the checksum covers them.
     fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>> {
         while !self.failed && self.next * (CHUNK_SIZE as u64) < self.length {
             let (number, rest) = (self.next, self.length - self.next * CHUNK_SIZE as u64);
-            let mut part = vec![0; rest.min(CHUNK_SIZE as u64) as usize];
-            self.file.read_exact(&mut part).map_err(unreadable)?;
-            self.checksum.update(&part);
+            let mut chunk = vec![0; rest.min(CHUNK_SIZE as u64) as usize];
+            self.file.read_exact(&mut chunk).map_err(read_error)?;
+            self.checksum.update(&chunk);
             self.next += 1;
-            if number >= self.held {
-                self.under_way.insert(number);
-                return Ok(Some((number, part)));
+            if number >= self.stored_chunks {
+                self.in_flight.insert(number);
+                return Ok(Some((number, chunk)));
             }
-            self.done += part.len() as u64;
+            self.uploaded_bytes += chunk.len() as u64;
         }
         Ok(None)
     }
 }
 
-fn done(_: NodeResponse) -> Result<(), AttemptError> {
+fn ignore_response(_: NodeResponse) -> Result<(), AttemptError> {
     Ok(())
 }
 
-/// The error for what cannot be read before anything is written.
-fn unreadable(cause: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "what is to be stored cannot be read; nothing was written").cause(cause)
+/// Wraps an error from the source file. The value has not been committed at this point.
+fn read_error(cause: io::Error) -> Error {
+    Error::new(ErrorCode::Io, "cannot read the input; nothing was written").cause(cause)
 }
