@@ -1,4 +1,4 @@
-//! Files that may be replaced while a process runs: tokens, certificates, certificate authorities.
+//! Files that can be replaced while the process runs, such as tokens, certificates and CA bundles.
 
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
@@ -6,7 +6,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What some files said when they last made sense.
+/// A value parsed from one or more files. If a reload fails, the last valid value stays in use.
 pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
     parse: fn(&str) -> Result<T>,
@@ -22,25 +22,31 @@ struct LastRead<T> {
 }
 
 impl<T> Reloadable<T> {
-    /// Reads the files; `parse` gets their texts one behind the other. Errors: `Usage`, and those of `parse`; all name the files.
+    /// Reads the files and passes their concatenated contents to `parse`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] if a file cannot be read, or the error from `parse`. Both include the
+    /// file name.
     pub fn open(paths: Vec<PathBuf>, parse: fn(&str) -> Result<T>) -> Result<Reloadable<T>> {
         let text = read(&paths)?;
-        let current = parse(&text).map_err(|error| error.context(&names(&paths)))?;
+        let current = parse(&text).map_err(|error| error.context(&display_paths(&paths)))?;
         let last_read = Mutex::new(LastRead { text: Some(text), rejected: None });
         Ok(Reloadable { paths, parse, last_read, current: RwLock::new(Arc::new(current)) })
     }
 
-    /// The files that the value is read from.
+    /// Returns the paths of the files.
     pub fn paths(&self) -> &[PathBuf] {
         &self.paths
     }
 
-    /// The current value. Touches no file.
+    /// Returns the current value without reading the files.
     pub fn get(&self) -> Arc<T> {
         self.current.read().clone()
     }
 
-    /// Reads the files again. Files that are missing or make no sense change nothing, and are logged once.
+    /// Reloads the files. If they are missing or invalid, the current value is kept and a warning is logged
+    /// once per change.
     pub fn reload(&self) {
         self.reload_checked(|_| Ok(()));
     }
@@ -48,7 +54,7 @@ impl<T> Reloadable<T> {
     /// Like [`Reloadable::reload`], but uses a new value only once it passes `check`. A rejected value is checked again
     /// on every call, because the result may depend on the time or on other files.
     pub fn reload_checked(&self, check: impl Fn(&T) -> Result<()>) {
-        let warn = |error| log::warn!("{self:?} not reloaded, what was read before stays in use: {error}");
+        let warn = |error| log::warn!("cannot reload {self:?}, keeping the previous contents: {error}");
         let mut last = self.last_read.lock();
         let text = read(&self.paths);
         let changed = text.as_ref().ok() != last.text.as_ref();
@@ -74,23 +80,23 @@ impl<T> Reloadable<T> {
     }
 }
 
-/// Only the names: what the files hold is secret.
+/// Prints only the paths, because the contents may be secret.
 impl<T> fmt::Debug for Reloadable<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&names(&self.paths))
+        f.write_str(&display_paths(&self.paths))
     }
 }
 
 fn read(paths: &[PathBuf]) -> Result<String> {
     let read = |path: &PathBuf| match std::fs::read_to_string(path) {
         Ok(text) => Ok(text + "\n"),
-        Err(error) => Err(Error::new(ErrorCode::Usage, format!("{} cannot be read", path.display()))
+        Err(error) => Err(Error::new(ErrorCode::Usage, format!("cannot read {}", path.display()))
             .cause(error)
-            .hint("`catstore token` makes tokens and certificates")),
+            .hint("create tokens and certificates with `catstore token`")),
     };
     paths.iter().map(read).collect()
 }
 
-fn names(paths: &[PathBuf]) -> String {
+fn display_paths(paths: &[PathBuf]) -> String {
     paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" and ")
 }

@@ -1,4 +1,4 @@
-//! What the system gives to a process, and what to do where it gives little: memory and threads.
+//! Operating system resources: memory limits, and thread helpers that tolerate a failure to spawn.
 
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::Mutex;
@@ -7,125 +7,134 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::thread::{self, Builder};
 
-/// With so much memory every budget has its full size; with less each has as much less.
-const PLENTY: u64 = 2 << 30;
-/// Where nobody knows how much there is.
-const UNKNOWN: u64 = 512 << 20;
-/// Of the memory, rows may take this part: several nodes share a machine, and the system's cache of tables is needed too.
-const ROWS: u64 = 8;
-/// At most so much. A node that is stopped gives all of it back row by row, and others wait for a table of rows that grows.
-const MOST_ROWS: u64 = 4 << 30;
+/// Memory budgets have their full size with at least this much memory, and shrink proportionally below it.
+const FULL_BUDGET_MEMORY: u64 = 2 << 30;
+/// The memory limit to assume if it cannot be determined.
+const FALLBACK_MEMORY_LIMIT: u64 = 512 << 20;
+/// The row cache defaults to the memory limit divided by this. The rest is left for the page cache and for
+/// other nodes on the same machine.
+const ROW_CACHE_DIVISOR: u64 = 8;
+/// Upper bound on the default row cache size. A larger cache slows down shutdown, which frees it row by row,
+/// and blocks other threads for longer when its hash table grows.
+const MAX_DEFAULT_ROW_CACHE_SIZE: u64 = 4 << 30;
 
-type Work = Box<dyn FnOnce() + Send>;
+type Task = Box<dyn FnOnce() + Send>;
 
-/// Threads that the system could not make, by their names.
-static LATER: Mutex<Vec<(String, Work)>> = Mutex::new(Vec::new());
+/// Tasks whose thread could not be spawned yet, with the thread name.
+static PENDING_SPAWNS: Mutex<Vec<(String, Task)>> = Mutex::new(Vec::new());
 
-/// The memory that this process may have, in bytes: what the machine has, or what a control group leaves it.
-static MEMORY: LazyLock<u64> = LazyLock::new(|| {
+/// The memory available to this process, in bytes: the smaller of physical memory and any cgroup limit.
+static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| {
     let read = |path: &Path| fs::read_to_string(path).ok();
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| total(&text));
-    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    machine.into_iter().chain(limits(&groups, read)).min().unwrap_or(UNKNOWN)
+    let physical = read(Path::new("/proc/meminfo")).and_then(|text| parse_mem_total(&text));
+    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    physical.into_iter().chain(cgroup_limits(&cgroups, read)).min().unwrap_or(FALLBACK_MEMORY_LIMIT)
 });
 
-/// Bytes for rows that were read or written lately.
+/// Returns the default size of the row cache, in bytes: an eighth of the memory limit, up to 4 GiB.
 pub fn default_row_cache_size() -> usize {
-    usize::try_from((*MEMORY / ROWS).min(MOST_ROWS)).unwrap_or(usize::MAX)
+    usize::try_from((*MEMORY_LIMIT / ROW_CACHE_DIVISOR).min(MAX_DEFAULT_ROW_CACHE_SIZE)).unwrap_or(usize::MAX)
 }
 
-/// How large a budget of memory is here that is `full` where there is plenty.
+/// Scales a memory budget of `full` bytes down proportionally if less than 2 GiB of memory is available.
 pub fn scale_to_memory(full: usize) -> usize {
-    part(full, *MEMORY)
+    scale_budget(full, *MEMORY_LIMIT)
 }
 
-fn part(full: usize, memory: u64) -> usize {
-    (full as u64 * memory.min(PLENTY) / PLENTY) as usize
+fn scale_budget(full: usize, memory: u64) -> usize {
+    (full as u64 * memory.min(FULL_BUDGET_MEMORY) / FULL_BUDGET_MEMORY) as usize
 }
 
-/// This thread, and those that it starts, get the processor where threads that serve do not want it.
+/// Lowers the CPU priority of the calling thread and of any threads it spawns, so that background work yields
+/// to request handling. An unprivileged process cannot undo this.
 #[cfg(feature = "server")]
 pub fn lower_thread_priority() {
-    /// Of 40 steps of niceness; the system lets nobody take them back.
+    /// Nice values range from -20 (highest priority) to 19 (lowest).
     const NICE: i32 = 10;
-    // On Linux a niceness belongs to a thread. Where it cannot be set, the work is done all the same.
+    // On Linux, the nice value is per thread. Failing to set it is harmless.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        log::debug!("a thread in the background keeps its priority: {error}");
+        log::debug!("cannot lower the priority of a background thread: {error}");
     }
 }
 
-/// Does `work` on a thread of its own, as soon as the system can make one: [`catch_up`] tries again.
-pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
-    begin(name.to_owned(), Box::new(work));
+/// Runs `task` on a new thread. If the thread cannot be spawned, the task is queued for
+/// [`retry_pending_spawns`].
+pub fn spawn(name: &str, task: impl FnOnce() + Send + 'static) {
+    spawn_or_queue(name.to_owned(), Box::new(task));
 }
 
-/// Starts the threads that could not be made before.
+/// Tries again to start the tasks that [`spawn`] had to queue.
 pub fn retry_pending_spawns() {
-    let later = std::mem::take(&mut *LATER.lock());
-    later.into_iter().for_each(|(name, work)| begin(name, work));
+    let pending = std::mem::take(&mut *PENDING_SPAWNS.lock());
+    pending.into_iter().for_each(|(name, task)| spawn_or_queue(name, task));
 }
 
-fn begin(name: String, work: Work) {
-    // A thread that is not made drops what it was given.
-    let work = Arc::new(Mutex::new(Some(work)));
-    let given = Arc::clone(&work);
-    let take = |work: &Mutex<Option<Work>>| work.lock().take();
-    let spawned = Builder::new().name(name.clone()).spawn(move || take(&given).map(|work| work()));
+fn spawn_or_queue(name: String, task: Task) {
+    // A failed spawn drops its closure, so keep a second handle to the task.
+    let task = Arc::new(Mutex::new(Some(task)));
+    let shared = Arc::clone(&task);
+    let take = |task: &Mutex<Option<Task>>| task.lock().take();
+    let spawned = Builder::new().name(name.clone()).spawn(move || take(&shared).map(|task| task()));
     if let Err(error) = spawned {
-        log::debug!("the thread {name} has to wait: {error}");
-        LATER.lock().extend(take(&work).map(|work| (name, work)));
+        log::debug!("cannot spawn thread {name}, will retry: {error}");
+        PENDING_SPAWNS.lock().extend(take(&task).map(|task| (name, task)));
     }
 }
 
-/// Does `work` for all `items` at once, each on a thread of its own, or one after the other as far as the system makes none.
-pub fn parallel_map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Vec<Result<R>> {
-    parallel_map_while(items, work, || ())
+/// Applies `task` to all `items` concurrently, one thread each, and returns the results in order.
+///
+/// Items whose thread cannot be spawned are processed on the calling thread. A panic in a spawned thread
+/// becomes an error for its item.
+pub fn parallel_map<T: Sync, R: Send>(items: &[T], task: impl Fn(&T) -> Result<R> + Sync) -> Vec<Result<R>> {
+    parallel_map_while(items, task, || ())
 }
 
-/// As [`at_once`], and does something else `meanwhile`.
+/// Like [`parallel_map`], but also runs `meanwhile` on the calling thread before waiting for the results.
 pub fn parallel_map_while<T: Sync, R: Send>(
     items: &[T],
-    work: impl Fn(&T) -> Result<R> + Sync,
+    task: impl Fn(&T) -> Result<R> + Sync,
     meanwhile: impl FnOnce(),
 ) -> Vec<Result<R>> {
-    let work = &work;
+    let task = &task;
     thread::scope(|scope| {
-        let begin = |item| Builder::new().spawn_scoped(scope, move || work(item)).map_err(|_| item);
-        let begun: Vec<_> = items.iter().map(begin).collect();
+        let start = |item| Builder::new().spawn_scoped(scope, move || task(item)).map_err(|_| item);
+        let threads: Vec<_> = items.iter().map(start).collect();
         meanwhile();
-        let lost = |_| Err(Error::new(ErrorCode::StorageFailure, "a thread panicked"));
-        let end = |thread: std::result::Result<thread::ScopedJoinHandle<'_, Result<R>>, &T>| match thread {
-            Ok(thread) => thread.join().unwrap_or_else(lost),
-            Err(item) => work(item),
+        let panicked = |_| Err(Error::new(ErrorCode::Internal, "a thread panicked"));
+        let finish = |thread: std::result::Result<thread::ScopedJoinHandle<'_, Result<R>>, &T>| match thread {
+            Ok(thread) => thread.join().unwrap_or_else(panicked),
+            Err(item) => task(item),
         };
-        begun.into_iter().map(end).collect()
+        threads.into_iter().map(finish).collect()
     })
 }
 
-/// The line `MemTotal` of `/proc/meminfo` (proc_meminfo(5)), in bytes.
-fn total(meminfo: &str) -> Option<u64> {
+/// Parses `MemTotal` from `/proc/meminfo` and returns it in bytes. See proc_meminfo(5).
+fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// What the control groups of `/proc/self/cgroup` (cgroups(7)) and those around them let this process have, in bytes: of version 2
-/// in `memory.max` and `memory.high`, of version 1 in `memory.limit_in_bytes`. A container may see its own group as the outermost one.
-fn limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
+/// Returns the memory limits, in bytes, of the cgroups listed in `/proc/self/cgroup` and of their ancestors.
+///
+/// cgroup v2 uses `memory.max` and `memory.high`, and v1 uses `memory.limit_in_bytes`. Inside a container,
+/// the process's own cgroup may be mounted as the root. See cgroups(7).
+fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
     let mut limits = Vec::new();
-    for line in groups.lines() {
+    for line in cgroups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
         let (root, files): (_, &[&str]) = match controllers {
             "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|one| one == "memory") => {
+            _ if controllers.split(',').any(|controller| controller == "memory") => {
                 ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
             for file in files {
-                // A group without a limit says `max`.
-                let limit = read(&Path::new(root).join(group).join(file));
+                // An unlimited cgroup reports `max`, which fails to parse and is skipped.
+                let limit = read(&Path::new(root).join(cgroup).join(file));
                 limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
             }
         }
@@ -141,52 +150,56 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn budgets_shrink_with_the_memory() {
-        let budgets = [128 << 20, GIB, 2 * GIB, 1 << 50].map(|memory| part(256 << 20, memory));
+    fn budgets_scale_with_available_memory() {
+        let budgets = [128 << 20, GIB, 2 * GIB, 1 << 50].map(|memory| scale_budget(256 << 20, memory));
         assert_eq!(budgets, [16 << 20, 128 << 20, 256 << 20, 256 << 20]);
     }
 
     #[test]
-    fn all_is_done_at_once_and_in_order() {
+    fn parallel_map_preserves_order() {
         let half = |number: &u32| match number % 2 {
             0 => Ok(number / 2),
             _ => Err(Error::new(ErrorCode::BadRequest, "odd")),
         };
-        let done = parallel_map(&[2, 3, 8], half).into_iter().map(Result::ok).collect::<Vec<_>>();
-        assert_eq!(done, [Some(1), None, Some(4)]);
+        let results = parallel_map(&[2, 3, 8], half).into_iter().map(Result::ok).collect::<Vec<_>>();
+        assert_eq!(results, [Some(1), None, Some(4)]);
     }
 
     #[test]
-    fn the_machines_memory() {
+    fn mem_total_is_parsed() {
         let text = "MemTotal:       24683812 kB\nMemFree:        19926380 kB\n";
-        assert_eq!(total(text), Some(24_683_812 * 1024));
+        assert_eq!(parse_mem_total(text), Some(24_683_812 * 1024));
         for text in ["", "MemTotal: x kB", "MemTotal: 5", "MemTotal: 99999999999999999999 kB"] {
-            assert_eq!(total(text), None, "{text}");
+            assert_eq!(parse_mem_total(text), None, "{text}");
         }
         assert!(default_row_cache_size() > 0);
     }
 
     #[test]
-    fn limits_of_groups_and_of_those_around_them() {
-        let seen = |groups: &str, files: &[(&str, &str)]| {
+    fn cgroup_limits_include_ancestors() {
+        let limits_for = |cgroups: &str, files: &[(&str, &str)]| {
             let files: HashMap<&Path, &str> =
                 files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
-            limits(groups, |path| files.get(path).map(|text| (*text).to_owned()))
+            cgroup_limits(cgroups, |path| files.get(path).map(|text| (*text).to_owned()))
         };
-        let second = [
+        let v2 = [
             ("/sys/fs/cgroup/a.slice/b/memory.max", "max\n"),
             ("/sys/fs/cgroup/a.slice/b/memory.high", "900\n"),
             ("/sys/fs/cgroup/a.slice/memory.max", "1000\n"),
         ];
-        assert_eq!(seen("0::/a.slice/b\n", &second), [900, 1000]);
-        assert_eq!(seen("0::/\n", &[("/sys/fs/cgroup/memory.max", "2000\n")]), [2000], "a container's own");
-        let first = [
+        assert_eq!(limits_for("0::/a.slice/b\n", &v2), [900, 1000]);
+        assert_eq!(
+            limits_for("0::/\n", &[("/sys/fs/cgroup/memory.max", "2000\n")]),
+            [2000],
+            "cgroup mounted as the root"
+        );
+        let v1 = [
             ("/sys/fs/cgroup/memory/c/memory.limit_in_bytes", "3000\n"),
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
         ];
-        assert_eq!(seen("5:cpu:/c\n4:memory:/c\n0::/c\n", &first), [3000, 9_223_372_036_854_771_712]);
-        for groups in ["", "nonsense", "0:", "0::", "4:memory"] {
-            assert_eq!(seen(groups, &first), [] as [u64; 0], "{groups}");
+        assert_eq!(limits_for("5:cpu:/c\n4:memory:/c\n0::/c\n", &v1), [3000, 9_223_372_036_854_771_712]);
+        for cgroups in ["", "malformed", "0:", "0::", "4:memory"] {
+            assert_eq!(limits_for(cgroups, &v1), [] as [u64; 0], "{cgroups}");
         }
     }
 }

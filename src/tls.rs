@@ -1,7 +1,8 @@
-//! The calling side of TLS, for clients and for nodes that call each other. The listening side is `server/socket.rs`.
+//! TLS for outgoing connections, from clients and between nodes. The `server` module handles incoming ones.
 //!
-//! `ureq`'s own TLS fixes its authorities for good, and its errors do not tell a failed handshake, after which nothing was written,
-//! from a connection that broke later. So it gets a connector of ours.
+//! This module provides its own `ureq` connector for two reasons. The built-in one cannot reload its trusted
+//! CAs, and its errors do not distinguish a failed handshake, after which a write is known not to have been
+//! sent, from a connection that broke later.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
@@ -18,36 +19,41 @@ use ureq::unversioned::transport::{
     TransportAdapter,
 };
 
-/// The certificate authorities of a PEM file, which is read again for each new connection.
+/// The trusted certificate authorities (CAs) from a PEM file, which is reloaded for each new connection.
 #[derive(Debug)]
 pub struct CaBundle(Reloadable<Arc<WebPkiServerVerifier>>);
 
 impl CaBundle {
-    /// Errors: `Usage` if the file cannot be read or holds no certificate.
+    /// Loads the CA certificates in `path`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] if the file cannot be read or contains no certificate.
     pub fn open(path: &Path) -> Result<Arc<CaBundle>> {
         let parse = |text: &str| {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider()).build();
-            verifier.map_err(|_| Error::new(ErrorCode::Usage, "there is no certificate in PEM form"))
+            verifier.map_err(|_| Error::new(ErrorCode::Usage, "no PEM certificate found"))
         };
         Ok(Arc::new(CaBundle(Reloadable::open(vec![path.to_owned()], parse)?)))
     }
 
-    /// TLS 1.2 and 1.3 with servers that these authorities vouch for.
+    /// Returns a TLS 1.2 and 1.3 client configuration that trusts only these CAs.
     pub fn client_config(self: &Arc<CaBundle>) -> Arc<ClientConfig> {
         let builder =
             ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
-        let builder = builder.expect("ring has the default versions").dangerous();
+        let builder = builder.expect("ring supports the default TLS versions").dangerous();
         let mut config = builder.with_custom_certificate_verifier(self.clone()).with_no_client_auth();
-        // A resumed session shows no certificate, and would outlive an authority that was taken out.
+        // Resumed sessions skip certificate verification, so they would stay valid after a CA is removed.
         config.resumption = Resumption::disabled();
         Arc::new(config)
     }
 }
 
-/// The cryptography. It is named, because a program that uses the client library may have another default.
+/// Returns the `ring` provider. It is selected explicitly because an application that uses the client library
+/// may have installed a different default.
 #[allow(
     deprecated,
     reason = "ring has no post-quantum key exchange; docs/dependencies.md says why it is used"
@@ -56,18 +62,18 @@ pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// All checks are those of rustls.
+/// Delegates all verification to rustls, using the current contents of the file.
 impl ServerCertVerifier for CaBundle {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.0.reload();
-        self.0.get().verify_server_cert(own, chain, name, ocsp, now)
+        self.0.get().verify_server_cert(end_entity, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -93,7 +99,8 @@ impl ServerCertVerifier for CaBundle {
     }
 }
 
-/// Why a certificate or a handshake was refused, and what to do; of the kind `Unreachable`.
+/// Converts a handshake or certificate error into an [`ErrorCode::Unreachable`] error that explains the cause
+/// and how to fix it.
 pub fn handshake_error(error: &rustls::Error) -> Error {
     use rustls::CertificateError::{
         BadEncoding, BadSignature, ExpiredContext, InvalidPurposeContext, NotValidForNameContext,
@@ -102,29 +109,29 @@ pub fn handshake_error(error: &rustls::Error) -> Error {
     };
     use rustls::Error::{InvalidCertificate, InvalidMessage};
     use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
-    const ADD_NAMES: &str = "issue it with the extension subjectAltName=DNS:NAME,IP:ADDRESS, \
+    const SAN_HINT: &str = "issue it with the extension subjectAltName=DNS:NAME,IP:ADDRESS, \
         or use `catstore token --tls NAME`";
     let (detail, hint) = match error {
         InvalidCertificate(ExpiredContext { .. }) => {
-            ("its certificate has expired".into(), "`catstore token --tls NAME` renews one")
+            ("its certificate has expired".into(), "renew it with `catstore token --tls NAME`")
         }
         InvalidCertificate(UnknownIssuer | BadSignature) => (
-            "its certificate is from another authority".into(),
-            "name the cluster's own with --ca; intermediate certificates must follow the node's own in --tls-cert",
+            "its certificate was issued by another authority".into(),
+            "pass the cluster's CA with --ca; in --tls-cert, list intermediate certificates after the node's",
         ),
         InvalidCertificate(NotValidYetContext { .. }) => {
             ("its certificate is not valid yet".into(), "check the clocks of this machine and of the issuer")
         }
-        InvalidCertificate(Other(why)) if why.0.downcast_ref() == Some(&CaUsedAsEndEntity) => (
+        InvalidCertificate(Other(reason)) if reason.0.downcast_ref() == Some(&CaUsedAsEndEntity) => (
             "its certificate is marked as a CA (CA:TRUE), so it cannot identify a server".into(),
-            "give `openssl req -x509` the options `-addext basicConstraints=critical,CA:FALSE -addext \
+            "run `openssl req -x509` with `-addext basicConstraints=critical,CA:FALSE -addext \
              subjectAltName=DNS:NAME,IP:ADDRESS`, or use `catstore token --tls NAME`",
         ),
-        InvalidCertificate(Other(why)) if why.0.downcast_ref() == Some(&UnsupportedCertVersion) => {
-            ("its certificate is X.509 version 1, which is not supported".into(), ADD_NAMES)
+        InvalidCertificate(Other(reason)) if reason.0.downcast_ref() == Some(&UnsupportedCertVersion) => {
+            ("its certificate is X.509 version 1, which is not supported".into(), SAN_HINT)
         }
         InvalidCertificate(NotValidForNameContext { presented, .. }) if presented.is_empty() => {
-            ("its certificate has no subjectAltName, and the common name (CN) is ignored".into(), ADD_NAMES)
+            ("its certificate has no subjectAltName, and the common name (CN) is ignored".into(), SAN_HINT)
         }
         InvalidCertificate(InvalidPurposeContext { .. }) => {
             ("its certificate is not for servers".into(), "issue it with extendedKeyUsage=serverAuth")
@@ -139,22 +146,26 @@ pub fn handshake_error(error: &rustls::Error) -> Error {
         InvalidCertificate(BadEncoding) => {
             ("its certificate is malformed".into(), "inspect it with `openssl x509 -text -in FILE`")
         }
-        InvalidCertificate(why @ NotValidForNameContext { .. }) => {
-            (format!("wrong name: {why}"), "--master and --advertise need a name that is in the certificate")
-        }
-        InvalidMessage(_) => ("it does not speak TLS".into(), "start it with --tls-cert, or leave out --ca"),
+        InvalidCertificate(reason @ NotValidForNameContext { .. }) => (
+            format!("its certificate has the wrong name: {reason}"),
+            "--master and --advertise must use a name listed in the certificate",
+        ),
+        InvalidMessage(_) => ("it does not speak TLS".into(), "start it with --tls-cert, or omit --ca"),
         _ => (
             format!("TLS failed: {error}"),
-            "inspect its certificate, or make a new one with `catstore token --tls NAME`",
+            "inspect its certificate, or create a new one with `catstore token --tls NAME`",
         ),
     };
     Error::new(ErrorCode::Unreachable, detail).hint(hint)
 }
 
-/// Connections for `ureq`: with `authorities` every one is TLS, whatever its URL says. A handshake that is refused ends as
-/// [`ureq::Error::Other`], one that breaks off as [`ureq::Error::ConnectionFailed`].
-pub(crate) fn connector(authorities: Option<&Arc<CaBundle>>) -> impl Connector + use<> {
-    ().chain(TcpConnector::default()).chain(TlsConnector(authorities.map(CaBundle::client_config)))
+/// Returns a `ureq` connector. If `ca_bundle` is given, every connection uses TLS regardless of the URL
+/// scheme.
+///
+/// A rejected handshake is reported as [`ureq::Error::Other`], and an interrupted one as
+/// [`ureq::Error::ConnectionFailed`].
+pub(crate) fn connector(ca_bundle: Option<&Arc<CaBundle>>) -> impl Connector + use<> {
+    ().chain(TcpConnector::default()).chain(TlsConnector(ca_bundle.map(CaBundle::client_config)))
 }
 
 #[derive(Debug)]
@@ -163,19 +174,25 @@ struct TlsConnector(Option<Arc<ClientConfig>>);
 impl<In: Transport> Connector<In> for TlsConnector {
     type Out = Box<dyn Transport>;
 
-    fn connect(&self, to: &ConnectionDetails, tcp: Option<In>) -> Result<Option<Self::Out>, ureq::Error> {
+    fn connect(
+        &self,
+        details: &ConnectionDetails,
+        tcp: Option<In>,
+    ) -> Result<Option<Self::Out>, ureq::Error> {
         let tcp = tcp.ok_or(ureq::Error::ConnectionFailed)?.boxed();
         let Some(config) = self.0.clone() else { return Ok(Some(tcp)) };
-        let refused = |error: &rustls::Error| ureq::Error::Other(handshake_error(error).into());
-        let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let rejected = |error: &rustls::Error| ureq::Error::Other(handshake_error(error).into());
+        let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let name = host.try_into().map_err(|_| ureq::Error::HostNotFound)?;
-        let mut conn = ClientConnection::new(config, name).map_err(|error| refused(&error))?;
-        let mut sock = TransportAdapter::new(tcp, to.current_time.clone());
-        sock.set_timeout(to.timeout);
-        let failed =
-            |error: io::Error| error.downcast().map_or(ureq::Error::ConnectionFailed, |it| refused(&it));
+        let mut conn = ClientConnection::new(config, name).map_err(|error| rejected(&error))?;
+        let mut sock = TransportAdapter::new(tcp, details.current_time.clone());
+        sock.set_timeout(details.timeout);
+        let failed = |error: io::Error| {
+            error.downcast().map_or(ureq::Error::ConnectionFailed, |cause| rejected(&cause))
+        };
         conn.complete_io(&mut sock).map_err(failed)?;
-        let buffers = LazyBuffers::new(to.config.input_buffer_size(), to.config.output_buffer_size());
+        let buffers =
+            LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
         Ok(Some(Box::new(TlsTransport { buffers, stream: StreamOwned { conn, sock } })))
     }
 }
