@@ -1,45 +1,54 @@
-//! A program that uses the client: puts, gets, lists and deletes, then changes a counter only if nobody else did.
+//! Demonstrates the client library: put, get, compare-and-swap, scan and delete.
 //!
-//!     cargo run --example client -- 3000
+//! Start a cluster with `catstore demo`, then pass the address of any node:
 //!
-//! The argument names any node of a running cluster (`catstore demo` starts one). Its keys begin with `example/`.
+//! ```text
+//! cargo run --example client -- 3000
+//! ```
+//!
+//! The example writes keys that start with `example/`, and deletes all such keys before it exits.
 
 use catstore::client::Client;
 
 fn main() -> anyhow::Result<()> {
     let node = std::env::args().nth(1).unwrap_or_else(|| "localhost:3000".to_owned());
-    let db = Client::connect(&node)?;
+    let client = Client::connect(&node)?;
 
-    let stored = db.put("example/A", "happy")?;
-    println!("example/A is stored as version {}", stored.version);
+    let response = client.put("example/A", "happy")?;
+    println!("stored example/A at version {}", response.version);
 
-    if let Some(value) = db.get("example/A")? {
+    if let Some(value) = client.get("example/A")? {
         println!("example/A is {:?}", String::from_utf8_lossy(&value.bytes));
     }
 
-    count(&db)?;
-    count(&db)?;
+    increment_counter(&client)?;
+    increment_counter(&client)?;
 
-    for listed in db.scan("example/") {
-        let listed = listed?;
-        let name = String::from_utf8_lossy(&listed.key.0);
-        println!("{name}: {} bytes, version {}", listed.size, listed.version);
-        db.delete(&listed.key.0)?;
+    for entry in client.scan("example/") {
+        let entry = entry?;
+        let key = String::from_utf8_lossy(&entry.key.0);
+        println!("{key}: {} bytes, version {}", entry.size, entry.version);
+        client.delete(&entry.key.0)?;
     }
-    println!("and gone: {:?}", db.get("example/A")?.map(|value| value.version));
+    println!(
+        "version of example/A after deletion: {:?}",
+        client.get("example/A")?.map(|value| value.version)
+    );
     Ok(())
 }
 
-/// Adds one to a counter. Between the read and the write somebody else may have counted; then nothing is written, and the loop
-/// reads again.
-fn count(db: &Client) -> anyhow::Result<()> {
+/// Increments a counter atomically. If another client changes it between the read and the write, the
+/// compare-and-swap fails and the loop tries again.
+fn increment_counter(client: &Client) -> anyhow::Result<()> {
     loop {
-        let (number, version) = match db.get("example/counter")? {
+        let (number, version) = match client.get("example/counter")? {
             Some(value) => (String::from_utf8_lossy(&value.bytes).parse().unwrap_or(0), Some(value.version)),
             None => (0, None),
         };
-        if let Some(stored) = db.compare_and_swap("example/counter", version, (number + 1).to_string())? {
-            println!("example/counter is {} as version {}", number + 1, stored.version);
+        if let Some(response) =
+            client.compare_and_swap("example/counter", version, (number + 1).to_string())?
+        {
+            println!("example/counter is {} at version {}", number + 1, response.version);
             return Ok(());
         }
     }
