@@ -1,7 +1,7 @@
-//! A node's data folder: its lock, its identity, and the stores inside.
+//! A node's data directory, which holds its identity, its Raft log and its state.
 //!
-//! The folder is locked while it is in use (`files.rs`). `log/` and `state/` count only once
-//! `identity.json` says that the stores are whole.
+//! The directory is locked for as long as it is in use. The contents of `log/` and `state/` are valid only
+//! after `identity.json` records that bootstrapping has completed.
 
 use super::clock::{now_ms, wall_clock_ms};
 use super::disk::SystemDisk;
@@ -22,60 +22,69 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The environment variable that overrides the machine's boot id, for tests that pretend a power loss: the time that a stop took
-/// is then told by the time of day alone.
+/// Environment variable that overrides the kernel's boot ID. Tests set it to simulate a reboot, after which
+/// only the wall clock can tell how long the node was down.
 const BOOT_ID_VARIABLE: &str = "CATSTORE_BOOT_ID";
 
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const STATE_DIR: &str = "state";
-/// How long a close waits for readers. A read is short; a scan that takes longer is stuck.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
+/// How long closing the state waits for readers. Reads are short, so a scan that exceeds this is stuck.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A data folder whose lock this process holds until the value is dropped, and nobody holds its state any more.
+/// An open data directory.
+///
+/// The lock is held until this value and every handle to the directory's state have been dropped.
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     lock: File,
-    /// The start that is under way is counted already.
-    counted: bool,
+    /// Whether the current start is already included in the persisted start count.
+    start_counted: bool,
 }
 
-/// The log and the state of a folder, opened.
+/// The open Raft log and state of a data directory.
 pub struct Stores {
     /// The Raft log.
     pub log: SegmentLog,
-    /// The state.
+    /// The generations of the state machine's storage.
     pub state: LevelDbGenerations,
 }
 
 impl DataDir {
-    /// Creates the folder with its parents if needed (mode 0700), locks it, reads its identity, or makes one with a
-    /// fresh uuid for `role`. A master's identity gets its cluster later, by [`Folder::save`].
+    /// Opens and locks the data directory at `path`, creating it and its parents (mode 0700) if necessary.
     ///
-    /// Errors: `Foreign` if another process holds it (says so), it belongs to the other role, it was written by a
-    /// newer format, or it is not empty and not a data folder; `Damaged`; `System` if it cannot be created or written.
+    /// A new directory gets a new identity for `role`. The cluster ID is recorded later, with
+    /// [`DataDir::save_identity`].
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::IncompatibleDataDir`] if the directory is locked by another process, belongs to the
+    ///   other role, has a different format version, or is neither empty nor a data directory.
+    /// - [`ErrorCode::Corrupt`] if the identity is corrupt, or is missing although the stores exist.
+    /// - [`ErrorCode::Io`] if the directory cannot be created or written.
     pub fn open(path: &Path, role: Role) -> Result<DataDir> {
-        let path = create(path)?;
-        // Whatever is written now needs a new file.
+        let path = ensure_dir(path)?;
+        // Starting creates files, so release the inode reserve if the file system is short of inodes.
         fs_util::free_space_with_reserve(&path, fs_util::MIN_FREE_INODES)?;
-        // A stranger's folder is left exactly as it was, without a lock file.
+        // Check before locking, so that no lock file is left in an unrelated directory.
         let identity_path = path.join(identity::FILE_NAME);
-        if !identity_path.exists() && holds_others(&path)? {
+        if !identity_path.exists() && has_unrelated_files(&path)? {
             return Err(match [LOG_DIR, STATE_DIR].iter().any(|name| path.join(name).exists()) {
-                true => corruption_error(&identity_path, "it is missing"),
+                true => corruption_error(&identity_path, "the file is missing"),
                 false => Error::new(
                     ErrorCode::IncompatibleDataDir,
-                    format!("{} is not a catstore data folder", path.display()),
+                    format!("{} is not a catstore data directory", path.display()),
                 )
-                .hint("choose another --data"),
+                .hint("choose another --data directory"),
             });
         }
         let lock = fs_util::lock_dir(&path)?;
         let identity = match identity::read(&path)? {
             Some(identity) if identity.role != role => {
-                let (path, its, ours) = (path.display(), identity.role.as_str(), role.as_str());
-                let detail = format!("{path} belongs to a {its}, not to a {ours}");
-                return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint("choose another --data"));
+                let (path, actual, expected) = (path.display(), identity.role.as_str(), role.as_str());
+                let detail = format!("{path} belongs to a {actual}, not to a {expected}");
+                return Err(Error::new(ErrorCode::IncompatibleDataDir, detail)
+                    .hint("choose another --data directory"));
             }
             Some(identity) => identity,
             None => {
@@ -84,7 +93,7 @@ impl DataDir {
                 identity
             }
         };
-        Ok(DataDir { path, identity, lock, counted: false })
+        Ok(DataDir { path, identity, lock, start_counted: false })
     }
 
     /// Returns true if `path` is the data directory of any node, or a copy of one.
@@ -93,52 +102,53 @@ impl DataDir {
             && [LOG_DIR, STATE_DIR].iter().any(|name| path.join(name).is_dir())
     }
 
-    /// Its absolute path.
+    /// Returns the canonical path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its identity as last read or saved.
+    /// Returns the identity as it was last read or saved.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Writes the identity durably.
+    /// Replaces the identity atomically and durably.
     pub fn save_identity(&mut self, identity: Identity) -> Result<()> {
         identity::write(&self.path, &identity)?;
         self.identity = identity;
         Ok(())
     }
 
-    /// Counts a start of the process durably before anybody hears of it, and returns the number of this run: `fresh`,
-    /// or that of an earlier start that no master confirmed. A folder without an index counts each start: of two copies
-    /// of it only one can be the one that registered.
-    pub fn begin_start(&mut self, fresh: u64) -> Result<u64> {
-        self.counted = true;
-        if let Some(run) = self.identity.pending_run.filter(|_| self.identity.index.is_some()) {
-            return Ok(run);
+    /// Durably increments the start count and returns the run ID to register with. Must be called before
+    /// contacting a master.
+    ///
+    /// If no master confirmed the previous start, its run ID and start count are reused instead of
+    /// `new_run_id`. A node that has no index yet counts every start, so that only one of two copies of its
+    /// directory can pass for the one that registered.
+    pub fn begin_start(&mut self, new_run_id: u64) -> Result<u64> {
+        self.start_counted = true;
+        if let Some(run_id) = self.identity.pending_run.filter(|_| self.identity.index.is_some()) {
+            return Ok(run_id);
         }
-        let starts = self.identity.start_count + 1;
-        self.save_identity(Identity {
-            start_count: starts,
-            pending_run: Some(fresh),
-            ..self.identity.clone()
-        })?;
-        Ok(fresh)
+        let start_count = self.identity.start_count + 1;
+        self.save_identity(Identity { start_count, pending_run: Some(new_run_id), ..self.identity.clone() })?;
+        Ok(new_run_id)
     }
 
-    /// Counts a start once more that a master has confirmed late, durably, and returns the new number; none if there is none
-    /// such. Until then a copy of the folder could take this start for its own.
+    /// Durably increments the start count again, for a start that a master confirmed late. Until then, a copy
+    /// of the directory could claim that start as its own.
+    ///
+    /// Returns the new count, or `None` if no start is pending.
     pub fn bump_start_count(&mut self) -> Result<Option<u64>> {
         if self.identity.pending_run.is_none() {
             return Ok(None);
         }
-        let starts = self.identity.start_count + 1;
-        self.save_identity(Identity { start_count: starts, ..self.identity.clone() })?;
-        Ok(Some(starts))
+        let start_count = self.identity.start_count + 1;
+        self.save_identity(Identity { start_count, ..self.identity.clone() })?;
+        Ok(Some(start_count))
     }
 
-    /// A master has confirmed the start.
+    /// Records that a master has confirmed the pending start.
     pub fn confirm_start(&mut self) -> Result<()> {
         if self.identity.pending_run.is_none() {
             return Ok(());
@@ -146,31 +156,39 @@ impl DataDir {
         self.save_identity(Identity { pending_run: None, ..self.identity.clone() })
     }
 
-    /// Notes durably that the group has `incarnation` now; one that is noted already costs nothing.
+    /// Durably records the group's incarnation. Does nothing if it is unchanged.
     ///
-    /// Errors: [`Kind::Conflict`] if it is lower than the noted one, which it never becomes again.
+    /// # Errors
+    ///
+    /// [`ErrorCode::Conflict`] if `incarnation` is lower than the recorded one: incarnations never decrease.
     pub fn set_incarnation(&mut self, incarnation: u64) -> Result<()> {
-        let noted = self.identity.incarnation;
-        if incarnation < noted {
-            let detail = format!("{} is of incarnation {noted}, not {incarnation}", self.path.display());
+        let current = self.identity.incarnation;
+        if incarnation < current {
+            let detail = format!(
+                "{} is at incarnation {current} and cannot go back to {incarnation}",
+                self.path.display()
+            );
             return Err(Error::new(ErrorCode::Conflict, detail));
         }
-        if incarnation == noted {
+        if incarnation == current {
             return Ok(());
         }
         self.save_identity(Identity { incarnation, ..self.identity.clone() })
     }
 
-    /// Makes the member `id` the only voter, and with it its copy the beginning of `incarnation` of its group. Nothing
-    /// else of the copy is changed. A crash in the middle leaves a note ([`Identity::promoting`]) with which the folder
-    /// must not serve before it was done again: half of a promotion would be a lone voter that nobody fences.
+    /// Makes member `id` the only voter and starts `incarnation` of the group from this replica. The data is
+    /// not modified.
     ///
-    /// Errors: as [`Folder::set_incarnation`] and [`Folder::force_lone_voter`].
+    /// A crash in between leaves [`Identity::pending_promotion`] set, and the node must repeat the promotion
+    /// before it serves. A partial promotion would produce a single voter without fencing the old members.
+    ///
+    /// # Errors
+    ///
+    /// See [`DataDir::set_incarnation`] and [`DataDir::force_single_voter`].
     pub fn promote(&mut self, id: u64, incarnation: u64) -> Result<()> {
-        let (promoting, adopts) = (Some(incarnation), Some(incarnation));
         self.save_identity(Identity {
-            pending_promotion: promoting,
-            promoted_incarnation: adopts,
+            pending_promotion: Some(incarnation),
+            promoted_incarnation: Some(incarnation),
             ..self.identity.clone()
         })?;
         self.force_single_voter(id)?;
@@ -178,17 +196,22 @@ impl DataDir {
         self.save_identity(Identity { pending_promotion: None, ..self.identity.clone() })
     }
 
-    /// True once [`Folder::bootstrap`] finished.
+    /// Returns true once [`DataDir::bootstrap`] has completed.
     pub fn is_bootstrapped(&self) -> bool {
         self.identity.bootstrapped
     }
 
-    /// Makes the stores of a new member: a log with the given membership (of nobody, for a member that joins) and an
-    /// empty term, and a first generation that holds `rows`. A crash in the middle leaves a folder on which it can be
-    /// called again.
-    pub fn bootstrap(&mut self, membership: ConfState, rows: &Batch, cache: usize) -> Result<()> {
+    /// Creates the stores of a new member: an empty log with the given `membership` (empty for a member that
+    /// joins an existing group) and a first generation that contains `rows`. Safe to call again after a
+    /// crash.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Conflict`] if the directory is already bootstrapped, or any error from creating the
+    /// stores.
+    pub fn bootstrap(&mut self, membership: ConfState, rows: &Batch, cache_size: usize) -> Result<()> {
         if self.is_bootstrapped() {
-            let detail = format!("{} holds the stores of a member already", self.path.display());
+            let detail = format!("{} is already bootstrapped", self.path.display());
             return Err(Error::new(ErrorCode::Conflict, detail));
         }
         for name in [LOG_DIR, STATE_DIR] {
@@ -200,129 +223,139 @@ impl DataDir {
                 _ => {}
             }
         }
-        let folder = self.path.join(LOG_DIR);
-        fs::create_dir(&folder).map_err(|cause| io_error("create", &folder, cause))?;
-        let disk = Arc::new(SystemDisk::new(&folder));
+        let dir = self.path.join(LOG_DIR);
+        fs::create_dir(&dir).map_err(|cause| io_error("create", &dir, cause))?;
+        let disk = Arc::new(SystemDisk::new(&dir));
         SegmentLog::create(disk.clone(), self.identity.log_secret, SEGMENT_SIZE, membership)?.close()?;
-        let shared = self.shared(disk, cache)?;
-        LevelDbGenerations::create(&self.path.join(STATE_DIR), rows, shared)?.close(CLOSE_PATIENCE)?;
+        let context = self.leveldb_context(disk, cache_size)?;
+        LevelDbGenerations::create(&self.path.join(STATE_DIR), rows, context)?.close(CLOSE_TIMEOUT)?;
         fs_util::sync_dir(&self.path)?;
         self.save_identity(Identity { bootstrapped: true, ..self.identity.clone() })
     }
 
-    fn shared(&self, disk: Arc<SystemDisk>, cache: usize) -> Result<LevelDbContext> {
+    fn leveldb_context(&self, disk: Arc<SystemDisk>, cache_size: usize) -> Result<LevelDbContext> {
         let lock = self.lock.try_clone().map_err(|cause| io_error("lock", &self.path, cause))?;
-        let values = Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?);
-        Ok(LevelDbContext { cache_size: cache, value_log: values, lock: Arc::new(lock) })
+        let value_log = Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?);
+        Ok(LevelDbContext { cache_size, value_log, lock: Arc::new(lock) })
     }
 
-    /// Opens the stores, with so many bytes of memory for rows that were read lately. Raises the start counter durably, unless
-    /// [`Folder::begin_start`] did. The state may lag behind the log, which its machine then replays.
+    /// Opens the stores with a row cache of `cache_size` bytes, and durably increments the start count unless
+    /// [`DataDir::begin_start`] already has.
     ///
-    /// Errors: [`Kind::Damaged`], also if the log is shorter than the state or its own commit index.
-    pub fn open_stores(&mut self, cache: usize) -> Result<Stores> {
+    /// The state may lag behind the log. The caller replays the missing entries.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Conflict`] if the directory is not bootstrapped.
+    /// - [`ErrorCode::Corrupt`] if a store is missing or corrupt, or if the log ends before the state's
+    ///   applied index or before its own commit index.
+    pub fn open_stores(&mut self, cache_size: usize) -> Result<Stores> {
         if !self.is_bootstrapped() {
-            let detail = format!("{} holds no stores yet", self.path.display());
+            let detail = format!("{} is not bootstrapped yet", self.path.display());
             return Err(Error::new(ErrorCode::Conflict, detail));
         }
-        let (log_folder, state_folder) = (self.path.join(LOG_DIR), self.path.join(STATE_DIR));
-        for folder in [&log_folder, &state_folder] {
-            if !folder.is_dir() {
-                return Err(corruption_error(folder, "it is missing"));
+        let (log_dir, state_dir) = (self.path.join(LOG_DIR), self.path.join(STATE_DIR));
+        for dir in [&log_dir, &state_dir] {
+            if !dir.is_dir() {
+                return Err(corruption_error(dir, "the directory is missing"));
             }
         }
-        let disk = Arc::new(SystemDisk::new(&log_folder));
+        let disk = Arc::new(SystemDisk::new(&log_dir));
         let log = SegmentLog::open(disk.clone(), self.identity.log_secret, SEGMENT_SIZE)?;
-        let state = LevelDbGenerations::open(&state_folder, log.generation(), self.shared(disk, cache)?)?;
+        let state =
+            LevelDbGenerations::open(&state_dir, log.generation(), self.leveldb_context(disk, cache_size)?)?;
         let counters = state.live().get(&keys::COUNTERS_ROW)?.unwrap_or_default();
-        let (applied, term) = keys::decode_applied(&counters)
-            .map_err(|error| corruption_error(&state_folder, error.detail()))?;
+        let (applied, term) =
+            keys::decode_applied(&counters).map_err(|error| corruption_error(&state_dir, error.detail()))?;
         check_matches_state(&log, applied, term)
-            .map_err(|error| corruption_error(&log_folder, error.detail()))?;
-        let starts = self.identity.start_count + u64::from(!std::mem::take(&mut self.counted));
-        let boot = boot_id();
-        let same_boot = !boot.is_empty() && boot == self.identity.boot_id;
-        let booted =
+            .map_err(|error| corruption_error(&log_dir, error.detail()))?;
+        let start_count = self.identity.start_count + u64::from(!std::mem::take(&mut self.start_counted));
+        let boot_id = current_boot_id();
+        let same_boot = !boot_id.is_empty() && boot_id == self.identity.boot_id;
+        let boot_time_ms =
             if same_boot { self.identity.boot_time_ms } else { wall_clock_ms().saturating_sub(now_ms()) };
-        self.save_identity(Identity {
-            start_count: starts,
-            boot_id: boot,
-            boot_time_ms: booted,
-            ..self.identity.clone()
-        })?;
+        self.save_identity(Identity { start_count, boot_id, boot_time_ms, ..self.identity.clone() })?;
         fs_util::reserve_inodes(&self.path);
         Ok(Stores { log, state })
     }
 
-    /// The time of day in milliseconds, or earlier: since the first start after the machine was booted not more can have
-    /// passed than the clock says that nobody sets.
+    /// Returns the wall clock in milliseconds since the Unix epoch, capped at the recorded boot time plus the
+    /// monotonic clock. The cap limits the effect of a wall clock that was set forward since the first start
+    /// after boot.
     pub fn bounded_wall_clock_ms(&self) -> u64 {
         wall_clock_ms().min(self.identity.boot_time_ms + now_ms())
     }
 
-    /// Closes the stores: flushes the state into tables, so that the next start has nothing to replay.
+    /// Flushes the state to tables and closes both stores, so that the next start has nothing to replay.
     ///
-    /// Errors: [`Kind::Failed`] if a store failed, or a reader does not let go of the state; [`Kind::Damaged`] if rows of the
-    /// state are. Then the next start treats the folder as after a crash.
+    /// # Errors
+    ///
+    /// - [`ErrorCode::StorageFailure`] if a store has failed or a reader does not release the state in time.
+    /// - [`ErrorCode::Corrupt`] if the state contains corrupt rows.
+    ///
+    /// After an error, the next start recovers as it would from a crash.
     pub fn close_stores(&self, Stores { log, state }: Stores) -> Result<()> {
         let flushed = state.live().flush();
-        // A damaged state refuses to be flushed: what counts is why.
-        let damage = state.live().failure().filter(|failure| failure.code() == ErrorCode::Corrupt);
-        // Both are closed, whatever else fails.
-        let closed = [log.close(), state.close(CLOSE_PATIENCE)];
+        // Flushing a corrupt state fails. Report the corruption rather than the failed flush.
+        let corruption = state.live().failure().filter(|failure| failure.code() == ErrorCode::Corrupt);
+        // Close both stores even if the flush or the first close fails.
+        let closed = [log.close(), state.close(CLOSE_TIMEOUT)];
         closed.into_iter().collect::<Result<()>>()?;
-        flushed.map_err(|error| damage.unwrap_or(error))
+        flushed.map_err(|error| corruption.unwrap_or(error))
     }
 
-    /// Makes member `id` the only voter of its group, with no other member, on closed stores: for a group that has lost
-    /// its majority for good. Durable when it returns. Counts a start, unless one is under way.
+    /// Durably replaces the group's membership with `id` as the only member, to recover a group that has
+    /// permanently lost its quorum. The stores must be closed. Counts as a start unless one is in progress.
     ///
-    /// Entries are not touched, nor is the index of the membership's entry: changes of membership that wait behind it
-    /// are meant for the old membership, and the caller sees to it that they are void.
+    /// The log entries and the index of the membership entry are unchanged. Any later membership changes in
+    /// the log refer to the old membership, and the caller must ensure that they have no effect.
     ///
-    /// Errors: as [`Folder::open_stores`] and [`Folder::close_stores`].
+    /// # Errors
+    ///
+    /// See [`DataDir::open_stores`] and [`DataDir::close_stores`].
     pub fn force_single_voter(&mut self, id: u64) -> Result<()> {
-        let counted = self.counted;
+        let start_counted = self.start_counted;
         let mut stores = self.open_stores(0)?;
-        self.counted = counted;
-        let alone = ConfState { voters: vec![id], ..ConfState::default() };
-        let membership = Some((alone, stores.log.membership().1));
+        self.start_counted = start_counted;
+        let single_voter = ConfState { voters: vec![id], ..ConfState::default() };
+        let membership = Some((single_voter, stores.log.membership().1));
         stores.log.write(LogWrite { membership, ..LogWrite::default() })?;
         self.close_stores(stores)
     }
 }
 
-/// What the file system of the data folder `path` has left.
+/// Returns the space available to the data directory at `path`. Releases the directory's inode reserve if the
+/// file system has no free inodes.
 pub fn available_space(path: &Path) -> Result<FreeSpace> {
     fs_util::free_space_with_reserve(path, 1)
 }
 
-/// Makes the folder, and returns its absolute path.
-fn create(path: &Path) -> Result<PathBuf> {
+/// Creates the directory if it does not exist, and returns its canonical path.
+fn ensure_dir(path: &Path) -> Result<PathBuf> {
     if !path.is_dir() {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|cause| io_error("create the data folder", path, cause))?;
+            .map_err(|cause| io_error("create the data directory", path, cause))?;
     }
-    let path = path.canonicalize().map_err(|cause| io_error("use the data folder", path, cause))?;
+    let path = path.canonicalize().map_err(|cause| io_error("resolve the data directory", path, cause))?;
     if path.to_str().is_none() {
-        let detail = format!("the path of the data folder {} is not UTF-8", path.display());
-        return Err(Error::new(ErrorCode::Io, detail).hint("choose another --data"));
+        let detail = format!("the data directory path {} is not valid UTF-8", path.display());
+        return Err(Error::new(ErrorCode::Io, detail).hint("choose another --data directory"));
     }
     if let Some(parent) = path.parent() {
-        // The name of a folder that we did not make may lie where we may not read.
+        // Best effort: the parent of an existing directory may not be readable.
         let _ = fs_util::sync_dir(parent);
     }
     Ok(path)
 }
 
-/// Whether anything lies in the folder that a first start could not have left.
-fn holds_others(folder: &Path) -> Result<bool> {
-    let unreadable = |cause| io_error("read the data folder", folder, cause);
-    for entry in fs::read_dir(folder).map_err(unreadable)? {
-        let name = entry.map_err(unreadable)?.file_name();
+/// Returns true if `dir` contains anything other than the leftovers of an interrupted first start.
+fn has_unrelated_files(dir: &Path) -> Result<bool> {
+    let read_error = |cause| io_error("read the data directory", dir, cause);
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        let name = entry.map_err(read_error)?.file_name();
         if name != fs_util::LOCK_FILE && name != fs_util::temporary_name(identity::FILE_NAME).as_str() {
             return Ok(true);
         }
@@ -330,10 +363,11 @@ fn holds_others(folder: &Path) -> Result<bool> {
     Ok(false)
 }
 
-/// The machine's boot id, or what [`BOOT_ID_VARIABLE`] says; empty if there is none, which counts as another boot.
-fn boot_id() -> String {
+/// Returns the value of [`BOOT_ID_VARIABLE`] or else the kernel's boot ID. An empty string means that the ID
+/// is unknown, which is treated as a reboot.
+fn current_boot_id() -> String {
     match std::env::var(BOOT_ID_VARIABLE) {
-        Ok(boot) => boot,
+        Ok(boot_id) => boot_id,
         Err(_) => fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
     }
 }

@@ -1,8 +1,7 @@
-//! The small files of a data folder. Those that must be right or noticed are written atomically, and sealed with a checksum over every
-//! byte; the file `LOCK`, held with flock while the folder is in use, says by which process.
+//! File system helpers for the data directory: locking, free space, and small checksummed files.
 //!
-//! A sealed file is a text that ends with a line `crc32 XXXXXXXX` (CRC-32, IEEE, of everything before that line).
-//! Every other form of the last line is refused, so that a flipped bit anywhere shows.
+//! A checksummed file is text followed by the line `crc32 XXXXXXXX`, the CRC-32 (IEEE) of all preceding
+//! bytes. That line must match byte for byte, so a flipped bit anywhere in the file is detected.
 
 use crate::error::{Error, ErrorCode, Result};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -10,169 +9,193 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// An error of the operating system while doing `what` (a verb) to `path`.
-pub(super) fn io_error(what: &str, path: &Path, cause: io::Error) -> Error {
-    Error::new(ErrorCode::Io, format!("cannot {what} {}", path.display())).cause(cause)
+/// Returns an I/O error of the form "cannot `action` `path`".
+pub(super) fn io_error(action: &str, path: &Path, cause: io::Error) -> Error {
+    Error::new(ErrorCode::Io, format!("cannot {action} {}", path.display())).cause(cause)
 }
 
-/// What to do with a damaged folder.
-pub const CORRUPTION_HINT: &str = "keep the folder as it is; catstore worker PORT --replace IDX puts another worker in its place, and \
-                        docs/operations.md, Backup, says how to restore a copy or read its keys";
+/// The hint attached to errors about a corrupt data directory.
+pub const CORRUPTION_HINT: &str = "do not modify the data directory; replace the worker with \
+    `catstore worker PORT --replace IDX`, or see docs/operations.md for how to restore a backup";
 
-/// Damage that was found in `path`.
+/// Returns an error that reports corruption in `path`.
 pub(super) fn corruption_error(path: &Path, reason: impl std::fmt::Display) -> Error {
-    Error::new(ErrorCode::Corrupt, format!("{} is damaged: {reason}", path.display())).hint(CORRUPTION_HINT)
+    Error::new(ErrorCode::Corrupt, format!("{} is corrupt: {reason}", path.display())).hint(CORRUPTION_HINT)
 }
 
-/// Makes the names inside `folder` survive a power loss.
-pub(super) fn sync_dir(folder: &Path) -> Result<()> {
-    File::open(folder).and_then(|file| file.sync_all()).map_err(|cause| io_error("sync", folder, cause))
+/// Fsyncs `dir`, so that its entries survive a power loss.
+pub(super) fn sync_dir(dir: &Path) -> Result<()> {
+    File::open(dir).and_then(|file| file.sync_all()).map_err(|cause| io_error("sync", dir, cause))
 }
 
-/// Below so many new files nothing is stored, and a start takes the spare ones: LevelDB writes up to forty tables before it removes what they replace.
+/// Below this number of free inodes, writes are rejected and a starting node releases its inode reserve.
+/// LevelDB can write up to 40 tables in a compaction before it removes the tables they replace.
 pub(super) const MIN_FREE_INODES: u64 = 48;
-/// The folder of as many empty files. They go when the disk has no others: what is in memory needs files, and a start does.
-const SPARE: &str = "spare";
+/// Subdirectory that holds the inode reserve: [`MIN_FREE_INODES`] empty files. They are removed when the file
+/// system runs out of inodes, so that the node can still flush and restart.
+const RESERVE_DIR: &str = "spare";
 
-/// What a file system has left.
+/// The space available on a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeSpace {
-    /// Bytes.
+    /// Bytes available to unprivileged users.
     pub bytes: u64,
-    /// Files that can still be made.
+    /// Number of files that can still be created, or `u64::MAX` if there is no fixed limit.
     pub inodes: u64,
 }
 
 impl FreeSpace {
-    /// Errors: `DiskFull` if hardly any file can be made. Deletes, which make room, may take most of the last ones.
-    pub fn check_inodes(self, deletes: bool) -> Result<()> {
-        if self.inodes >= if deletes { MIN_FREE_INODES / 4 } else { MIN_FREE_INODES } {
+    /// Checks that enough inodes are free to accept a write. Deletes have a lower threshold because they free
+    /// space.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::DiskFull`] if too few inodes are free.
+    pub fn check_inodes(self, is_delete: bool) -> Result<()> {
+        if self.inodes >= if is_delete { MIN_FREE_INODES / 4 } else { MIN_FREE_INODES } {
             return Ok(());
         }
-        let detail =
-            format!("only {} more files fit on the disk of this node, whatever their size", self.inodes);
-        Err(Error::new(ErrorCode::DiskFull, detail).hint("remove files there; df -i says how many it has"))
+        let detail = format!("the file system of this node has only {} free inodes", self.inodes);
+        Err(Error::new(ErrorCode::DiskFull, detail)
+            .hint("remove files from that file system; `df -i` shows inode usage"))
     }
 }
 
-/// What the file system of `folder` has left.
-pub(super) fn free_space(folder: &Path) -> Result<FreeSpace> {
-    let numbers = rustix::fs::statvfs(folder)
-        .map_err(|cause| io_error("ask for the free space of", folder, cause.into()))?;
-    // Some file systems make inodes as they need them, and count none.
-    let files = if numbers.f_files == 0 { u64::MAX } else { numbers.f_favail };
-    Ok(FreeSpace { bytes: numbers.f_bavail.saturating_mul(numbers.f_frsize), inodes: files })
+/// Returns the space available on the file system that contains `dir`.
+pub(super) fn free_space(dir: &Path) -> Result<FreeSpace> {
+    let stats =
+        rustix::fs::statvfs(dir).map_err(|cause| io_error("query the free space of", dir, cause.into()))?;
+    // File systems that allocate inodes dynamically report a total of zero.
+    let inodes = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
+    Ok(FreeSpace { bytes: stats.f_bavail.saturating_mul(stats.f_frsize), inodes })
 }
 
-/// As [`free`], of the data folder `folder`, whose spare files count. They go if there are not `enough` others.
-pub(super) fn free_space_with_reserve(folder: &Path, enough: u64) -> Result<FreeSpace> {
-    let (left, spare) = (free_space(folder)?, folder.join(SPARE));
-    if left.inodes < enough && fs::remove_dir_all(&spare).is_ok() {
-        return free_space(folder);
+/// Like [`free_space`], but counts the inode reserve of the data directory `dir` as free when inodes are
+/// scarce. Releases the reserve if fewer than `min_inodes` other inodes are free.
+pub(super) fn free_space_with_reserve(dir: &Path, min_inodes: u64) -> Result<FreeSpace> {
+    let (free, reserve) = (free_space(dir)?, dir.join(RESERVE_DIR));
+    if free.inodes < min_inodes && fs::remove_dir_all(&reserve).is_ok() {
+        return free_space(dir);
     }
-    let spared = if left.inodes < MIN_FREE_INODES && spare.exists() { MIN_FREE_INODES } else { 0 };
-    Ok(FreeSpace { inodes: left.inodes + spared, ..left })
+    let reserved = if free.inodes < MIN_FREE_INODES && reserve.exists() { MIN_FREE_INODES } else { 0 };
+    Ok(FreeSpace { inodes: free.inodes + reserved, ..free })
 }
 
-/// Makes the spare files of the data folder `folder`, if there is room for them and more.
-pub(super) fn reserve_inodes(folder: &Path) {
-    let spare = folder.join(SPARE);
-    if free_space(folder).is_ok_and(|left| left.inodes > 2 * MIN_FREE_INODES)
-        && fs::create_dir(&spare).is_ok()
+/// Creates the inode reserve of the data directory `dir`, if the file system can afford it.
+pub(super) fn reserve_inodes(dir: &Path) {
+    let reserve = dir.join(RESERVE_DIR);
+    if free_space(dir).is_ok_and(|free| free.inodes > 2 * MIN_FREE_INODES) && fs::create_dir(&reserve).is_ok()
     {
-        // Fewer are better than none.
+        // Best effort: a partial reserve is still useful.
         let _ = (0..MIN_FREE_INODES)
-            .try_for_each(|number| File::create(spare.join(number.to_string())).map(drop));
+            .try_for_each(|number| File::create(reserve.join(number.to_string())).map(drop));
     }
 }
 
-/// The file whose lock is that of its folder.
+/// The file that is locked with `flock` while the directory is in use. It names the process that holds it.
 pub(super) const LOCK_FILE: &str = "LOCK";
 
-/// Locks `folder`, until the file and all its clones are closed, and says in it who holds it.
+/// Locks `dir` and writes the process ID to the lock file. The lock is held until the returned file and all
+/// of its clones are closed.
 ///
-/// Errors: [`Kind::Foreign`] if it is in use, saying by whom, [`Kind::System`].
-pub(super) fn lock_dir(folder: &Path) -> Result<File> {
-    let path = folder.join(LOCK_FILE);
+/// # Errors
+///
+/// - [`ErrorCode::IncompatibleDataDir`] if the directory is already locked. The message names the holder.
+/// - [`ErrorCode::Io`] if the lock file cannot be locked or written.
+pub(super) fn lock_dir(dir: &Path) -> Result<File> {
+    let path = dir.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = file.map_err(|cause| io_error("write", &path, cause))?;
-    hold(&file, folder)?;
+    try_lock_file(&file, dir)?;
     let holder = format!("process {}\n", std::process::id());
-    let signed = file.set_len(0).and_then(|()| file.write_all_at(holder.as_bytes(), 0));
-    signed.map_err(|cause| io_error("write", &path, cause))?;
+    let written = file.set_len(0).and_then(|()| file.write_all_at(holder.as_bytes(), 0));
+    written.map_err(|cause| io_error("write", &path, cause))?;
     Ok(file)
 }
 
-/// Locks `folder` and leaves it exactly as it is: none if it has no lock file, as a copy may have none. Errors: as [`lock`].
-pub(super) fn lock_dir_read_only(folder: &Path) -> Result<Option<File>> {
-    match File::open(folder.join(LOCK_FILE)) {
-        Ok(file) => hold(&file, folder).map(|()| Some(file)),
+/// Locks `dir` without modifying it. Returns `None` if there is no lock file, which a copy may lack.
+///
+/// # Errors
+///
+/// See [`lock_dir`].
+pub(super) fn lock_dir_read_only(dir: &Path) -> Result<Option<File>> {
+    match File::open(dir.join(LOCK_FILE)) {
+        Ok(file) => try_lock_file(&file, dir).map(|()| Some(file)),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(io_error("read", &folder.join(LOCK_FILE), cause)),
+        Err(cause) => Err(io_error("read", &dir.join(LOCK_FILE), cause)),
     }
 }
 
-fn hold(file: &File, folder: &Path) -> Result<()> {
+fn try_lock_file(file: &File, dir: &Path) -> Result<()> {
     match file.try_lock() {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
-            let holder = fs::read_to_string(folder.join(LOCK_FILE)).unwrap_or_default();
+            let holder = fs::read_to_string(dir.join(LOCK_FILE)).unwrap_or_default();
             let holder = if holder.is_empty() { "another process" } else { holder.trim() };
-            let detail = format!("the data folder {} is in use by {holder}", folder.display());
-            Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint("stop it, or choose another --data"))
+            let detail = format!("the data directory {} is in use by {holder}", dir.display());
+            Err(Error::new(ErrorCode::DataDirInUse, detail)
+                .hint("stop that process, or choose another --data directory"))
         }
-        Err(TryLockError::Error(cause)) => Err(io_error("lock", folder, cause)),
+        Err(TryLockError::Error(cause)) => Err(io_error("lock", dir, cause)),
     }
 }
 
-/// Replaces `folder/name` atomically and durably with `content`, sealed.
-pub fn write_checksummed(folder: &Path, name: &str, content: &str) -> Result<()> {
-    let path = folder.join(name);
-    let temporary = folder.join(temporary_name(name));
+/// Atomically and durably replaces `dir/name` with `content` followed by a checksum line.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the file cannot be written, renamed or synced.
+pub fn write_checksummed(dir: &Path, name: &str, content: &str) -> Result<()> {
+    let path = dir.join(name);
+    let temporary = dir.join(temporary_name(name));
     let write = || -> io::Result<()> {
         let mut file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(seal(content).as_bytes())?;
+        file.write_all(append_checksum(content).as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, &path)
     };
     write().map_err(|cause| io_error("write", &path, cause))?;
-    sync_dir(folder)
+    sync_dir(dir)
 }
 
-/// The content of the sealed file `path`; `None` if it does not exist.
+/// Reads a checksummed file and returns its content, or `None` if the file does not exist.
 ///
-/// Errors: [`Kind::Damaged`] naming the file, [`Kind::System`] if it cannot be read.
+/// # Errors
+///
+/// - [`ErrorCode::Corrupt`] if the checksum does not match.
+/// - [`ErrorCode::Io`] if the file cannot be read.
 pub(super) fn read_checksummed(path: &Path) -> Result<Option<String>> {
     match fs::read(path) {
         Ok(bytes) => match verify_checksummed(&bytes) {
             Some(content) => Ok(Some(content.to_owned())),
-            None => Err(corruption_error(path, "its checksum does not match")),
+            None => Err(corruption_error(path, "checksum mismatch")),
         },
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(cause) => Err(io_error("read", path, cause)),
     }
 }
 
-/// The name under which `name` is written before it is renamed.
+/// Returns the name of the temporary file that [`write_checksummed`] renames to `name`.
 pub(super) fn temporary_name(name: &str) -> String {
     format!("{name}.tmp")
 }
 
-fn seal(content: &str) -> String {
-    format!("{content}{}", last_line(content.as_bytes()))
+fn append_checksum(content: &str) -> String {
+    format!("{content}{}", checksum_line(content.as_bytes()))
 }
 
-fn last_line(content: &[u8]) -> String {
+fn checksum_line(content: &[u8]) -> String {
     format!("crc32 {:08x}\n", crc32fast::hash(content))
 }
 
-/// The content of a sealed file of these `bytes`; none if they are anything else.
+/// Returns the content of a checksummed file without its checksum line, or `None` if the checksum does not
+/// match or the content is not UTF-8.
 pub fn verify_checksummed(bytes: &[u8]) -> Option<&str> {
-    const LAST_LINE: usize = "crc32 00000000\n".len();
-    let (content, line) = bytes.split_at_checked(bytes.len().checked_sub(LAST_LINE)?)?;
-    if line != last_line(content).as_bytes() {
+    const CHECKSUM_LINE_LEN: usize = "crc32 00000000\n".len();
+    let (content, line) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM_LINE_LEN)?)?;
+    if line != checksum_line(content).as_bytes() {
         return None;
     }
     std::str::from_utf8(content).ok()
@@ -184,28 +207,28 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_sealed_file_comes_back_and_leaves_no_temporary() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read_checksummed(&folder.path().join("a")).unwrap(), None);
-        write_checksummed(folder.path(), "a", "one\n").unwrap();
-        write_checksummed(folder.path(), "a", "two\n").unwrap();
-        assert_eq!(read_checksummed(&folder.path().join("a")).unwrap().as_deref(), Some("two\n"));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    fn checksummed_file_round_trips_and_leaves_no_temporary_file() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read_checksummed(&dir.path().join("a")).unwrap(), None);
+        write_checksummed(dir.path(), "a", "one\n").unwrap();
+        write_checksummed(dir.path(), "a", "two\n").unwrap();
+        assert_eq!(read_checksummed(&dir.path().join("a")).unwrap().as_deref(), Some("two\n"));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn every_flip_and_every_cut_is_noticed() {
-        let sealed = seal("{\"a\": 1}\n").into_bytes();
-        assert_eq!(sealed, b"{\"a\": 1}\ncrc32 5c47a1fa\n".as_slice());
-        for cut in 0..sealed.len() {
-            assert_eq!(verify_checksummed(&sealed[..cut]), None);
+    fn every_bit_flip_and_truncation_is_detected() {
+        let bytes = append_checksum("{\"a\": 1}\n").into_bytes();
+        assert_eq!(bytes, b"{\"a\": 1}\ncrc32 5c47a1fa\n".as_slice());
+        for position in 0..bytes.len() {
+            assert_eq!(verify_checksummed(&bytes[..position]), None);
             for bit in 0..8 {
-                let mut flipped = sealed.clone();
-                flipped[cut] ^= 1 << bit;
-                assert_eq!(verify_checksummed(&flipped), None, "byte {cut} bit {bit}");
+                let mut flipped = bytes.clone();
+                flipped[position] ^= 1 << bit;
+                assert_eq!(verify_checksummed(&flipped), None, "byte {position} bit {bit}");
             }
         }
-        assert_eq!(verify_checksummed(&[&sealed[..], b"\n"].concat()), None);
+        assert_eq!(verify_checksummed(&[&bytes[..], b"\n"].concat()), None);
     }
 
     proptest! {

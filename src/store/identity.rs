@@ -1,31 +1,32 @@
-//! `identity.json`: who a data folder belongs to, written atomically and checked against its own checksum.
+//! `identity.json`, which records the node that owns a data directory. The file is checksummed and replaced
+//! atomically.
 
 use super::fs_util;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// The name of the file in a data folder.
+/// The name of the identity file within a data directory.
 pub const FILE_NAME: &str = "identity.json";
 
 /// The format version of the data directory. A directory with any other version is rejected.
 pub const FORMAT_VERSION: u32 = 2;
 
-/// The incarnation of a group that was never promoted.
+/// The incarnation of a group in which no member has ever been promoted.
 pub const FIRST_INCARNATION: u64 = 1;
 
-/// What a node is.
+/// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A node that keeps the topology.
+    /// A node that manages the cluster topology.
     Master,
     /// A node that stores keys.
     Worker,
 }
 
 impl Role {
-    /// `master` or `worker`.
+    /// Returns `"master"` or `"worker"`.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Master => "master",
@@ -37,45 +38,51 @@ impl Role {
 /// The contents of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// [`FORMAT`] of the catstore that wrote it.
+    /// The [`FORMAT_VERSION`] that the directory was written with.
     pub format: u32,
-    /// Master or worker.
+    /// The role of the node that owns the directory.
     pub role: Role,
-    /// 32 random hexadecimal digits, made with the folder.
+    /// 32 random hexadecimal digits, generated when the directory is created.
     pub uuid: String,
-    /// Authenticates the frames of the log, so that a client cannot store a value that recovery takes for a frame.
-    /// Unlike the uuid, it never leaves the data directory.
+    /// Authenticates log frames, so that a client cannot store a value that recovery would mistake for a
+    /// frame. Unlike the UUID, it never leaves the data directory.
     pub log_secret: u64,
-    /// The cluster, once it is known.
+    /// The cluster ID, once known.
     pub cluster: Option<String>,
-    /// The worker's (or master's) index, once it is known.
+    /// The index of the worker or master, once assigned.
     pub index: Option<u32>,
-    /// The group, once it is known.
+    /// The group that the node belongs to, once assigned.
     pub group: Option<u32>,
-    /// The incarnation of the group, which `promote` raises and nothing lowers. A new group has 1.
+    /// The group's incarnation. It starts at [`FIRST_INCARNATION`], is raised by `catstore promote`, and
+    /// never decreases.
     pub incarnation: u64,
-    /// The incarnation that is to begin with this folder's copy, from before its membership is changed until that is done.
+    /// The incarnation that an unfinished promotion is starting. Set before the membership is changed and
+    /// cleared when the promotion completes.
     pub pending_promotion: Option<u64>,
-    /// The incarnation that began with this folder, from a copy or from nothing: it serves only once the masters have said
-    /// which slots are its own.
+    /// The incarnation that was started from this directory, with or without existing data. The node does not
+    /// serve until the masters have told it which slots it owns.
     pub promoted_incarnation: Option<u64>,
-    /// True once the stores (`log/` and `state/`) were made whole; until then what lies there is half-made.
+    /// Whether `log/` and `state/` have been fully created. Until then, their contents are ignored.
     pub bootstrapped: bool,
-    /// How often the stores were opened.
+    /// The number of starts. Masters use it to detect a stale copy of the directory.
     pub start_count: u64,
-    /// The run that began to start and that no master has confirmed yet. The next start repeats its number and
-    /// counts nothing, so that a start that died on the way is no copy, and a copy that was refused stays refused.
+    /// The run ID of a start that no master has confirmed yet. The next start reuses it and does not
+    /// increment `start_count`. This way, an interrupted start is not mistaken for a copy of the directory,
+    /// and a rejected copy cannot catch up by restarting.
     pub pending_run: Option<u64>,
-    /// The machine's boot id at the last start.
+    /// The kernel's boot ID at the last start.
     pub boot_id: String,
-    /// When it was booted, in milliseconds since 1970, by the time of day at the first start since then.
+    /// When the machine booted, in milliseconds since the Unix epoch. Derived from the wall clock at the
+    /// first start after that boot.
     pub boot_time_ms: u64,
 }
 
 impl Identity {
-    /// The identity of a new folder: a fresh uuid, no cluster, no stores.
+    /// Generates the identity of a new data directory, which has no cluster and no stores yet.
     ///
-    /// Errors: [`Kind::System`] if the operating system has no randomness.
+    /// # Errors
+    ///
+    /// [`ErrorCode::Io`] if the operating system's random source fails.
     pub fn generate(role: Role) -> Result<Identity> {
         Ok(Identity {
             format: FORMAT_VERSION,
@@ -97,40 +104,45 @@ impl Identity {
     }
 }
 
-/// A number from the system's random source.
+/// Returns a number from the operating system's random source.
 pub fn random_u64() -> Result<u64> {
     getrandom::u64()
-        .map_err(|cause| Error::new(ErrorCode::Io, format!("the system gives no random bytes: {cause}")))
+        .map_err(|cause| Error::new(ErrorCode::Io, format!("cannot generate random bytes: {cause}")))
 }
 
-/// 32 random hexadecimal digits.
+/// Returns 32 random hexadecimal digits.
 pub fn random_id() -> Result<String> {
     Ok(format!("{:016x}{:016x}", random_u64()?, random_u64()?))
 }
 
-/// Reads and checks `identity.json` in `folder`; `None` if there is none.
+/// Reads and validates the identity file in `dir`. Returns `None` if it does not exist.
 ///
-/// Errors: [`crate::error::Kind::Damaged`] (naming the file) if its checksum or form is wrong,
-/// [`crate::error::Kind::Foreign`] if it has another format version.
-pub fn read(folder: &Path) -> Result<Option<Identity>> {
-    let path = folder.join(FILE_NAME);
+/// # Errors
+///
+/// - [`ErrorCode::Corrupt`] if the checksum does not match or the content is malformed.
+/// - [`ErrorCode::IncompatibleDataDir`] if the format version is not [`FORMAT_VERSION`].
+/// - [`ErrorCode::Io`] if the file cannot be read.
+pub fn read(dir: &Path) -> Result<Option<Identity>> {
+    let path = dir.join(FILE_NAME);
     let Some(content) = fs_util::read_checksummed(&path)? else {
         return Ok(None);
     };
-    // The format is read alone first: a newer one may have fields of another shape.
+    // Check the version before deserializing, because other versions may have different fields.
     let document: serde_json::Value =
         serde_json::from_str(&content).map_err(|cause| fs_util::corruption_error(&path, cause))?;
     let format = document.get("format").and_then(serde_json::Value::as_u64);
     match format {
         Some(format) if format > u64::from(FORMAT_VERSION) => {
-            let detail =
-                format!("{} has format {format}, this catstore knows {FORMAT_VERSION}", folder.display());
+            let detail = format!(
+                "{} has format {format}, but this catstore supports only format {FORMAT_VERSION}",
+                dir.display()
+            );
             Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint("use a newer catstore"))
         }
         Some(format) if format < u64::from(FORMAT_VERSION) => {
             let detail = format!(
                 "{} has format {format}, but this catstore requires format {FORMAT_VERSION}",
-                folder.display()
+                dir.display()
             );
             Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
                 "run `catstore backup` with the older catstore, then `catstore restore` into a new cluster",
@@ -141,17 +153,20 @@ pub fn read(folder: &Path) -> Result<Option<Identity>> {
                 serde_json::from_value(document).map_err(|cause| fs_util::corruption_error(&path, cause))?;
             Ok(Some(identity))
         }
-        None => Err(fs_util::corruption_error(&path, "it names no format")),
+        None => Err(fs_util::corruption_error(&path, "the format version is missing")),
     }
 }
 
-/// Writes `identity.json` atomically: a temporary file, synced, renamed, the folder synced.
-pub fn write(folder: &Path, identity: &Identity) -> Result<()> {
+/// Atomically and durably replaces the identity file in `dir`.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the file cannot be written.
+pub fn write(dir: &Path, identity: &Identity) -> Result<()> {
     let document = serde_json::to_string_pretty(identity)
-        .map_err(|cause| Error::new(ErrorCode::Io, "cannot encode an identity").cause(cause))?;
-    fs_util::write_checksummed(folder, FILE_NAME, &format!("{document}\n"))
+        .map_err(|cause| Error::new(ErrorCode::Io, "cannot encode the node identity").cause(cause))?;
+    fs_util::write_checksummed(dir, FILE_NAME, &format!("{document}\n"))
 }
 
 #[cfg(test)]
-#[path = "identity_tests.rs"]
 mod tests;

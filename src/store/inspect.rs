@@ -1,7 +1,8 @@
-//! A closed data folder, read to its last byte and left exactly as it is: no start is counted, and nothing is opened for writing.
+//! Offline verification of a data directory, as used by `catstore verify --data`.
 //!
-//! LevelDB writes to the folder that it opens, but never to a table. So it opens another one, which goes afterwards, with copies of the
-//! small files and links to the tables.
+//! Inspection never modifies the directory: it does not count a start or open any file for writing. LevelDB
+//! writes to any directory that it opens, but never changes an existing table. It is therefore opened on a
+//! temporary directory that holds symlinks to the tables and copies of the small metadata files.
 
 use super::disk::SystemDisk;
 use super::generation::generation_path;
@@ -23,86 +24,106 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What was found in a data folder.
+/// The result of inspecting a data directory.
 #[derive(Debug, Default, Serialize)]
 pub struct InspectionReport {
-    /// The folder.
+    /// The canonical path of the directory.
     pub data: PathBuf,
     /// `master` or `worker`.
     pub role: &'static str,
-    /// The index of the node, once it has one.
+    /// The index of the node, if one has been assigned.
     pub index: Option<u32>,
-    /// The first damaged file, and what is wrong with it.
+    /// The first corrupt file that was found, and what is wrong with it.
     pub corruption: Option<String>,
-    /// What is no damage and should be known.
+    /// A remark for the operator that does not indicate corruption.
     pub note: Option<&'static str>,
-    /// The values. None if the log or the state is damaged: then nobody knows which rows count.
+    /// The results of verifying the values. `None` if the log or the state is corrupt, because the set of
+    /// live rows is then unknown.
     pub values: Option<VerificationStats>,
-    /// Bytes of all its files.
+    /// The total size of the files in the directory, in bytes.
     pub bytes: u64,
 }
 
 impl InspectionReport {
-    /// True if nothing is damaged or missing.
+    /// Returns true if nothing is corrupt or missing.
     pub fn is_intact(&self) -> bool {
         self.corruption.is_none() && self.values.as_ref().is_some_and(VerificationStats::is_intact)
     }
 }
 
-/// Reads the folder `path`; `tell` hears how many bytes were read, of about how many.
+/// Verifies the data directory at `path`. Corruption of the log, the state or a value is returned in the
+/// report.
 ///
-/// Errors: `Foreign` if it is in use or no data folder, `Damaged` if its identity is, `System` if it cannot be read.
-pub fn inspect(path: &Path, tell: &mut dyn FnMut(u64, u64)) -> Result<InspectionReport> {
+/// `on_progress` is called with the number of bytes read so far and the estimated total.
+///
+/// # Errors
+///
+/// - [`ErrorCode::IncompatibleDataDir`] if the directory is in use, is not a data directory, or has a
+///   different format version.
+/// - [`ErrorCode::Corrupt`] if the identity file is corrupt.
+/// - [`ErrorCode::Io`] if the directory cannot be read.
+pub fn inspect(path: &Path, on_progress: &mut dyn FnMut(u64, u64)) -> Result<InspectionReport> {
     let path = path.canonicalize().map_err(|cause| fs_util::io_error("read", path, cause))?;
-    // Held until everything is read.
+    // Prevents a node from starting on the directory during the inspection.
     let _lock = fs_util::lock_dir_read_only(&path)?;
     let identity = identity::read(&path)?.ok_or_else(|| {
         Error::new(
             ErrorCode::IncompatibleDataDir,
-            format!("{} is not a catstore data folder", path.display()),
+            format!("{} is not a catstore data directory", path.display()),
         )
-        .hint("name the folder of a worker with --data")
+        .hint("pass the data directory of a worker to --data")
     })?;
-    let mut found = InspectionReport {
+    let mut report = InspectionReport {
         data: path.clone(),
         role: identity.role.as_str(),
         index: identity.index,
-        bytes: size_below(&path),
+        bytes: dir_size(&path),
         ..InspectionReport::default()
     };
     if !identity.bootstrapped {
-        found.note = Some("it holds no stores yet");
-        found.values = Some(VerificationStats::default());
-        return Ok(found);
+        report.note = Some("the directory contains no data yet");
+        report.values = Some(VerificationStats::default());
+        return Ok(report);
     }
-    match read_values(&path, &identity, &mut |done| tell(done, found.bytes.max(done))) {
-        Ok(findings) => found.values = Some(findings),
+    match verify_stores(&path, &identity, &mut |bytes_read| {
+        on_progress(bytes_read, report.bytes.max(bytes_read))
+    }) {
+        Ok(stats) => report.values = Some(stats),
         Err(error) if error.code() == ErrorCode::Corrupt => {
-            found.corruption = Some(error.detail().to_owned())
+            report.corruption = Some(error.detail().to_owned())
         }
         Err(error) => return Err(error),
     }
-    Ok(found)
+    Ok(report)
 }
 
-/// Reads the log and the state, and compares each value with its checksum. Errors: `Damaged`, naming the file, or LevelDB's folder.
-fn read_values(path: &Path, identity: &Identity, tell: &mut dyn FnMut(u64)) -> Result<VerificationStats> {
+/// Reads the log and the state, and verifies the checksum of every value.
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] if the log or the state is corrupt. The message names the log file or the LevelDB
+/// directory.
+fn verify_stores(
+    path: &Path,
+    identity: &Identity,
+    on_progress: &mut dyn FnMut(u64),
+) -> Result<VerificationStats> {
     let disk = Arc::new(SystemDisk::new(&path.join(data_dir::LOG_DIR)));
     let generation = SegmentLog::read_generation(disk.clone(), identity.log_secret)?;
     let live = generation_path(&path.join(data_dir::STATE_DIR), generation);
     let scratch =
         tempfile::tempdir().map_err(|cause| fs_util::io_error("use", &std::env::temp_dir(), cause))?;
-    link(&live, scratch.path())?;
-    let unreadable = |cause| fs_util::io_error("read", path, cause);
-    let opened = Arc::new(File::open(path).map_err(unreadable)?);
-    let shared = LevelDbContext {
+    link_or_copy_files(&live, scratch.path())?;
+    let read_error = |cause| fs_util::io_error("read", path, cause);
+    let dir_handle = Arc::new(File::open(path).map_err(read_error)?);
+    let context = LevelDbContext {
         cache_size: 0,
         value_log: Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?),
-        lock: opened,
+        lock: dir_handle,
     };
-    let read = LevelDbState::open(scratch.path(), false, &shared).and_then(|state| {
-        let (findings, mut done) = (Mutex::default(), 0);
-        // What is wrong with a row is wrong with its value, where the whole index can be read.
+    let result = LevelDbState::open(scratch.path(), false, &context).and_then(|state| {
+        let (stats, mut bytes_read) = (Mutex::default(), 0);
+        // The scan detects corruption of the index itself, so a corrupt row here affects only its value.
         let mut read = |row: &[u8]| {
             state.record_at(row).map_err(|error| match error.code() {
                 ErrorCode::Corrupt => Error::new(ErrorCode::ValueUnrecoverable, error.detail()),
@@ -112,24 +133,25 @@ fn read_values(path: &Path, identity: &Identity, tell: &mut dyn FnMut(u64)) -> R
         let (from, to) = keys::ALL;
         let visit = |row: &[u8], value: &[u8]| {
             if let Some(key) = keys::record_key(row) {
-                verify_value(key, &mut read, &findings)?;
+                verify_value(key, &mut read, &stats)?;
             }
-            done += (row.len() + value.len()) as u64;
-            tell(done + findings.lock().bytes);
+            bytes_read += (row.len() + value.len()) as u64;
+            on_progress(bytes_read + stats.lock().bytes);
             Ok(ControlFlow::Continue(()))
         };
         try_scan(|scan| state.scan(from, to, scan), visit)?;
-        Ok(findings.lock().clone())
+        Ok(stats.lock().clone())
     });
-    // LevelDB knows the other folder only.
-    let name = |folder: &Path| folder.display().to_string();
-    read.map_err(|error| {
+    // LevelDB's errors name the temporary directory. Report the real one instead.
+    let name = |dir: &Path| dir.display().to_string();
+    result.map_err(|error| {
         Error::new(error.code(), error.detail().replace(&name(scratch.path()), &name(&live)))
     })
 }
 
-/// Fills `scratch` with what LevelDB needs of its folder `live`.
-fn link(live: &Path, scratch: &Path) -> Result<()> {
+/// Populates `scratch` with symlinks to the tables in `live` and copies of its metadata files. Write-ahead
+/// logs are skipped, as they are on a normal start.
+fn link_or_copy_files(live: &Path, scratch: &Path) -> Result<()> {
     for entry in fs::read_dir(live).map_err(|cause| fs_util::corruption_error(live, cause))?.flatten() {
         let (from, to) = (entry.path(), scratch.join(entry.file_name()));
         let linked = match from.extension().and_then(|extension| extension.to_str()) {
@@ -142,15 +164,19 @@ fn link(live: &Path, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the value of `key` with all its parts by `read`, and notes what is found. Errors: those of `read` that are not about a value.
+/// Reads the value of `key`, including all of its chunks, through `read` and records the outcome in `stats`.
+///
+/// # Errors
+///
+/// Returns errors from `read`, except those that mean the value is unrecoverable or being repaired.
 pub(crate) fn verify_value(
     key: &[u8],
     read: &mut dyn FnMut(&[u8]) -> Result<Option<Record>>,
-    findings: &Mutex<VerificationStats>,
+    stats: &Mutex<VerificationStats>,
 ) -> Result<()> {
-    let hurt = |error: Error| match error.code() {
-        ErrorCode::Migrating | ErrorCode::ValueUnrecoverable => {
-            findings.lock().record_unrecoverable(key, error.detail());
+    let record_failure = |error: Error| match error.code() {
+        ErrorCode::Migrating | ErrorCode::Repairing | ErrorCode::ValueUnrecoverable => {
+            stats.lock().record_unrecoverable(key, error.detail());
             Ok(())
         }
         _ => Err(error),
@@ -158,41 +184,40 @@ pub(crate) fn verify_value(
     let row = keys::record(key);
     let meta = match read(&row) {
         Ok(Some(record)) => record.meta,
-        // It was removed a moment ago.
+        // The key was deleted concurrently.
         Ok(None) => return Ok(()),
-        Err(error) => return hurt(error),
+        Err(error) => return record_failure(error),
     };
-    findings.lock().record_checked(key.len() as u64 + if meta.chunks.is_some() { 0 } else { meta.size });
-    let Some(parts) = meta.chunks else { return Ok(()) };
-    for number in 0..meta.size.div_ceil(parts.chunk_size.into()) {
-        let error = match read(&keys::chunk(slot(key), parts.upload, number as u32)) {
-            Ok(Some(part)) => {
-                findings.lock().bytes += part.meta.size;
+    stats.lock().record_checked(key.len() as u64 + if meta.chunks.is_some() { 0 } else { meta.size });
+    let Some(layout) = meta.chunks else { return Ok(()) };
+    for number in 0..meta.size.div_ceil(layout.chunk_size.into()) {
+        let error = match read(&keys::chunk(slot(key), layout.upload, number as u32)) {
+            Ok(Some(chunk)) => {
+                stats.lock().bytes += chunk.meta.size;
                 continue;
             }
-            Ok(None) => Error::new(ErrorCode::ValueUnrecoverable, "a part of it is missing"),
+            Ok(None) => Error::new(ErrorCode::ValueUnrecoverable, "a chunk of the value is missing"),
             Err(error) => error,
         };
-        // The value may have been replaced meanwhile, and its parts removed.
-        let stays = read(&row)?.is_some_and(|now| now.meta.chunks == Some(parts));
-        return if stays { hurt(error) } else { Ok(()) };
+        // The value may have been overwritten concurrently, in which case its chunks are expected to be gone.
+        let unchanged = read(&row)?.is_some_and(|current| current.meta.chunks == Some(layout));
+        return if unchanged { record_failure(error) } else { Ok(()) };
     }
     Ok(())
 }
 
-/// Bytes of the files below `folder`; what cannot be read counts as nothing.
-fn size_below(folder: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+/// Returns the total size in bytes of the files under `dir`, ignoring any that cannot be read.
+fn dir_size(dir: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
     entries
         .flatten()
         .map(|entry| match entry.metadata() {
-            Ok(facts) if facts.is_dir() => size_below(&entry.path()),
-            Ok(facts) => facts.len(),
+            Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+            Ok(metadata) => metadata.len(),
             Err(_) => 0,
         })
         .sum()
 }
 
 #[cfg(test)]
-#[path = "inspect_tests.rs"]
 mod tests;

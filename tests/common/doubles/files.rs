@@ -1,5 +1,7 @@
-//! The files of a simulated disk. Power losses take, sector by sector, some of what was not synced; a sync that fails leaves
-//! pages that are read back and are not on the disk.
+//! The file system of a simulated disk.
+//!
+//! A power loss discards a random subset of the unsynced sectors. As on Linux, a failed sync leaves pages
+//! that can be read from the cache but never reach the disk.
 
 use super::{DiskState, Fault, SeededRng, SimDisk};
 use catstore::store::disk;
@@ -8,50 +10,52 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-const SECTOR: usize = 512;
+const SECTOR_SIZE: usize = 512;
 
-/// All files of a disk.
+/// The files of a disk, keyed by inode number, and the directory that names them.
 #[derive(Default)]
 pub(super) struct Files {
     files: BTreeMap<u64, File>,
     next: u64,
     names: BTreeMap<String, u64>,
-    /// The names as they were after each change since the last sync of the folder, and at that sync.
-    earlier: Vec<BTreeMap<String, u64>>,
-    /// Plants a bug: syncs of files whose names end like this do nothing.
+    /// The directory as it was before each change since its last sync. A power loss may revert to any of
+    /// these.
+    unsynced_names: Vec<BTreeMap<String, u64>>,
+    /// Injected bug: syncs of files whose names have this suffix do nothing.
     pub(super) ignored_sync_suffix: Option<String>,
-    /// Plants a bug: to write what is read there already does nothing.
+    /// Injected bug: a write is skipped if the page cache already contains the same bytes.
     pub(super) ignore_identical_writes: bool,
 }
 
 #[derive(Default)]
 struct File {
-    /// What is read.
+    /// The content of the page cache, which is what reads return.
     cached: Vec<u8>,
     durable: Vec<u8>,
-    /// Sectors that were written since the last sync.
+    /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
-    /// Sectors that a sync has failed to write: nobody writes them again.
+    /// Sectors that a failed sync did not write. They are no longer dirty, so later syncs skip them.
     lost: BTreeSet<usize>,
 }
 
 impl File {
-    /// The disk gets a sector as it is read.
+    /// Copies a sector from the page cache to the disk.
     fn persist(&mut self, sector: usize) {
-        let end = ((sector + 1) * SECTOR).min(self.cached.len());
+        let end = ((sector + 1) * SECTOR_SIZE).min(self.cached.len());
         self.durable.resize(self.durable.len().max(end), 0);
-        self.durable[sector * SECTOR..end].copy_from_slice(&self.cached[sector * SECTOR..end]);
+        self.durable[sector * SECTOR_SIZE..end].copy_from_slice(&self.cached[sector * SECTOR_SIZE..end]);
         self.lost.remove(&sector);
     }
 
-    /// A sync; one that `fails` writes some sectors.
-    fn sync(&mut self, fails: Option<&mut SeededRng>) {
+    /// Writes the dirty sectors to the disk. With `failure_rng`, the sync fails and writes only a random
+    /// subset.
+    fn sync(&mut self, failure_rng: Option<&mut SeededRng>) {
         let dirty = std::mem::take(&mut self.dirty);
-        match fails {
+        match failure_rng {
             None => dirty.into_iter().for_each(|sector| self.persist(sector)),
-            Some(random) => {
+            Some(rng) => {
                 for sector in dirty {
-                    match random.up_to(1) {
+                    match rng.up_to(1) {
                         0 => self.persist(sector),
                         _ => drop(self.lost.insert(sector)),
                     }
@@ -60,52 +64,56 @@ impl File {
         }
     }
 
-    fn lose_power(&mut self, random: &mut SeededRng) {
-        self.sync(Some(random));
+    fn lose_power(&mut self, rng: &mut SeededRng) {
+        self.sync(Some(rng));
         self.lost.clear();
         self.cached.clone_from(&self.durable);
     }
 }
 
 impl Files {
-    pub(super) fn lose_power(&mut self, random: &mut SeededRng) {
-        if !self.earlier.is_empty() {
-            let kept = random.up_to(self.earlier.len());
-            if kept < self.earlier.len() {
-                self.names = self.earlier.swap_remove(kept);
+    pub(super) fn lose_power(&mut self, rng: &mut SeededRng) {
+        if !self.unsynced_names.is_empty() {
+            let kept = rng.up_to(self.unsynced_names.len());
+            if kept < self.unsynced_names.len() {
+                self.names = self.unsynced_names.swap_remove(kept);
             }
-            self.earlier.clear();
+            self.unsynced_names.clear();
         }
-        self.files.values_mut().for_each(|file| file.lose_power(random));
+        self.files.values_mut().for_each(|file| file.lose_power(rng));
     }
 
-    /// Another process begins: what has no name is gone.
+    /// Frees the files that no directory entry refers to, as happens when the process that had them open
+    /// exits.
     pub(super) fn remove_unlinked(&mut self) {
-        let Files { files, names, earlier, .. } = self;
-        let named =
-            |number: &u64| earlier.iter().chain([&*names]).any(|names| names.values().any(|it| it == number));
-        files.retain(|number, _| named(number));
+        let Files { files, names, unsynced_names, .. } = self;
+        let is_linked = |number: &u64| {
+            unsynced_names.iter().chain([&*names]).any(|names| names.values().any(|linked| linked == number))
+        };
+        files.retain(|number, _| is_linked(number));
     }
 
-    fn rename(&mut self, change: impl FnOnce(&mut BTreeMap<String, u64>) -> Option<u64>) {
-        self.earlier.push(self.names.clone());
+    fn update_names(&mut self, change: impl FnOnce(&mut BTreeMap<String, u64>) -> Option<u64>) {
+        self.unsynced_names.push(self.names.clone());
         change(&mut self.names);
     }
 }
 
 impl SimDisk {
-    /// Flips a synced bit near the beginning of a sector, where frames begin, in the last file whose name ends like this.
-    pub fn corrupt_newest_file(&self, end: &str, random: &mut SeededRng) {
+    /// Flips a durable bit in the last file whose name ends with `suffix`. The bit is near the start of a
+    /// sector, where frame headers are.
+    pub fn corrupt_newest_file(&self, suffix: &str, rng: &mut SeededRng) {
         let Files { files, names, .. } = &mut self.lock().files;
-        let (_, number) = names.iter().rfind(|(name, _)| name.ends_with(end)).expect("such a file");
-        let file = files.get_mut(number).expect("its bytes");
-        let at = random.up_to(file.durable.len() / SECTOR - 1) * SECTOR + random.up_to(63);
-        file.durable[at] ^= 1 << random.up_to(7);
-        file.cached[at] = file.durable[at];
+        let (_, number) =
+            names.iter().rfind(|(name, _)| name.ends_with(suffix)).expect("a file should match the suffix");
+        let file = files.get_mut(number).expect("a linked file should exist");
+        let offset = rng.up_to(file.durable.len() / SECTOR_SIZE - 1) * SECTOR_SIZE + rng.up_to(63);
+        file.durable[offset] ^= 1 << rng.up_to(7);
+        file.cached[offset] = file.durable[offset];
     }
 }
 
-/// The files as a process sees them until the next crash.
+/// A process's handle to the file system, valid until the next crash or open.
 pub(super) struct MemoryFiles {
     pub(super) disk: SimDisk,
     pub(super) epoch: u64,
@@ -121,7 +129,7 @@ fn crashed() -> io::Error {
     io::Error::other("crashed")
 }
 
-/// Does a step: whether it happens where a fault hits it is up to chance.
+/// Runs `change` as one step. If a fault hits the step, `change` may or may not run.
 fn step<T: Default>(
     disk: &SimDisk,
     epoch: u64,
@@ -129,9 +137,9 @@ fn step<T: Default>(
 ) -> io::Result<T> {
     let mut disk = disk.lock();
     let step = disk.step(epoch).map_err(|error| io::Error::other(error.to_string()))?;
-    let done = if step.happened { change(&mut disk, step.fault) } else { T::default() };
+    let result = if step.took_effect { change(&mut disk, step.fault) } else { T::default() };
     disk.end(step).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(done)
+    Ok(result)
 }
 
 impl MemoryFiles {
@@ -159,7 +167,7 @@ impl disk::Disk for MemoryFiles {
             files.next += 1;
             files.files.insert(files.next, File::default());
             let number = files.next;
-            files.rename(|names| names.insert(name.to_owned(), number));
+            files.update_names(|names| names.insert(name.to_owned(), number));
             number
         })?;
         Ok(self.file(number))
@@ -172,7 +180,7 @@ impl disk::Disk for MemoryFiles {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let number = self.number(from)?;
         step(&self.disk, self.epoch, |disk, _| {
-            disk.files.rename(|names| {
+            disk.files.update_names(|names| {
                 names.remove(from);
                 names.insert(to.to_owned(), number)
             });
@@ -181,13 +189,13 @@ impl disk::Disk for MemoryFiles {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.number(name)?;
-        step(&self.disk, self.epoch, |disk, _| disk.files.rename(|names| names.remove(name)))
+        step(&self.disk, self.epoch, |disk, _| disk.files.update_names(|names| names.remove(name)))
     }
 
     fn sync(&self) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, _| {
             if disk.files.ignored_sync_suffix.as_deref() != Some("") {
-                disk.files.earlier.clear();
+                disk.files.unsynced_names.clear();
             }
         })
     }
@@ -221,32 +229,32 @@ impl disk::DiskFile for MemoryFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, fault| {
-            let DiskState { files, random, .. } = disk;
+            let DiskState { files, rng, .. } = disk;
             let Some(file) = files.files.get_mut(&self.number) else { return };
-            let same = file.cached.get(offset as usize..offset as usize + bytes.len()) == Some(bytes);
-            if files.ignore_identical_writes && same {
+            let unchanged = file.cached.get(offset as usize..offset as usize + bytes.len()) == Some(bytes);
+            if files.ignore_identical_writes && unchanged {
                 return;
             }
-            // What a fault hits is written up to some place.
-            let length = if fault.is_some() { random.up_to(bytes.len()) } else { bytes.len() };
-            let (begin, end) = (offset as usize, offset as usize + length);
+            // A write that is hit by a fault is torn at a random offset.
+            let length = if fault.is_some() { rng.up_to(bytes.len()) } else { bytes.len() };
+            let (start, end) = (offset as usize, offset as usize + length);
             file.cached.resize(file.cached.len().max(end), 0);
-            file.cached[begin..end].copy_from_slice(&bytes[..length]);
-            file.dirty.extend(begin / SECTOR..end.div_ceil(SECTOR));
+            file.cached[start..end].copy_from_slice(&bytes[..length]);
+            file.dirty.extend(start / SECTOR_SIZE..end.div_ceil(SECTOR_SIZE));
         })
     }
 
     fn sync(&self) -> io::Result<()> {
         step(&self.disk, self.epoch, |disk, fault| {
-            disk.syncs += 1;
-            let DiskState { files, random, .. } = disk;
-            let is_this = |(name, number): (&String, &u64)| {
+            disk.sync_count += 1;
+            let DiskState { files, rng, .. } = disk;
+            let is_ignored = |(name, number): (&String, &u64)| {
                 *number == self.number
-                    && files.ignored_sync_suffix.as_ref().is_some_and(|end| name.ends_with(end))
+                    && files.ignored_sync_suffix.as_ref().is_some_and(|suffix| name.ends_with(suffix))
             };
-            let ignored = files.names.iter().any(is_this);
+            let ignored = files.names.iter().any(is_ignored);
             if let Some(file) = files.files.get_mut(&self.number).filter(|_| !ignored) {
-                file.sync(fault.map(|_| random));
+                file.sync(fault.map(|_| rng));
             }
         })
     }

@@ -1,10 +1,17 @@
-//! Memory doubles of the stores, which lose what was not synced. The library's own tests use them, and the simulation.
+//! In-memory storage with fault injection, shared by the library's unit tests and the simulation.
 //!
-//! A [`Disk`] is what survives a crash: it keeps apart what is durable from what a power loss may take. Files, on which the log
-//! of production runs, lose any sectors that were not synced. The state loses the tail of *each* write-ahead log on its
-//! own, because LevelDB drops a full memtable's log without syncing it: a later batch may survive an earlier one. A
-//! generation that is not live goes with every crash. A step that a crash or an error of the disk hits happened or
-//! not. Everything random comes from seeds, so that a run replays.
+//! A [`SimDisk`] tracks which data is durable and which a power loss may discard:
+//!
+//! - The production Raft log and value log run on simulated files, which may lose any unsynced sector.
+//! - The state loses the tail of *each* write-ahead log independently, because LevelDB abandons the log of a
+//!   full memtable without syncing it. A later batch can therefore survive an earlier one.
+//! - Generations other than the live one are discarded on recovery.
+//!
+//! Every operation that modifies the disk is a *step*. A step that is hit by an injected fault may or may not
+//! take effect. All randomness is seeded, so every run is reproducible.
+//!
+//! Both users include this module with `#[path]`. Integration tests cannot see the library's `#[cfg(test)]`
+//! items, so the alternative would be to ship these doubles in the library.
 
 mod files;
 mod state;
@@ -22,34 +29,34 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use state::GenerationImage;
 pub use state::{MemoryBuilder, MemoryGenerations};
 
-/// What tells the frames of the logs here from others.
-const SECRET: u64 = 0x00c0_ffee;
+/// The frame authentication secret of every simulated log.
+const LOG_SECRET: u64 = 0x00c0_ffee;
 
-/// A disk with one member's log and state. Clones share it.
+/// A simulated disk that holds one member's log and state. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimDisk(Arc<Mutex<DiskState>>);
 
-/// Values for rows in which all of them stand.
+/// Returns a shared, empty value log, for states that store all values inline.
 pub fn empty_value_log() -> &'static Arc<ValueLog> {
-    static NONE: LazyLock<Arc<ValueLog>> = LazyLock::new(|| {
+    static EMPTY: LazyLock<Arc<ValueLog>> = LazyLock::new(|| {
         let files = SimDisk::new(0, ConfState::default(), &Batch::default()).files(0);
-        Arc::new(ValueLog::new(files, 0, usize::MAX).expect("an undamaged disk"))
+        Arc::new(ValueLog::new(files, 0, usize::MAX).expect("a new disk should have a valid value log"))
     });
-    &NONE
+    &EMPTY
 }
 
-/// A source of random numbers that replays: SplitMix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom Number
-/// Generators, 2014).
+/// A deterministic random number generator: SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom
+/// Number Generators", 2014).
 #[derive(Debug, Clone)]
 pub struct SeededRng(u64);
 
 impl SeededRng {
-    /// The numbers of `seed`.
+    /// Creates a generator whose output is determined by `seed`.
     pub fn new(seed: u64) -> SeededRng {
         SeededRng(seed)
     }
 
-    /// The next number.
+    /// Returns the next number in the sequence.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -58,71 +65,74 @@ impl SeededRng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 to `limit` inclusive.
+    /// Returns a number in `0..=limit`.
     pub fn up_to(&mut self, limit: usize) -> usize {
         (self.next_u64() % (limit as u64 + 1)) as usize
     }
 }
 
-/// What a step of a store (a write, a sync, a flush, a switch) meets. It may then have happened on the disk, or not.
+/// A fault injected into a step, such as a write, a sync or a flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// The disk returns an error; the store latches.
+    /// The disk returns an error, and every later step fails until the stores are reopened.
     Error,
-    /// The process dies in the middle of the step.
+    /// The process dies during the step.
     Crash,
 }
 
-/// A step that is under way: [`Contents::step`] begins it, [`Contents::end`] ends it.
+/// A step in progress, started by [`DiskState::step`] and completed by [`DiskState::end`].
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Step {
     fault: Option<Fault>,
-    /// Whether the disk has it.
-    happened: bool,
+    /// Whether the step's change reaches the disk.
+    took_effect: bool,
 }
 
 struct DiskState {
-    random: SeededRng,
-    /// Raised by every crash and every open: what was opened before is dead.
+    rng: SeededRng,
+    /// Incremented by every crash and every open. Handles from an earlier epoch return errors.
     epoch: u64,
     fault: Option<(u64, Fault)>,
-    /// True if a fault has happened since the stores were opened.
-    struck: bool,
+    /// Whether a fault has triggered since the stores were last opened.
+    fault_triggered: bool,
     failure: Option<Error>,
     files: Files,
     generations: BTreeMap<u32, GenerationImage>,
     live: u32,
     next: u32,
     batches_per_log: usize,
-    trust_logs: bool,
-    apply_apart: bool,
-    syncs: u64,
+    replay_wal: bool,
+    split_batches: bool,
+    sync_count: u64,
 }
 
 impl SimDisk {
-    /// A disk with an empty log of `membership` (of nobody, for a member that joins) and a first generation that holds
-    /// `rows`. Memtables are full after a small number of batches that depends on `seed`.
+    /// Creates a disk with an empty log that has the given `membership` (empty for a member that joins an
+    /// existing group) and a first generation that contains `rows`.
+    ///
+    /// `seed` determines the memtable capacity, the segment size and the inline value limit.
     pub fn new(seed: u64, membership: ConfState, rows: &Batch) -> SimDisk {
-        let mut random = SeededRng::new(seed);
-        let batches_per_log = 1 + random.up_to(7);
+        let mut rng = SeededRng::new(seed);
+        let batches_per_log = 1 + rng.up_to(7);
         let disk = SimDisk(Arc::new(Mutex::new(DiskState {
-            random,
+            rng,
             epoch: 0,
             fault: None,
-            struck: false,
+            fault_triggered: false,
             failure: None,
             files: Files::default(),
             generations: [(1, GenerationImage::from_rows(rows))].into(),
             live: 1,
             next: 2,
             batches_per_log,
-            trust_logs: false,
-            apply_apart: false,
-            syncs: 0,
+            replay_wal: false,
+            split_batches: false,
+            sync_count: 0,
         })));
-        // No fault is planned yet.
-        SegmentLog::create(disk.files(0), SECRET, disk.segment(), membership).expect("a new log");
+        // Cannot fail, because no fault is scheduled yet.
+        SegmentLog::create(disk.files(0), LOG_SECRET, disk.segment_size(), membership)
+            .expect("creating the log should succeed");
         disk
     }
 
@@ -130,126 +140,131 @@ impl SimDisk {
         Arc::new(MemoryFiles { disk: self.clone(), epoch })
     }
 
-    /// Segments are small, so that there are many.
-    fn segment(&self) -> u32 {
+    /// Returns a small segment size, so that tests roll over segments often.
+    fn segment_size(&self) -> u32 {
         (2 << 10) << (self.lock().batches_per_log % 4)
     }
 
-    /// Values of some bytes stand beside their rows already.
-    fn inline(&self) -> usize {
+    /// Returns a limit of a few bytes, so that even small values go to the value log.
+    fn max_inline_size(&self) -> usize {
         self.lock().batches_per_log % 4
     }
 
-    /// Opens both stores; the write-ahead logs of the state are dropped. What was opened before is dead. Errors: as
-    /// [`SegmentLog::open`].
+    /// Opens both stores, discarding the state's write-ahead logs and invalidating all earlier handles.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`SegmentLog::open`], or [`ErrorCode::Corrupt`] if the live generation is
+    /// missing.
     pub fn try_open(&self) -> Result<(SegmentLog, MemoryGenerations)> {
         let mut disk = self.lock();
         disk.epoch += 1;
         disk.failure = None;
-        disk.struck = false;
+        disk.fault_triggered = false;
         disk.files.remove_unlinked();
         let epoch = disk.epoch;
         drop(disk);
-        let log = SegmentLog::open(self.files(epoch), SECRET, self.segment())?;
+        let log = SegmentLog::open(self.files(epoch), LOG_SECRET, self.segment_size())?;
         let mut disk = self.lock();
         disk.live = log.generation();
-        let trust_logs = disk.trust_logs;
+        let replay_wal = disk.replay_wal;
         disk.generations.retain(|number, _| *number == log.generation());
         let Some(live) = disk.generations.get_mut(&log.generation()) else {
             return Err(Error::new(ErrorCode::Corrupt, "the live generation is missing"));
         };
-        live.open(trust_logs);
+        live.open(replay_wal);
         drop(disk);
-        let values = Arc::new(ValueLog::new(self.files(epoch), self.segment(), self.inline())?);
+        let values = Arc::new(ValueLog::new(self.files(epoch), self.segment_size(), self.max_inline_size())?);
         Ok((log, MemoryGenerations { disk: self.clone(), epoch, values }))
     }
 
-    /// As [`Disk::try_open`], where nothing can go wrong.
+    /// Like [`SimDisk::try_open`], but panics on error.
     pub fn open(&self) -> (SegmentLog, MemoryGenerations) {
-        self.try_open().expect("an undamaged disk")
+        self.try_open().expect("the stores should open")
     }
 
-    /// Plants a bug: syncs of files do nothing from now on.
-    pub fn ignore_syncs(&self, ignores: bool) {
-        self.lock().files.ignored_sync_suffix = ignores.then(String::new);
+    /// Injects a bug: file and directory syncs do nothing.
+    pub fn ignore_syncs(&self, enabled: bool) {
+        self.lock().files.ignored_sync_suffix = enabled.then(String::new);
     }
 
-    /// Plants a bug: syncs of files whose names end with `end` do nothing.
-    pub fn ignore_syncs_of(&self, end: &str) {
-        self.lock().files.ignored_sync_suffix = Some(end.to_owned());
+    /// Injects a bug: syncs of files whose names end with `suffix` do nothing.
+    pub fn ignore_syncs_of(&self, suffix: &str) {
+        self.lock().files.ignored_sync_suffix = Some(suffix.to_owned());
     }
 
-    /// Plants a bug: to write what is read there already does nothing.
-    pub fn ignore_identical_writes(&self, ignores: bool) {
-        self.lock().files.ignore_identical_writes = ignores;
+    /// Injects a bug: a write is skipped if the page cache already contains the same bytes.
+    pub fn ignore_identical_writes(&self, enabled: bool) {
+        self.lock().files.ignore_identical_writes = enabled;
     }
 
-    /// A digest of the rows of the live generation as a reader sees them: equal rows have equal digests, and others, as
-    /// far as 64 bits can tell, do not. It is kept along and costs nothing.
+    /// Returns a 64-bit digest of the rows visible in the live generation. Equal rows have equal digests. The
+    /// digest is maintained incrementally, so this call is cheap.
     pub fn digest(&self) -> u64 {
         let disk = self.lock();
         disk.generations.get(&disk.live).map_or(0, |live| live.rows.digest)
     }
 
-    /// A row of the live generation.
+    /// Reads a row from the live generation.
     pub fn row(&self, row: &[u8]) -> Option<Vec<u8>> {
         let disk = self.lock();
         disk.generations.get(&disk.live)?.rows.map.get(row).cloned()
     }
 
-    /// How many syncs of files there were.
+    /// Returns the number of file syncs so far.
     pub fn sync_count(&self) -> u64 {
-        self.lock().syncs
+        self.lock().sync_count
     }
 
-    /// Plants a bug: the state takes a batch as two, the counters apart from the rest.
-    pub fn split_batches(&self, apart: bool) {
-        self.lock().apply_apart = apart;
+    /// Injects a bug: the state writes the counters row separately from the rest of each batch.
+    pub fn split_batches(&self, enabled: bool) {
+        self.lock().split_batches = enabled;
     }
 
-    /// Plants a bug: [`Disk::open`] replays what is left of the write-ahead logs.
-    pub fn replay_wal_on_open(&self, trust: bool) {
-        self.lock().trust_logs = trust;
+    /// Injects a bug: [`SimDisk::open`] replays what remains of the write-ahead logs.
+    pub fn replay_wal_on_open(&self, enabled: bool) {
+        self.lock().replay_wal = enabled;
     }
 
-    /// The power fails: of what was not synced, some is lost, as `seed` says.
+    /// Simulates a power loss. `seed` determines which unsynced data is lost.
     pub fn crash(&self, seed: u64) {
         let mut disk = self.lock();
-        let mut random = SeededRng::new(seed);
-        disk.files.lose_power(&mut random);
+        let mut rng = SeededRng::new(seed);
+        disk.files.lose_power(&mut rng);
         for generation in disk.generations.values_mut() {
             for log in &mut generation.logs {
-                let kept = random.up_to(log.len());
+                let kept = rng.up_to(log.len());
                 log.truncate(kept);
             }
         }
-        disk.die();
+        disk.terminate();
     }
 
-    /// The process is killed: the page cache keeps everything.
+    /// Simulates killing the process. Unsynced data survives in the page cache.
     pub fn kill(&self) {
-        self.lock().die();
+        self.lock().terminate();
     }
 
-    /// The `steps`-th step from now (1 is the next) returns an error of the disk; the stores latch.
+    /// Schedules a disk error for step number `steps`, where 1 is the next step. All later steps fail until
+    /// the stores are reopened.
     pub fn fail_at(&self, steps: u64) {
         self.lock().fault = Some((steps, Fault::Error));
     }
 
-    /// In the middle of the `steps`-th step from now (1 is the next) the process dies: this and every later call
-    /// returns an error. Say with [`Disk::crash`] or [`Disk::kill`] what that leaves.
+    /// Schedules a process crash during step number `steps`, where 1 is the next step. That call and all
+    /// later ones fail. Follow with [`SimDisk::crash`] or [`SimDisk::kill`] to choose what survives.
     pub fn crash_at(&self, steps: u64) {
         self.lock().fault = Some((steps, Fault::Crash));
     }
 
-    /// Whether a planned fault has not happened yet.
+    /// Returns true if a scheduled fault has not triggered yet.
     pub fn fault_is_pending(&self) -> bool {
         self.lock().fault.is_some()
     }
 
-    /// Whether a planned fault has happened since the stores were opened, perhaps to something that nobody waited for.
+    /// Returns true if a fault has triggered since the stores were opened, even if no caller saw the error.
     pub fn fault_triggered(&self) -> bool {
-        self.lock().struck
+        self.lock().fault_triggered
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
@@ -258,7 +273,7 @@ impl SimDisk {
 }
 
 impl DiskState {
-    fn die(&mut self) {
+    fn terminate(&mut self) {
         self.epoch += 1;
         self.fault = None;
         self.failure = None;
@@ -271,7 +286,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Begins a step.
+    /// Starts a step, and decides whether the scheduled fault hits it.
     fn step(&mut self, epoch: u64) -> Result<Step> {
         self.check(epoch)?;
         if let Some(error) = &self.failure {
@@ -286,11 +301,11 @@ impl DiskState {
             }
             _ => self.fault.take().map(|(_, fault)| fault),
         };
-        self.struck |= fault.is_some();
-        Ok(Step { fault, happened: fault.is_none() || self.random.up_to(1) == 1 })
+        self.fault_triggered |= fault.is_some();
+        Ok(Step { fault, took_effect: fault.is_none() || self.rng.up_to(1) == 1 })
     }
 
-    /// Ends a step. After a crash everything that is open is dead, after an error it latches.
+    /// Completes a step. A crash invalidates all open handles, and an error makes all later steps fail.
     fn end(&mut self, step: Step) -> Result<()> {
         match step.fault {
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! The state on a simulated disk: generations of rows, each with its tables and write-ahead logs.
+//! An in-memory model of the LevelDB state: generations of rows, each with tables and write-ahead logs.
 
 use super::{DiskState, SimDisk};
 use catstore::error::{Error, Result};
@@ -11,11 +11,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-/// Rows, and a digest of them. Clones share the rows until one of them changes.
+/// A copy-on-write set of rows with an incrementally maintained digest.
 #[derive(Clone, Default)]
 pub(super) struct Rows {
     pub(super) map: Arc<BTreeMap<Vec<u8>, Vec<u8>>>,
-    /// A number that two sets of rows share only if they are equal, as far as 64 bits can tell.
+    /// The wrapping sum of the digests of all rows, which does not depend on the order of writes.
     pub(super) digest: u64,
 }
 
@@ -25,54 +25,54 @@ impl Rows {
         for (row, value) in &batch.changes {
             let old = match value {
                 Some(value) => {
-                    self.digest = self.digest.wrapping_add(digest_of(row, value));
+                    self.digest = self.digest.wrapping_add(row_digest(row, value));
                     map.insert(row.clone(), value.clone())
                 }
                 None => map.remove(row),
             };
             if let Some(old) = old {
-                self.digest = self.digest.wrapping_sub(digest_of(row, &old));
+                self.digest = self.digest.wrapping_sub(row_digest(row, &old));
             }
         }
     }
 }
 
-/// The same in every process of one build: the hasher has fixed keys.
-fn digest_of(row: &[u8], value: &[u8]) -> u64 {
+/// Hashes one row. `DefaultHasher::new` uses fixed keys, so the result is stable across runs of one build.
+fn row_digest(row: &[u8], value: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     (row, record::digest_bytes(row, value)).hash(&mut hasher);
     hasher.finish()
 }
 
-/// What lies on the disk of a generation.
+/// The contents of one generation.
 #[derive(Clone, Default)]
 pub(super) struct GenerationImage {
-    /// What lies in tables.
+    /// The rows that have been flushed to tables.
     tables: Rows,
-    /// Batches that lie only in write-ahead logs, oldest log first.
+    /// The batches that exist only in write-ahead logs, oldest log first.
     pub(super) logs: Vec<Vec<Batch>>,
-    /// What a reader sees.
+    /// The rows visible to readers.
     pub(super) rows: Rows,
 }
 
 impl GenerationImage {
-    /// One whose rows all lie in tables.
+    /// Creates a generation with all of `rows` already flushed.
     pub(super) fn from_rows(rows: &Batch) -> GenerationImage {
         let mut tables = Rows::default();
         tables.apply(rows);
         GenerationImage { rows: tables.clone(), tables, logs: Vec::new() }
     }
 
-    /// What an open finds: the tables. Who trusts the logs replays what is left of each, in order.
-    pub(super) fn open(&mut self, trust_logs: bool) {
-        if !trust_logs {
+    /// Recovers the rows from the tables. With `replay_wal`, also replays what remains of each log, in order.
+    pub(super) fn open(&mut self, replay_wal: bool) {
+        if !replay_wal {
             self.logs.clear();
         }
         self.rows = self.tables.clone();
         self.logs.iter().flatten().for_each(|batch| self.rows.apply(batch));
     }
 
-    /// The oldest log's memtable becomes a table.
+    /// Flushes the memtable of the oldest write-ahead log to a table.
     fn write_table(&mut self) {
         if !self.logs.is_empty() {
             let log = self.logs.remove(0);
@@ -81,7 +81,7 @@ impl GenerationImage {
     }
 }
 
-/// Generations on a [`Disk`].
+/// The generations of a [`SimDisk`].
 pub struct MemoryGenerations {
     pub(super) disk: SimDisk,
     pub(super) epoch: u64,
@@ -109,7 +109,7 @@ impl Generations for MemoryGenerations {
         disk.next += 1;
         disk.generations.insert(number, GenerationImage::default());
         disk.end(step)?;
-        Ok(MemoryBuilder { state: self.state(number), values: self.values.writer(), kept: false })
+        Ok(MemoryBuilder { state: self.state(number), values: self.values.writer(), persisted: false })
     }
 
     fn activate(&mut self, built: MemoryBuilder) -> Arc<dyn State> {
@@ -118,20 +118,20 @@ impl Generations for MemoryGenerations {
     }
 }
 
-/// A generation that is filled, on a [`Disk`]. Each batch is a step, and so is the end.
+/// Builds a generation on a [`SimDisk`]. Faults can hit each batch as well as the final flush.
 pub struct MemoryBuilder {
     state: MemoryState,
     values: ValueLogWriter,
-    kept: bool,
+    persisted: bool,
 }
 
 impl GenerationBuilder for MemoryBuilder {
     fn write(&mut self, batch: &Batch) -> Result<()> {
-        let mut placed = Batch::default();
+        let mut separated = Batch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
-            placed.put(row.clone(), self.values.separate(row, value)?.into_owned());
+            separated.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
-        self.state.write(&placed)
+        self.state.write(&separated)
     }
 
     fn finish(&mut self) -> Result<()> {
@@ -141,7 +141,7 @@ impl GenerationBuilder for MemoryBuilder {
 
     fn persist(&mut self) -> u32 {
         self.values.commit_for_install();
-        self.kept = true;
+        self.persisted = true;
         self.state.number
     }
 }
@@ -149,13 +149,13 @@ impl GenerationBuilder for MemoryBuilder {
 impl Drop for MemoryBuilder {
     fn drop(&mut self) {
         let mut disk = self.state.disk.lock();
-        if !self.kept && disk.check(self.state.epoch).is_ok() {
+        if !self.persisted && disk.check(self.state.epoch).is_ok() {
             disk.generations.remove(&self.state.number);
         }
     }
 }
 
-/// A generation on a [`Disk`]. One that was replaced stays readable until the next open.
+/// A generation on a [`SimDisk`]. After being replaced, it stays readable until the next open.
 struct MemoryState {
     disk: SimDisk,
     epoch: u64,
@@ -173,20 +173,20 @@ impl MemoryState {
         result
     }
 
-    fn write_whole(&self, batch: &Batch) -> Result<()> {
+    fn write_atomic(&self, batch: &Batch) -> Result<()> {
         self.with(|disk, generation| {
             let step = disk.step(self.epoch)?;
             let full = generation.logs.last().is_none_or(|log| log.len() >= disk.batches_per_log);
             if full {
                 generation.logs.push(Vec::new());
             }
-            // A full memtable becomes a table some time later, in the background.
-            if generation.logs.len() > 2 || (full && disk.random.up_to(3) == 0) {
+            // LevelDB flushes full memtables in the background, after an unpredictable delay.
+            if generation.logs.len() > 2 || (full && disk.rng.up_to(3) == 0) {
                 while generation.logs.len() > 1 {
                     generation.write_table();
                 }
             }
-            if let Some(log) = generation.logs.last_mut().filter(|_| step.happened) {
+            if let Some(log) = generation.logs.last_mut().filter(|_| step.took_effect) {
                 log.push(batch.clone());
             }
             if step.fault.is_none() {
@@ -207,21 +207,21 @@ impl State for MemoryState {
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        if self.disk.lock().apply_apart && batch.changes.len() > 1 {
+        if self.disk.lock().split_batches && batch.changes.len() > 1 {
             let is_counters = |(row, _): &(Vec<u8>, _)| row == &COUNTERS_ROW;
             let (counters, changes) = batch.changes.iter().cloned().partition(is_counters);
             return [changes, counters]
                 .into_iter()
-                .try_for_each(|changes| self.write_whole(&Batch { changes }));
+                .try_for_each(|changes| self.write_atomic(&Batch { changes }));
         }
-        self.write_whole(batch)
+        self.write_atomic(batch)
     }
 
     fn flush(&self) -> Result<()> {
         self.with(|disk, generation| {
             let step = disk.step(self.epoch)?;
             let logs = generation.logs.len();
-            let written = if step.fault.is_none() { logs } else { disk.random.up_to(logs) };
+            let written = if step.fault.is_none() { logs } else { disk.rng.up_to(logs) };
             (0..written).for_each(|_| generation.write_table());
             disk.end(step)
         })
@@ -242,7 +242,7 @@ impl State for MemoryState {
     }
 }
 
-/// The rows of a generation as of one moment. It is dead after the next crash or open.
+/// A point-in-time view of a generation, valid until the next crash or open.
 struct MemoryView {
     disk: SimDisk,
     epoch: u64,
@@ -257,7 +257,7 @@ impl View for MemoryView {
         if from >= to {
             return Ok(());
         }
-        // Visited outside the lock: a visitor may read and write.
+        // The disk is not locked here, because the visitor may read and write the state.
         for (row, value) in self.rows.map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
             if visit(row, value) == ControlFlow::Break(()) {
                 break;

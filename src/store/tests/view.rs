@@ -1,24 +1,24 @@
-//! Views, and generations that a snapshot fills: one suite for LevelDB and the double.
+//! Point-in-time views and generations built from snapshots, on both LevelDB and the in-memory state.
 
-use super::doubles::{SeededRng, SimDisk};
-use super::keys;
-use super::log::RaftLog;
-use super::state::{Batch, GenerationBuilder, Generations, View};
-use super::suite_test::{create, eventually, install, on_both_backends, open, rows, scan, strings};
+use super::{create, eventually, install, on_both_backends, open, rows, scan, strings};
 use crate::error::{ErrorCode, Result};
+use crate::store::doubles::{SeededRng, SimDisk};
+use crate::store::keys;
+use crate::store::log::RaftLog;
+use crate::store::state::{Batch, GenerationBuilder, Generations, View};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn seen(view: &dyn View, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
+fn scan_view(view: &dyn View, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let visit = &mut |row: &[u8], value: &[u8]| {
-        // The local rows of a LevelDB generation are not part of what is compared.
+        // Skip the rows that are local to a LevelDB generation.
         if row[0] != 1 {
             found.push((text(row), text(value)));
         }
@@ -28,28 +28,29 @@ fn seen(view: &dyn View, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
     found
 }
 
-/// The counters of a machine that has applied entry `index` of term 2.
+/// Returns the counters row of a state machine that has applied entry `index` of term 2.
 fn counters(index: u64) -> Batch {
     let mut batch = Batch::default();
     batch.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), 2u64.to_le_bytes()].concat());
     batch
 }
 
-/// Fills a generation with `n` = `value`, as of entry `index`, on another thread.
-fn fill<B: GenerationBuilder>(mut building: B, index: u64, value: &str) -> B {
+/// Builds a generation that contains `n` = `value` as of entry `index`. Runs on another thread, as a snapshot
+/// transfer does.
+fn fill<B: GenerationBuilder>(mut builder: B, index: u64, value: &str) -> B {
     std::thread::scope(|scope| {
         let filled = scope.spawn(move || -> Result<B> {
-            building.write(&counters(index))?;
-            building.write(&rows(&[("n", Some(value))]))?;
-            building.finish()?;
-            Ok(building)
+            builder.write(&counters(index))?;
+            builder.write(&rows(&[("n", Some(value))]))?;
+            builder.finish()?;
+            Ok(builder)
         });
         filled.join().unwrap().unwrap()
     })
 }
 
 #[test]
-fn a_view_shows_one_moment_whatever_is_written_flushed_and_replaced() {
+fn view_is_unaffected_by_later_writes_flushes_and_installs() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let state = generations.live();
@@ -64,23 +65,23 @@ fn a_view_shows_one_moment_whatever_is_written_flushed_and_replaced() {
         let built = fill(generations.begin().unwrap(), 7, "newer");
         install((&mut log, &mut generations), built, 7).unwrap();
         for _ in 0..2 {
-            assert_eq!(seen(&*view, b"", b"\xff"), strings(&[("a", "1"), ("b", "2"), ("c", "3")]));
-            assert_eq!(seen(&*view, b"b", b"c"), strings(&[("b", "2")]));
-            assert_eq!(seen(&*view, b"c", b"b"), []);
-            assert_eq!(seen(&*later, b"", b"\xff"), strings(&[("a", "1"), ("b", "9"), ("d", "4")]));
+            assert_eq!(scan_view(&*view, b"", b"\xff"), strings(&[("a", "1"), ("b", "2"), ("c", "3")]));
+            assert_eq!(scan_view(&*view, b"b", b"c"), strings(&[("b", "2")]));
+            assert_eq!(scan_view(&*view, b"c", b"b"), []);
+            assert_eq!(scan_view(&*later, b"", b"\xff"), strings(&[("a", "1"), ("b", "9"), ("d", "4")]));
         }
-        let first = std::cell::Cell::new(0);
+        let visited = std::cell::Cell::new(0);
         view.scan(b"a", b"z", &mut |_, _| {
-            first.set(first.get() + 1);
+            visited.set(visited.get() + 1);
             ControlFlow::Break(())
         })
         .unwrap();
-        assert_eq!(first.get(), 1);
+        assert_eq!(visited.get(), 1);
     });
 }
 
 #[test]
-fn a_filled_generation_is_live_once_the_log_names_it() {
+fn built_generation_becomes_live_once_the_log_refers_to_it() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let old = generations.live();
@@ -92,7 +93,7 @@ fn a_filled_generation_is_live_once_the_log_names_it() {
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "new")]));
         assert_eq!(scan(&*old, b"", b"\xff"), strings(&[("a", "1"), ("b", "2")]));
         drop((old, new, log, generations));
-        // Another one begins, and is whole, and goes.
+        // A complete generation that the log never refers to is discarded on the next open.
         let (log, mut generations) = open();
         assert_eq!(log.truncated(), (7, 2));
         fill(generations.begin().unwrap(), 9, "newer").persist();
@@ -103,71 +104,76 @@ fn a_filled_generation_is_live_once_the_log_names_it() {
 }
 
 #[test]
-fn of_two_generations_the_later_one_wins() {
+fn only_the_installed_one_of_two_generations_becomes_live() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
-        let (one, two) = (generations.begin().unwrap(), generations.begin().unwrap());
-        let (one, two) = (fill(one, 7, "one"), fill(two, 9, "two"));
-        install((&mut log, &mut generations), two, 9).unwrap();
-        drop(one);
+        let (first, second) = (generations.begin().unwrap(), generations.begin().unwrap());
+        let (first, second) = (fill(first, 7, "one"), fill(second, 9, "two"));
+        install((&mut log, &mut generations), second, 9).unwrap();
+        drop(first);
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "two")]));
     });
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let names = std::fs::read_dir(folder.join("state")).unwrap();
-    let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    names.sort();
-    names
+fn generation_names(dir: &Path) -> Vec<String> {
+    let generation_names = std::fs::read_dir(dir.join("state")).unwrap();
+    let mut generation_names: Vec<_> =
+        generation_names.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    generation_names.sort();
+    generation_names
 }
 
 #[test]
-fn a_generation_that_is_not_installed_goes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (path, copied) = (folder.path().join("one"), folder.path().join("copied"));
+fn generation_that_is_never_installed_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, copied) = (dir.path().join("one"), dir.path().join("copied"));
     let (_, mut generations) = create(&path, &rows(&[("a", Some("1"))]));
     let built = fill(generations.begin().unwrap(), 7, "new");
-    assert_eq!(names(&path), ["000001", "000002"]);
+    assert_eq!(generation_names(&path), ["000001", "000002"]);
     drop(built);
-    generations.close(PATIENCE).unwrap();
-    assert_eq!(names(&path), ["000001"]);
+    generations.close(CLOSE_TIMEOUT).unwrap();
+    assert_eq!(generation_names(&path), ["000001"]);
     let (_, mut generations) = open(&path);
     let built = fill(generations.begin().unwrap(), 7, "new");
-    assert_eq!(names(&path), ["000001", "000002"]);
-    // The process dies while it is filled.
+    assert_eq!(generation_names(&path), ["000001", "000002"]);
+    // Simulate a crash before the install.
     std::mem::forget(built);
-    super::damage_test::copy_dir(&path, &copied);
+    super::corruption::copy_dir(&path, &copied);
     let (mut log, mut generations) = open(&copied);
-    assert_eq!(names(&copied), ["000001"]);
+    assert_eq!(generation_names(&copied), ["000001"]);
     let built = fill(generations.begin().unwrap(), 7, "new");
     let view = generations.live().view().unwrap();
     install((&mut log, &mut generations), built, 7).unwrap();
-    assert_eq!(names(&copied), ["000001", "000003"], "a view keeps the old one");
+    assert_eq!(generation_names(&copied), ["000001", "000003"], "a view must keep the old generation alive");
     assert_eq!(generations.close(Duration::from_millis(20)).unwrap_err().code(), ErrorCode::StorageFailure);
-    assert_eq!(seen(&*view, b"", b"\xff"), strings(&[("a", "1")]));
+    assert_eq!(scan_view(&*view, b"", b"\xff"), strings(&[("a", "1")]));
     drop((view, log));
-    // A close that failed waits for nobody: the old one is removed by a thread of its own.
-    eventually(|| names(&copied) == ["000003"]);
+    // A failed close does not wait for the background thread that removes the old generation.
+    eventually(|| generation_names(&copied) == ["000003"]);
     let (_, generations) = open(&copied);
-    assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "new")]), "all of it is in tables");
-    generations.close(PATIENCE).unwrap();
-    assert_eq!(names(&copied), ["000003"]);
+    assert_eq!(
+        scan(&*generations.live(), b"", b"\xff"),
+        strings(&[("n", "new")]),
+        "the installed rows must be durable"
+    );
+    generations.close(CLOSE_TIMEOUT).unwrap();
+    assert_eq!(generation_names(&copied), ["000003"]);
 }
 
 #[test]
-fn a_view_of_a_damaged_table_names_its_folder_and_no_row_is_taken_for_the_last() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("state/000001");
-    let mut many = Batch::default();
-    (0..2000).for_each(|number| many.put(format!("{number:04}").into(), vec![b'x'; 50]));
-    create(folder.path(), &many).1.close(PATIENCE).unwrap();
+fn scanning_a_corrupt_table_fails_instead_of_ending_early() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state/000001");
+    let mut batch = Batch::default();
+    (0..2000).for_each(|number| batch.put(format!("{number:04}").into(), vec![b'x'; 50]));
+    create(dir.path(), &batch).1.close(CLOSE_TIMEOUT).unwrap();
     let table = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
     let table = table.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&table).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&table, bytes).unwrap();
-    let (_, generations) = open(folder.path());
+    let (_, generations) = open(dir.path());
     let view = generations.live().view().unwrap();
     for _ in 0..2 {
         let mut count = 0;
@@ -180,11 +186,11 @@ fn a_view_of_a_damaged_table_names_its_folder_and_no_row_is_taken_for_the_last()
         assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
         assert!((1..2000).contains(&count));
     }
-    assert!(generations.live().failure().is_some(), "what a view finds latches the generation");
+    assert!(generations.live().failure().is_some(), "corruption found by a view must fail the generation");
 }
 
 #[test]
-fn a_generation_that_a_crash_hits_while_it_is_filled_is_gone() {
+fn crash_during_a_build_discards_the_generation() {
     for seed in 0..50 {
         let disk = SimDisk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
         let (mut log, mut generations) = disk.open();
@@ -199,7 +205,7 @@ fn a_generation_that_a_crash_hits_while_it_is_filled_is_gone() {
         }
         assert!(
             view.scan(b"a", b"b", &mut |_, _| ControlFlow::Continue(())).is_err(),
-            "what was open is dead"
+            "a crash must invalidate open views"
         );
         assert!(install((&mut log, &mut generations), built, 7).is_err());
         assert_eq!(scan(&*disk.open().1.live(), b"", b"z").len(), 1);
@@ -207,7 +213,7 @@ fn a_generation_that_a_crash_hits_while_it_is_filled_is_gone() {
 }
 
 #[test]
-fn an_install_that_a_fault_hits_happened_or_not() {
+fn install_is_atomic_under_faults() {
     let mut outcomes = BTreeMap::new();
     for seed in 0..200 {
         let disk = SimDisk::new(seed, ConfState::default(), &rows(&[("a", Some("1"))]));
@@ -235,17 +241,20 @@ fn an_install_that_a_fault_hits_happened_or_not() {
 }
 
 #[test]
-fn equal_rows_have_equal_digests_on_every_way_to_them() {
+fn digest_depends_only_on_the_rows() {
     let disk = |seed| SimDisk::new(seed, ConfState::default(), &Batch::default());
-    let (one, two) = (disk(1), disk(2));
-    assert_eq!((one.digest(), one.open().0.membership() == (ConfState::default(), 0)), (two.digest(), true));
-    let mut random = SeededRng::new(5);
+    let (first, second) = (disk(1), disk(2));
+    assert_eq!(
+        (first.digest(), first.open().0.membership() == (ConfState::default(), 0)),
+        (second.digest(), true)
+    );
+    let mut rng = SeededRng::new(5);
     let mut digests = BTreeMap::new();
     let mut model = BTreeMap::new();
     for step in 0..300 {
-        let state = one.open().1.live();
-        let row = vec![b'a' + random.up_to(3) as u8];
-        let value = (random.up_to(2) > 0).then(|| vec![random.up_to(2) as u8]);
+        let state = first.open().1.live();
+        let row = vec![b'a' + rng.up_to(3) as u8];
+        let value = (rng.up_to(2) > 0).then(|| vec![rng.up_to(2) as u8]);
         let batch = Batch { changes: vec![(row.clone(), Some(vec![9])), (row.clone(), value.clone())] };
         state.write(&batch).unwrap();
         state.flush().unwrap();
@@ -253,17 +262,17 @@ fn equal_rows_have_equal_digests_on_every_way_to_them() {
             Some(value) => model.insert(row, value),
             None => model.remove(&row),
         };
-        one.kill();
-        drop(one.open());
-        let known = *digests.entry(model.clone()).or_insert(one.digest());
-        assert_eq!(known, one.digest(), "step {step}");
-        let mut whole = Batch::default();
-        model.iter().for_each(|(row, value)| whole.put(row.clone(), value.clone()));
-        let (mut log, mut generations) = two.open();
-        generations.replace(&whole, &mut log).unwrap();
-        assert_eq!(known, two.digest());
+        first.kill();
+        drop(first.open());
+        let expected = *digests.entry(model.clone()).or_insert(first.digest());
+        assert_eq!(expected, first.digest(), "step {step}");
+        let mut all_rows = Batch::default();
+        model.iter().for_each(|(row, value)| all_rows.put(row.clone(), value.clone()));
+        let (mut log, mut generations) = second.open();
+        generations.replace(&all_rows, &mut log).unwrap();
+        assert_eq!(expected, second.digest());
     }
-    let different: std::collections::BTreeSet<u64> = digests.values().copied().collect();
-    assert_eq!(different.len(), digests.len());
+    let distinct: std::collections::BTreeSet<u64> = digests.values().copied().collect();
+    assert_eq!(distinct.len(), digests.len());
     assert!(digests.len() > 50);
 }

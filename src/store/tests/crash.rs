@@ -1,14 +1,14 @@
-//! What a crash or a loss of power leaves: of the state alone, and of state and log together.
+//! Recovery after a process crash or a power loss, for the state alone and together with the log.
 
-use super::data_dir::DataDir;
-use super::doubles::{MemoryGenerations, SeededRng, SimDisk};
-use super::generation::LevelDbGenerations;
-use super::identity::Role;
-use super::keys;
-use super::log::{LogWrite, RaftLog, SegmentLog};
-use super::state::{Batch, Generations, State};
-use super::suite_test::{append, create, entries, open, rows, scan, strings};
+use super::{append, create, entries, open, rows, scan, strings};
 use crate::error::ErrorCode;
+use crate::store::data_dir::DataDir;
+use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
+use crate::store::generation::LevelDbGenerations;
+use crate::store::identity::Role;
+use crate::store::keys;
+use crate::store::log::{LogWrite, RaftLog, SegmentLog};
+use crate::store::state::{Batch, Generations, State};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 #[test]
 fn flushed_rows_survive_the_loss_of_the_write_ahead_logs() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, generations) = create(folder.path(), &rows(&[("a", Some("1"))]));
+    let dir = tempfile::tempdir().unwrap();
+    let (_, generations) = create(dir.path(), &rows(&[("a", Some("1"))]));
     let state = generations.live();
     for number in 0..200 {
         state.write(&rows(&[(&format!("flushed {number:03}"), Some("x"))])).unwrap();
@@ -25,19 +25,19 @@ fn flushed_rows_survive_the_loss_of_the_write_ahead_logs() {
     state.flush().unwrap();
     state.write(&rows(&[("unflushed", Some("y"))])).unwrap();
     drop((state, generations));
-    let (_, generations) = open(folder.path());
+    let (_, generations) = open(dir.path());
     let found = scan(&*generations.live(), b"", b"\xff");
-    assert_eq!(found.len(), 201, "everything before the flush, nothing after it");
+    assert_eq!(found.len(), 201, "exactly the flushed rows must survive");
     assert!(found.iter().all(|(row, _)| row != "unflushed"));
 }
 
-/// LevelDB forgets to turn its memtable into a table where it is asked while another thread writes.
+/// LevelDB can drop a request to flush its memtable if another thread is writing at the same time.
 #[test]
-fn rows_flushed_while_others_write_survive_the_loss_of_the_write_ahead_logs() {
+fn flush_is_durable_despite_concurrent_writers() {
     const WRITERS: usize = 4;
     for round in 0..3 {
-        let folder = tempfile::tempdir().unwrap();
-        let (_, generations) = create(folder.path(), &rows(&[]));
+        let dir = tempfile::tempdir().unwrap();
+        let (_, generations) = create(dir.path(), &rows(&[]));
         let state = generations.live();
         let written: [AtomicUsize; WRITERS] = Default::default();
         let done = AtomicBool::new(false);
@@ -61,27 +61,28 @@ fn rows_flushed_while_others_write_survive_the_loss_of_the_write_ahead_logs() {
             result.map(|()| flushed).unwrap()
         });
         drop((state, generations));
-        let (_, generations) = open(folder.path());
+        let (_, generations) = open(dir.path());
         let found = scan(&*generations.live(), b"", b"\xff").len();
-        assert!(found >= flushed, "round {round}: {flushed} rows were flushed, {found} are there");
+        assert!(found >= flushed, "round {round}: flushed {flushed} rows, recovered {found}");
     }
 }
 
-/// Replays what a power loss leaves of a state whose batches are numbered, and says if it is a prefix.
-fn is_a_prefix(disk: &SimDisk, flushed: u64) -> bool {
+/// Reopens a state that was written as consecutively numbered rows, and returns true if the recovered rows
+/// have no gaps.
+fn recovers_a_prefix(disk: &SimDisk, flushed: u64) -> bool {
     let state = disk.open().1.live();
     let found = scan(&*state, b"", b"\xff").len() as u64;
-    assert!(found >= flushed, "flushed rows are kept");
+    assert!(found >= flushed, "flushed rows were lost");
     (0..found).all(|number| state.get(format!("{number:04}").as_bytes()).unwrap().is_some())
 }
 
 #[test]
-fn the_double_shows_the_bug_of_trusting_write_ahead_logs_after_a_power_loss() {
-    let mut holes = 0;
+fn replaying_write_ahead_logs_after_a_power_loss_leaves_gaps() {
+    let mut gaps = 0;
     for seed in 0..200 {
-        for trust in [false, true] {
+        for replay_wal in [false, true] {
             let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
-            disk.replay_wal_on_open(trust);
+            disk.replay_wal_on_open(replay_wal);
             let state = disk.open().1.live();
             let mut flushed = 0;
             for number in 0..30u64 {
@@ -92,16 +93,16 @@ fn the_double_shows_the_bug_of_trusting_write_ahead_logs_after_a_power_loss() {
                 }
             }
             disk.crash(seed);
-            let prefix = is_a_prefix(&disk, flushed);
-            assert!(prefix || trust, "seed {seed}");
-            holes += u32::from(!prefix);
+            let prefix = recovers_a_prefix(&disk, flushed);
+            assert!(prefix || replay_wal, "seed {seed}");
+            gaps += u32::from(!prefix);
         }
     }
-    assert!(holes > 20, "only {holes} holes");
+    assert!(gaps > 20, "only {gaps} runs had gaps");
 }
 
 #[test]
-fn what_was_flushed_is_there_after_a_kill_and_what_was_open_is_dead() {
+fn kill_keeps_flushed_rows_and_invalidates_open_handles() {
     let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let generations = disk.open().1;
     generations.live().write(&rows(&[("a", Some("1"))])).unwrap();
@@ -112,62 +113,68 @@ fn what_was_flushed_is_there_after_a_kill_and_what_was_open_is_dead() {
 }
 
 #[test]
-fn faults_come_at_their_step_and_latch() {
+fn injected_faults_trigger_at_their_step_and_are_sticky() {
     let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let (mut log, generations) = disk.open();
     let state = generations.live();
     disk.fail_at(3);
-    // A write and a sync.
+    // An append takes two steps: a write and a sync.
     append(&mut log, entries(1..2, 1));
     assert_eq!(state.write(&rows(&[("a", Some("1"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(state.failure().is_some());
     assert!(log.write(LogWrite { entries: entries(2..3, 1), ..LogWrite::default() }).is_err());
     assert!(state.flush().is_err());
-    assert_eq!(state.get(b"a").unwrap(), None, "reads go on");
+    assert_eq!(state.get(b"a").unwrap(), None, "reads must still work");
     let mut outcomes = BTreeMap::new();
     for seed in 0..50 {
         let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
         let (mut log, _) = disk.open();
         disk.crash_at(1);
         assert!(log.write(LogWrite { entries: entries(1..2, 1), ..LogWrite::default() }).is_err());
-        assert!(log.compact_to(1).is_err(), "everything after a crash is an error");
+        assert!(log.compact_to(1).is_err(), "every operation after a crash must fail");
         disk.crash(seed);
         *outcomes.entry(disk.open().0.last_index()).or_insert(0) += 1;
     }
-    assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [0, 1], "the write happened, or not");
+    assert_eq!(
+        outcomes.keys().copied().collect::<Vec<_>>(),
+        [0, 1],
+        "both outcomes of the interrupted write must occur"
+    );
 }
 
 #[test]
-fn stores_may_be_used_by_any_thread() {
-    fn shared<T: Send + Sync>(_: &T) {}
-    fn sent<T: Send>() {}
-    sent::<SegmentLog>();
-    sent::<LevelDbGenerations>();
-    sent::<MemoryGenerations>();
+fn stores_can_be_used_across_threads() {
+    fn assert_send_sync<T: Send + Sync>(_: &T) {}
+    fn assert_send<T: Send>() {}
+    assert_send::<SegmentLog>();
+    assert_send::<LevelDbGenerations>();
+    assert_send::<MemoryGenerations>();
     let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
     let state: Arc<dyn State> = disk.open().1.live();
-    shared(&state);
+    assert_send_sync(&state);
     let _ = (DataDir::open, Role::Worker);
 }
 
-/// One life after another of a lone member on a double: each entry is synced to the log, then applied unsynced; now
-/// and then the state is flushed and the log cut. Returns whether every acknowledged entry was there after each crash.
-fn survives_crashes(seed: u64, trust_logs: bool) -> bool {
-    let mut random = SeededRng::new(seed);
-    let mut first = Batch::default();
-    first.put(keys::COUNTERS_ROW.to_vec(), [0; 16].to_vec());
-    let disk = SimDisk::new(seed, ConfState::default(), &first);
-    disk.replay_wal_on_open(trust_logs);
+/// Repeatedly runs and crashes a single-member group on a simulated disk. Each entry is synced to the log and
+/// then applied without a sync. Occasionally, the state is flushed and the log is compacted.
+///
+/// Returns true if every acknowledged entry survived every crash.
+fn survives_crashes(seed: u64, replay_wal: bool) -> bool {
+    let mut rng = SeededRng::new(seed);
+    let mut initial_rows = Batch::default();
+    initial_rows.put(keys::COUNTERS_ROW.to_vec(), [0; 16].to_vec());
+    let disk = SimDisk::new(seed, ConfState::default(), &initial_rows);
+    disk.replay_wal_on_open(replay_wal);
     let mut acknowledged = 0;
     for _ in 0..6 {
         let (mut log, generations) = disk.open();
         let state = generations.live();
         let row = |index: u64| keys::record(format!("{:02}", index % 20).as_bytes());
         let apply = |index: u64| {
-            let mut effect = Batch::default();
-            effect.put(row(index), index.to_le_bytes().to_vec());
-            effect.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), 1u64.to_le_bytes()].concat());
-            state.write(&effect)
+            let mut batch = Batch::default();
+            batch.put(row(index), index.to_le_bytes().to_vec());
+            batch.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), 1u64.to_le_bytes()].concat());
+            state.write(&batch)
         };
         let counters = state.get(&keys::COUNTERS_ROW).unwrap().unwrap();
         let applied = keys::decode_applied(&counters).unwrap().0;
@@ -182,28 +189,32 @@ fn survives_crashes(seed: u64, trust_logs: bool) -> bool {
                 return false;
             }
         }
-        disk.crash_at(1 + random.up_to(60) as u64);
-        let mut live = || -> crate::error::Result<()> {
+        disk.crash_at(1 + rng.up_to(60) as u64);
+        let mut run_until_crash = || -> crate::error::Result<()> {
             loop {
                 let index = acknowledged + 1;
                 log.write(LogWrite { entries: entries(index..index + 1, 1), ..LogWrite::default() })?;
                 apply(index)?;
                 acknowledged = index;
-                if random.up_to(9) == 0 {
+                if rng.up_to(9) == 0 {
                     state.flush()?;
                     log.compact_to(index)?;
                 }
             }
         };
-        live().unwrap_err();
-        if random.up_to(1) == 0 { disk.crash(random.next_u64()) } else { disk.kill() }
+        run_until_crash().unwrap_err();
+        if rng.up_to(1) == 0 { disk.crash(rng.next_u64()) } else { disk.kill() }
     }
     true
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_on_the_doubles_and_the_planted_bug_is_found() {
-    assert_eq!((0..1000).find(|seed| !survives_crashes(*seed, false)), None, "a seed that loses something");
+fn acknowledged_writes_survive_crashes_and_the_injected_bug_is_detected() {
+    assert_eq!(
+        (0..1000).find(|seed| !survives_crashes(*seed, false)),
+        None,
+        "this seed loses an acknowledged write"
+    );
     let found = (0..1000).filter(|seed| !survives_crashes(*seed, true)).count();
-    assert!(found > 100, "only {found} seeds found the bug");
+    assert!(found > 100, "only {found} seeds detected the injected bug");
 }

@@ -1,4 +1,11 @@
-//! One suite for every state: what production runs and what the simulator runs behave alike.
+//! Shared helpers for the storage tests, and conformance tests that run against both LevelDB and the
+//! in-memory state used by the simulation.
+
+mod corruption;
+mod crash;
+mod failure;
+mod install;
+mod view;
 
 use super::disk::SystemDisk;
 use super::doubles::{MemoryGenerations, SimDisk, empty_value_log};
@@ -30,15 +37,15 @@ pub(super) fn all_entries(log: &dyn RaftLog) -> Vec<Entry> {
     let mut all = Vec::new();
     let mut low = log.truncated().0 + 1;
     while low <= log.last_index() {
-        let some = log.entries(low, log.last_index() + 1, 100).unwrap();
-        assert!(!some.is_empty() && some[0].index == low, "at least one entry, the first that was asked for");
-        low += some.len() as u64;
-        all.extend(some);
+        let batch = log.entries(low, log.last_index() + 1, 100).unwrap();
+        assert!(!batch.is_empty() && batch[0].index == low, "a read must start at the requested index");
+        low += batch.len() as u64;
+        all.extend(batch);
     }
     all
 }
 
-/// For a LevelDB whose values all stand in their rows, in a folder that nobody locks.
+/// Returns a context that stores all values inline and holds no directory lock.
 pub(super) fn leveldb_context() -> LevelDbContext {
     let lock = Arc::new(File::open("/dev/null").unwrap());
     LevelDbContext { cache_size: 1 << 20, value_log: empty_value_log().clone(), lock }
@@ -54,7 +61,7 @@ pub(super) fn scan(state: &dyn State, from: &[u8], to: &[u8]) -> Vec<(String, St
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     state
         .scan(from, to, &mut |row, value| {
-            // The local rows of a LevelDB generation are not part of what is compared.
+            // Skip the rows that are local to a LevelDB generation.
             if row[0] != 1 {
                 found.push((text(row), text(value)));
             }
@@ -68,57 +75,58 @@ pub(super) fn strings(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     pairs.iter().map(|(row, value)| (row.to_string(), value.to_string())).collect()
 }
 
-/// Makes a log and a LevelDB with these rows in `folder`.
-pub(super) fn create(folder: &Path, rows: &Batch) -> (SegmentLog, LevelDbGenerations) {
-    fs::create_dir_all(folder.join("log")).unwrap();
-    let disk = Arc::new(SystemDisk::new(&folder.join("log")));
+/// Creates an empty log and a LevelDB state containing `rows` in `dir`.
+pub(super) fn create(dir: &Path, rows: &Batch) -> (SegmentLog, LevelDbGenerations) {
+    fs::create_dir_all(dir.join("log")).unwrap();
+    let disk = Arc::new(SystemDisk::new(&dir.join("log")));
     let log = SegmentLog::create(disk, 7, SEGMENT_SIZE, ConfState::default()).unwrap();
-    (log, LevelDbGenerations::create(&folder.join("state"), rows, leveldb_context()).unwrap())
+    (log, LevelDbGenerations::create(&dir.join("state"), rows, leveldb_context()).unwrap())
 }
 
-/// Opens what [`create`] made.
-pub(super) fn open(folder: &Path) -> (SegmentLog, LevelDbGenerations) {
-    let log = SegmentLog::open(Arc::new(SystemDisk::new(&folder.join("log"))), 7, SEGMENT_SIZE).unwrap();
+/// Reopens the stores made by [`create`].
+pub(super) fn open(dir: &Path) -> (SegmentLog, LevelDbGenerations) {
+    let log = SegmentLog::open(Arc::new(SystemDisk::new(&dir.join("log"))), 7, SEGMENT_SIZE).unwrap();
     let generations =
-        LevelDbGenerations::open(&folder.join("state"), log.generation(), leveldb_context()).unwrap();
+        LevelDbGenerations::open(&dir.join("state"), log.generation(), leveldb_context()).unwrap();
     (log, generations)
 }
 
-/// Installs a snapshot of entry `index` of term 2, as a member does.
+/// Installs a snapshot at entry `index` of term 2, in the same order of steps as a replica.
 pub(super) fn install<G: Generations>(
     (log, generations): (&mut dyn RaftLog, &mut G),
-    mut built: G::Builder,
+    mut builder: G::Builder,
     index: u64,
 ) -> Result<Arc<dyn State>> {
     let membership = (ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, index - 1);
-    log.reset(index, 2, membership, built.persist())?;
-    Ok(generations.activate(built))
+    log.reset(index, 2, membership, builder.persist())?;
+    Ok(generations.activate(builder))
 }
 
-/// Runs `suite` on a LevelDB; `open` closes and opens.
+/// Runs `suite` against LevelDB. The suite receives a function that opens the stores, which initially contain
+/// the row `a` = `1`.
 pub(super) fn on_leveldb(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, LevelDbGenerations))) {
-    let folder = tempfile::tempdir().unwrap();
-    create(folder.path(), &rows(&[("a", Some("1"))])).1.close(Duration::from_secs(10)).unwrap();
-    suite(&mut || open(folder.path()));
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), &rows(&[("a", Some("1"))])).1.close(Duration::from_secs(10)).unwrap();
+    suite(&mut || open(dir.path()));
 }
 
-/// As [`on_leveldb`], on a double.
+/// Like [`on_leveldb`], but on a simulated disk.
 pub(super) fn on_sim_disk(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, MemoryGenerations))) {
     let disk = SimDisk::new(1, ConfState::default(), &rows(&[("a", Some("1"))]));
     suite(&mut || disk.open());
 }
 
-/// Runs a suite on a LevelDB and on a double.
+/// Runs a suite against LevelDB and then against the in-memory state.
 macro_rules! on_both_backends {
     ($suite:expr) => {
-        $crate::store::suite_test::on_leveldb($suite);
-        $crate::store::suite_test::on_sim_disk($suite);
+        $crate::store::tests::on_leveldb($suite);
+        $crate::store::tests::on_sim_disk($suite);
     };
 }
 pub(super) use on_both_backends;
 
 #[test]
-fn rows_are_read_scanned_changed_and_kept() {
+fn reads_see_writes_and_only_flushed_rows_survive_a_reopen() {
     on_both_backends!(|open| {
         let (_, generations) = open();
         let state = generations.live();
@@ -133,7 +141,7 @@ fn rows_are_read_scanned_changed_and_kept() {
         assert_eq!(state.get(b"empty").unwrap().as_deref(), Some(&b""[..]));
         state.write(&rows(&[("d", Some("5"))])).unwrap();
         state.flush().unwrap();
-        state.write(&rows(&[("e", Some("only the Raft log knows"))])).unwrap();
+        state.write(&rows(&[("e", Some("never flushed"))])).unwrap();
         assert!(state.failure().is_none());
         drop((state, generations));
         let (_, generations) = open();
@@ -145,26 +153,26 @@ fn rows_are_read_scanned_changed_and_kept() {
 }
 
 #[test]
-fn a_scan_ends_at_a_break_and_sees_one_moment() {
+fn scan_sees_a_consistent_snapshot_and_stops_on_break() {
     on_both_backends!(|open| {
         let (_, generations) = open();
         let state = generations.live();
         state.write(&rows(&[("b", Some("2")), ("c", Some("3"))])).unwrap();
-        let mut seen = Vec::new();
+        let mut visited = Vec::new();
         state
             .scan(b"a", b"z", &mut |row, _| {
                 state.write(&rows(&[("bb", Some("new")), ("c", None)])).unwrap();
                 assert_eq!(state.get(b"bb").unwrap().as_deref(), Some(&b"new"[..]));
-                seen.push(row[0]);
+                visited.push(row[0]);
                 if row == b"c" { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })
             .unwrap();
-        assert_eq!(seen, b"abc");
+        assert_eq!(visited, b"abc");
     });
 }
 
 #[test]
-fn a_replaced_generation_serves_its_readers_and_then_goes() {
+fn replaced_generation_stays_readable_until_dropped() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let old = generations.live();
@@ -179,40 +187,40 @@ fn a_replaced_generation_serves_its_readers_and_then_goes() {
     });
 }
 
-/// Polls until `holds`. Panics if it does not within ten seconds.
-pub(super) fn eventually(holds: impl Fn() -> bool) {
+/// Polls `condition` until it is true. Panics after ten seconds.
+pub(super) fn eventually(condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while !holds() {
-        assert!(Instant::now() < deadline, "it did not come within ten seconds");
+    while !condition() {
+        assert!(Instant::now() < deadline, "condition not met within ten seconds");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn generations_leave_one_folder() {
-    let folder = tempfile::tempdir().unwrap();
+fn only_the_live_generation_remains_on_disk() {
+    let dir = tempfile::tempdir().unwrap();
     let names = || {
-        let entries = fs::read_dir(folder.path().join("state")).unwrap();
+        let entries = fs::read_dir(dir.path().join("state")).unwrap();
         let mut names: Vec<_> =
             entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     };
-    let patience = Duration::from_secs(10);
-    let (mut log, mut generations) = create(folder.path(), &rows(&[]));
+    let timeout = Duration::from_secs(10);
+    let (mut log, mut generations) = create(dir.path(), &rows(&[]));
     generations.replace(&rows(&[]), &mut log).unwrap();
-    generations.close(patience).unwrap();
+    generations.close(timeout).unwrap();
     assert_eq!(names(), ["000002"]);
     drop(log);
-    // A crash in the middle of a replace left the next one half-made.
-    fs::create_dir(folder.path().join("state/000003")).unwrap();
-    let (mut log, mut generations) = open(folder.path());
+    // Simulate a crash during a replace, which leaves an incomplete generation.
+    fs::create_dir(dir.path().join("state/000003")).unwrap();
+    let (mut log, mut generations) = open(dir.path());
     assert_eq!(names(), ["000002"]);
     generations.replace(&rows(&[]), &mut log).unwrap();
     let reader = generations.live();
     let error = generations.close(Duration::from_millis(20)).unwrap_err();
-    assert_eq!(error.code(), ErrorCode::StorageFailure, "a reader holds it");
+    assert_eq!(error.code(), ErrorCode::StorageFailure, "close must fail while a reader holds the state");
     drop(reader);
-    // The close that failed did not wait for the thread that removes the one before.
+    // The failed close did not join the thread that removes the previous generation.
     eventually(|| names() == ["000004"]);
 }
