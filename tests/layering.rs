@@ -143,7 +143,7 @@ fn collect(root: &Path, folder: &Path, files: &mut Vec<(String, String)>) {
 /// What is wrong with one file; `name` is its path below `src`.
 fn check(name: &str, source: &str) -> Vec<String> {
     let mut wrong = Vec::new();
-    let is_test = name.contains("/tests") || name.ends_with("_tests.rs") || name.ends_with("_test.rs");
+    let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
     if name == "lib.rs" || is_test {
         return wrong;
     }
