@@ -1,5 +1,6 @@
-//! Keys, values and errors as JSON: list pages, batches, problem documents. Bytes that are not UTF-8 travel as
-//! `{"base64": …}`.
+//! JSON types of the public HTTP API: list pages, batches and problem documents.
+//!
+//! Byte strings that are not valid UTF-8 are encoded as `{"base64": "..."}`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -11,42 +12,42 @@ use std::fmt;
 /// Maximum number of operations in one batch.
 pub const MAX_BATCH_OPERATIONS: usize = 10_000;
 
-/// A problem document (RFC 9457) as every error of the HTTP interface carries it.
+/// The body of an HTTP error response (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// A stable word: [`crate::error::Kind::word`].
+    /// The stable error code; see [`crate::error::ErrorCode::as_str`].
     #[serde(rename = "type")]
     pub kind: String,
-    /// The HTTP status' name.
+    /// The reason phrase of the HTTP status.
     pub title: String,
-    /// The HTTP status.
+    /// The HTTP status code.
     #[serde(default)]
     pub status: u16,
-    /// What happened, and to what.
+    /// A description of the error.
     pub detail: String,
-    /// What to do next.
+    /// A suggestion for resolving the error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// Bytes in JSON: a string if they are UTF-8, else `{"base64": …}`.
+/// A byte string that serializes as a JSON string if it is valid UTF-8, and as `{"base64": "..."}` otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JsonBytes(pub Vec<u8>);
 
-/// One key of a list page.
+/// An entry in a [`ListPage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedKey {
     /// The key.
     pub key: JsonBytes,
-    /// Its version.
+    /// The key's version.
     pub version: u64,
     /// The length of the value in bytes.
     pub size: u64,
-    /// Last change, milliseconds since 1970.
+    /// The modification time, in milliseconds since the Unix epoch.
     pub modified: u64,
-    /// Its content type.
+    /// The value's content type.
     pub content_type: String,
-    /// The value, if `values=true` was asked for.
+    /// The value, if the request specified `values=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<JsonBytes>,
 }
@@ -56,7 +57,7 @@ pub struct ListedKey {
 pub struct ListPage {
     /// Keys in byte order.
     pub keys: Vec<ListedKey>,
-    /// The token for the next page: the last key of this one; absent on the last page.
+    /// The cursor for the next page, which is the last key of this page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<JsonBytes>,
 }
@@ -65,7 +66,8 @@ pub struct ListPage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchBody {
-    /// The operations, in order. Parsing keeps at most one more than [`MAX_BATCH_OPERATIONS`], which is enough to reject the batch.
+    /// The operations, in order. Parsing keeps at most one more than [`MAX_BATCH_OPERATIONS`], which is
+    /// enough to reject the batch.
     #[serde(deserialize_with = "bounded_operations")]
     pub ops: Vec<BatchOp>,
 }
@@ -80,36 +82,37 @@ pub enum BatchOp {
         key: JsonBytes,
         /// The value.
         value: JsonBytes,
-        /// Its content type; `application/octet-stream` if absent.
+        /// The content type. Defaults to `application/octet-stream`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         content_type: Option<String>,
-        /// Seconds to live, as in `?ttl=`: `60s`, `5m`.
+        /// The time to live, in the format of `?ttl=`, such as `60s` or `5m`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl: Option<String>,
     },
-    /// Removes a key; a key that does not exist is no error.
+    /// Deletes a key. Succeeds even if the key does not exist.
     Delete {
         /// The key.
         key: JsonBytes,
     },
-    /// Requires that the key has this version; 0 requires that it does not exist.
+    /// Fails the batch unless the key has the given version.
     Check {
         /// The key.
         key: JsonBytes,
-        /// The version.
+        /// The expected version, or 0 if the key must not exist.
         version: u64,
     },
 }
 
-/// The answer of `POST /batch`: one item per operation, in order.
+/// The response to `POST /batch`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchReply {
-    /// The version after each `put`; null for `delete` and `check`.
+    /// One item per operation, in order: the new version for `put`, and null for `delete` and `check`.
     pub versions: Vec<Option<u64>>,
 }
 
-/// The fields of any [`BatchOp`]. Serde's tagged and untagged enums buffer arbitrary JSON before they check it, which takes up to
-/// 80 times the size of the input. This struct and [`JsonBytesVisitor`] reject unexpected input at its first token.
+/// The fields of any [`BatchOp`]. Serde's tagged and untagged enums buffer arbitrary JSON before they check
+/// it, which takes up to 80 times the size of the input. This struct and [`JsonBytesVisitor`] reject
+/// unexpected input at its first token.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an operation")]
 struct BatchOpFields {
@@ -208,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_text_when_they_can_be() {
+    fn bytes_use_base64_only_for_invalid_utf8() {
         assert_eq!(serde_json::to_string(&JsonBytes(b"cat".to_vec())).unwrap(), "\"cat\"");
         let raw = JsonBytes(vec![0xff, 0]);
         let json = serde_json::to_string(&raw).unwrap();
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_read_as_they_are_written_and_have_their_own_fields_only() {
+    fn batch_operations_round_trip_and_reject_unrelated_fields() {
         let key = || JsonBytes(b"a".to_vec());
         let put = |content_type: Option<&str>, ttl: Option<&str>| BatchOp::Put {
             key: key(),
@@ -240,9 +243,12 @@ mod tests {
             let text = serde_json::to_string(&op).unwrap();
             assert_eq!(serde_json::from_str::<BatchOp>(&text).unwrap(), op, "{text}");
         }
-        let last = r#"{"version":0,"key":"a","op":"check"}"#;
-        assert_eq!(serde_json::from_str::<BatchOp>(last).unwrap(), BatchOp::Check { key: key(), version: 0 });
-        for (text, why) in [
+        let tag_last = r#"{"version":0,"key":"a","op":"check"}"#;
+        assert_eq!(
+            serde_json::from_str::<BatchOp>(tag_last).unwrap(),
+            BatchOp::Check { key: key(), version: 0 }
+        );
+        for (text, expected) in [
             (r#"{"op":"put","key":"a"}"#, "`put` takes"),
             (r#"{"op":"put","key":"a","value":"b","version":1}"#, "`put` takes"),
             (r#"{"op":"delete","key":"a","value":"b"}"#, "`delete` takes"),
@@ -257,7 +263,7 @@ mod tests {
             (r#"{"op":"delete","key":"a","extra":1}"#, "unknown field `extra`"),
         ] {
             let error = serde_json::from_str::<BatchOp>(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -1,65 +1,75 @@
-//! What the leader of a group does next to make its Raft configuration what the topology wants. Pure: from a
-//! declared state ([`Wanted`]) and what the leader knows ([`Current`]) to one step ([`Change`]); the leader carries
-//! it out and asks again.
+//! Reconciles a group's Raft configuration with the topology.
 //!
-//! The rule: of the members that have joined and are not removed, the largest odd number votes; the rest are
-//! learners. Voter sets go from odd to odd in one joint change that is left explicitly. A voter that is merely dead
-//! stays; one that the topology calls unfit changes places with a live learner that has caught up; one that is
-//! removed leaves for good. Safety is Raft's; what is weighed here is that the group goes on serving.
+//! [`next_change`] is a pure function from the [`DesiredMembership`] and the leader's [`CurrentMembership`]
+//! to a single [`MembershipChange`]. The leader applies the change and calls it again.
 //!
-//! All ids are Raft ids: the index of a worker or master + 1.
+//! # Rules
+//!
+//! - The number of voters is the largest odd number that the members allow. The other members are learners.
+//! - The voter set changes from one odd size to another through joint consensus (Ongaro, "Consensus: Bridging
+//!   Theory and Practice", section 4.3). The joint configuration is left explicitly.
+//! - A voter that is down keeps its vote. Once the topology marks it ineligible, it swaps roles with a live
+//!   learner that has caught up.
+//! - A removed member leaves the configuration permanently.
+//!
+//! Raft guarantees safety. These rules exist to keep the group available during a change.
+//!
+//! All IDs in this module are Raft IDs: the node's index plus one.
 
 use super::topology::Topology;
 use super::view::ClusterView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// What the topology wants of a group. The three sets hold Raft ids. A member of the Raft configuration that is in
-/// none of them is left alone: the leader's view may be older than the configuration.
+/// The membership that the topology prescribes for a group, as Raft IDs.
+///
+/// A node that is in the Raft configuration but in none of these sets is left alone, because the leader's
+/// view may be older than the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredMembership {
-    /// Who should be a member.
+    /// Nodes that should be members.
     pub members: BTreeSet<u64>,
-    /// Who may never be one again.
+    /// Nodes that were permanently removed.
     pub removed: BTreeSet<u64>,
-    /// Members that have been dead for too long to vote.
+    /// Members that have been down for too long to vote.
     pub ineligible: BTreeSet<u64>,
 }
 
-/// The Raft id of a worker or master.
+/// Converts a worker or master index to its Raft ID.
 pub fn raft_id(index: u32) -> u64 {
     u64::from(index) + 1
 }
 
-/// The index of the worker or master with that Raft id; none for what is no id.
+/// Converts a Raft ID to a worker or master index. Returns `None` if the ID is invalid.
 pub fn index_of(raft_id: u64) -> Option<u32> {
     raft_id.checked_sub(1).and_then(|index| u32::try_from(index).ok())
 }
 
 impl DesiredMembership {
-    /// `members` come with true if they are unfit.
+    /// `members` yields `(index, is_ineligible)` pairs.
     fn new(
         members: impl Iterator<Item = (u32, bool)>,
         removed: impl Iterator<Item = u32>,
     ) -> DesiredMembership {
-        let mut wanted =
+        let mut desired =
             DesiredMembership { removed: removed.map(raft_id).collect(), ..DesiredMembership::default() };
-        for (index, is_unfit) in members {
-            wanted.members.insert(raft_id(index));
-            wanted.ineligible.extend(is_unfit.then(|| raft_id(index)));
+        for (index, is_ineligible) in members {
+            desired.members.insert(raft_id(index));
+            desired.ineligible.extend(is_ineligible.then(|| raft_id(index)));
         }
-        wanted
+        desired
     }
 }
 
-/// What `view` wants of a group of workers; nothing of a group that it does not know.
+/// Returns the desired membership of a worker group. It is empty if `view` does not contain the group.
 pub fn desired_membership(view: &ClusterView, group: u32) -> DesiredMembership {
     let Some(group) = view.group(group) else { return DesiredMembership::default() };
     let members = group.members.iter().map(|member| (member.index, !member.vote_eligible));
     DesiredMembership::new(members, group.removed.iter().copied())
 }
 
-/// What the topology wants of the masters' own group. Before the first master has registered that is master 0.
+/// Returns the desired membership of the masters' Raft group. Until a master registers, master 0 is the only
+/// member.
 pub fn desired_master_membership(topology: &Topology) -> DesiredMembership {
     let nodes = &topology.master_nodes;
     let first = nodes.is_empty().then_some((0, false));
@@ -68,115 +78,127 @@ pub fn desired_master_membership(topology: &Topology) -> DesiredMembership {
     DesiredMembership::new(members, removed)
 }
 
-/// How far a member is, as its leader knows.
+/// A member's replication state, as seen by the leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// It answered lately.
+    /// Whether the member has responded recently.
     pub active: bool,
-    /// It lacks little of the log.
+    /// Whether the member's log is close to the leader's.
     pub caught_up: bool,
 }
 
-/// The configuration in force on the node that leads, and what it knows of the others.
+/// The leader's current Raft configuration and the replication state of its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CurrentMembership {
-    /// The node that leads and asks.
+    /// The local node, which is the leader.
     pub leader_id: u64,
-    /// The voters; in a joint configuration the incoming ones.
+    /// The voters (the incoming voters in a joint configuration).
     pub voters: BTreeSet<u64>,
-    /// The outgoing voters; not empty in a joint configuration.
+    /// The outgoing voters. Empty unless the configuration is joint.
     pub outgoing_voters: BTreeSet<u64>,
     /// The learners.
     pub learners: BTreeSet<u64>,
-    /// Outgoing voters that become learners when the joint configuration is left.
+    /// Outgoing voters that become learners when leave joint configuration.
     pub learners_next: BTreeSet<u64>,
-    /// What is known of each member; one that is missing is not active.
+    /// The state of each member. Members without an entry are treated as inactive.
     pub peers: BTreeMap<u64, PeerProgress>,
 }
 
-/// One step.
+/// A single step toward the desired membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// A simple change: a new member joins as a learner.
+    /// Adds a learner, without joint consensus.
     AddLearner(u64),
-    /// A simple change: a learner leaves.
+    /// Removes a learner, without joint consensus.
     RemoveLearner(u64),
-    /// One joint change with explicit leaving.
+    /// Enters a joint configuration, which lasts until [`MembershipChange::LeaveJoint`].
     EnterJoint {
         /// Learners that become voters.
         promote: Vec<u64>,
         /// Voters that become learners.
         demote: Vec<u64>,
-        /// Voters that leave altogether.
+        /// Voters that leave the group.
         remove: Vec<u64>,
     },
     /// Leaves the joint configuration.
     LeaveJoint,
-    /// Transfers leadership to that voter.
+    /// Transfers leadership to the given voter.
     TransferLeader(u64),
 }
 
 impl fmt::Display for MembershipChange {
-    /// Names members by their index.
+    /// Identifies members by index rather than by Raft ID.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = |ids: &[u64]| super::topology::format_ids(ids.iter().filter_map(|id| index_of(*id)));
+        let indices = |ids: &[u64]| super::topology::format_ids(ids.iter().filter_map(|id| index_of(*id)));
         match self {
-            MembershipChange::AddLearner(id) => write!(f, "member {} joins as a learner", names(&[*id])),
-            MembershipChange::RemoveLearner(id) => write!(f, "member {} leaves", names(&[*id])),
+            MembershipChange::AddLearner(id) => write!(f, "add member {} as a learner", indices(&[*id])),
+            MembershipChange::RemoveLearner(id) => write!(f, "remove learner {}", indices(&[*id])),
             MembershipChange::EnterJoint { promote, demote, remove } => {
-                let [promote, demote, remove] = [promote, demote, remove].map(|ids| names(ids));
-                write!(f, "become voters: {promote}; become learners: {demote}; leave: {remove}")
+                let [promote, demote, remove] = [promote, demote, remove].map(|ids| indices(ids));
+                write!(
+                    f,
+                    "enter joint configuration (promote: {promote}; demote: {demote}; remove: {remove})"
+                )
             }
-            MembershipChange::LeaveJoint => f.write_str("the joint configuration is left"),
-            MembershipChange::TransferLeader(id) => write!(f, "member {} is to lead", names(&[*id])),
+            MembershipChange::LeaveJoint => f.write_str("leave joint configuration"),
+            MembershipChange::TransferLeader(id) => {
+                write!(f, "transfer leadership to member {}", indices(&[*id]))
+            }
         }
     }
 }
 
-/// The next step, or none if the group is as it should be or must wait: for a member to answer, to catch up, or for
-/// a majority. `leaving`: this node is about to stop and wants to be neither the leader nor the only voter.
+/// Returns the next membership change, or `None` if the group has converged or must wait for a quorum or for
+/// a member to respond or catch up.
+///
+/// Set `leaving` if this node is shutting down and should stop being the leader or the only voter.
 pub fn next_change(
-    wanted: &DesiredMembership,
+    desired: &DesiredMembership,
     current: &CurrentMembership,
     leaving: bool,
 ) -> Option<MembershipChange> {
-    let (group, CurrentMembership { leader_id: me, voters, .. }) = (Group { wanted, current }, current);
-    let next_leader = group.next_leader().map(MembershipChange::TransferLeader);
-    // A joint configuration is left by a leader that votes in what follows.
+    let (reconciler, CurrentMembership { leader_id, voters, .. }) =
+        (Reconciler { desired, current }, current);
+    let next_leader = reconciler.next_leader().map(MembershipChange::TransferLeader);
+    // Only a leader that is among the incoming voters leaves the joint configuration.
     let leave_joint = (!current.outgoing_voters.is_empty()).then_some(MembershipChange::LeaveJoint);
-    if !voters.contains(me) {
+    if !voters.contains(leader_id) {
         next_leader
     } else if leave_joint.is_some() {
         next_leader.filter(|_| leaving).or(leave_joint)
     } else if !leaving {
-        group.reconcile()
+        reconciler.reconcile()
     } else if voters.len() > 1 {
         next_leader
     } else {
-        // A lone voter makes a learner the voter first.
-        let learner = group.candidates().next()?;
-        Some(MembershipChange::EnterJoint { promote: vec![learner], demote: vec![*me], remove: Vec::new() })
+        // The only voter must swap roles with a learner before it can transfer leadership.
+        let learner = reconciler.candidates().next()?;
+        Some(MembershipChange::EnterJoint {
+            promote: vec![learner],
+            demote: vec![*leader_id],
+            remove: Vec::new(),
+        })
     }
 }
 
-/// The question and what can be said of single members.
-struct Group<'a> {
-    wanted: &'a DesiredMembership,
+/// Compares the desired membership with the current one.
+struct Reconciler<'a> {
+    desired: &'a DesiredMembership,
     current: &'a CurrentMembership,
 }
 
-impl Group<'_> {
+impl Reconciler<'_> {
     fn reconcile(&self) -> Option<MembershipChange> {
         let CurrentMembership { voters, learners, .. } = self.current;
-        if let Some(learner) = learners.intersection(&self.wanted.removed).next() {
+        if let Some(learner) = learners.intersection(&self.desired.removed).next() {
             return Some(MembershipChange::RemoveLearner(*learner));
         }
-        let new = |id: &&u64| !voters.contains(id) && !learners.contains(id) && !self.removed(**id);
-        if let Some(member) = self.wanted.members.iter().find(new) {
+        let is_new = |id: &&u64| !voters.contains(id) && !learners.contains(id) && !self.is_removed(**id);
+        if let Some(member) = self.desired.members.iter().find(is_new) {
             return Some(MembershipChange::AddLearner(*member));
         }
-        let chosen = self.choose()?;
-        let (remove, demote) = voters.difference(&chosen).partition(|id| self.removed(**id));
+        let chosen = self.choose_voters()?;
+        let (remove, demote) = voters.difference(&chosen).partition(|id| self.is_removed(**id));
         Some(MembershipChange::EnterJoint {
             promote: chosen.difference(voters).copied().collect(),
             demote,
@@ -184,56 +206,59 @@ impl Group<'_> {
         })
     }
 
-    /// The next voters, if they are others than now: the largest odd number that keeps the group serving.
-    fn choose(&self) -> Option<BTreeSet<u64>> {
+    /// Chooses the largest odd voter set that keeps the group available. Returns `None` if the voters should
+    /// not change.
+    fn choose_voters(&self) -> Option<BTreeSet<u64>> {
         let CurrentMembership { voters, learners, .. } = self.current;
         let ranking = self.ranking();
-        let most = round_down_to_odd(ranking.len());
-        let least = if most >= voters.len() {
+        let max_size = round_down_to_odd(ranking.len());
+        let min_size = if max_size >= voters.len() {
             voters.len()
         } else if learners.iter().any(|id| self.may_vote(*id) && !self.ready(*id)) {
-            // Fewer voters would keep on fewer disks what is acknowledged until that learner has caught up.
+            // Wait for the learner to catch up. Shrinking the voter set in the meantime would store
+            // acknowledged writes on fewer disks.
             return None;
         } else {
-            round_down_to_odd(ranking.iter().filter(|id| !self.wanted.ineligible.contains(id)).count()).max(1)
+            round_down_to_odd(ranking.iter().filter(|id| !self.desired.ineligible.contains(id)).count())
+                .max(1)
         };
-        let sizes = (least..=most).rev().step_by(2);
+        let sizes = (min_size..=max_size).rev().step_by(2);
         let chosen = sizes
             .map(|size| ranking[..size].iter().copied().collect::<BTreeSet<u64>>())
-            .find(|chosen| chosen == voters || self.keeps_serving(chosen))?;
+            .find(|chosen| chosen == voters || self.stays_available(chosen))?;
         (chosen != *voters).then_some(chosen)
     }
 
-    /// Who should vote, best first: voters that are fit, learners that could, unfit voters where nobody takes their place. This node
-    /// stays before all.
+    /// Ranks potential voters, best first: eligible voters, promotable learners, then ineligible voters.
+    /// Within its category, the leader comes first.
     fn ranking(&self) -> Vec<u64> {
-        let CurrentMembership { leader_id: me, voters, .. } = self.current;
-        let voting = voters.iter().copied().filter(|id| !self.removed(*id));
+        let CurrentMembership { leader_id, voters, .. } = self.current;
+        let voting = voters.iter().copied().filter(|id| !self.is_removed(*id));
         let mut ranking: Vec<u64> = voting.chain(self.candidates()).collect();
         ranking.sort_by_key(|id| {
-            let place = (self.wanted.ineligible.contains(id), !voters.contains(id));
-            (place, id != me, !self.ready(*id), !self.peer(*id).active, *id)
+            let category = (self.desired.ineligible.contains(id), !voters.contains(id));
+            (category, id != leader_id, !self.ready(*id), !self.peer(*id).active, *id)
         });
         ranking
     }
 
-    /// True if a majority of the voters in force answers, so that the change can be committed, and a majority of the
-    /// chosen ones could go on alone. Nobody chosen is no choice.
-    fn keeps_serving(&self, chosen: &BTreeSet<u64>) -> bool {
+    /// Returns whether a majority of the current voters is active, so that the change can commit, and a
+    /// majority of `chosen` is ready to serve. Always false for an empty set.
+    fn stays_available(&self, chosen: &BTreeSet<u64>) -> bool {
         let voters = &self.current.voters;
         let active = voters.iter().filter(|id| self.peer(**id).active).count();
         let ready = chosen.iter().filter(|id| self.ready(**id)).count();
         2 * active > voters.len() && 2 * ready > chosen.len()
     }
 
-    /// The voter to lead next: fit before unfit before removed.
+    /// Picks another ready voter as the next leader, preferring eligible over ineligible over removed ones.
     fn next_leader(&self) -> Option<u64> {
         let others =
             self.current.voters.iter().filter(|id| **id != self.current.leader_id && self.ready(**id));
-        others.copied().min_by_key(|id| (self.removed(*id), self.wanted.ineligible.contains(id), *id))
+        others.copied().min_by_key(|id| (self.is_removed(*id), self.desired.ineligible.contains(id), *id))
     }
 
-    /// Learners that could vote now.
+    /// Returns the learners that can be promoted now.
     fn candidates(&self) -> impl Iterator<Item = u64> {
         self.current.learners.iter().copied().filter(|id| self.may_vote(*id) && self.ready(*id))
     }
@@ -249,15 +274,15 @@ impl Group<'_> {
     }
 
     fn may_vote(&self, id: u64) -> bool {
-        self.wanted.members.contains(&id) && !self.removed(id) && !self.wanted.ineligible.contains(&id)
+        self.desired.members.contains(&id) && !self.is_removed(id) && !self.desired.ineligible.contains(&id)
     }
 
-    fn removed(&self, id: u64) -> bool {
-        self.wanted.removed.contains(&id)
+    fn is_removed(&self, id: u64) -> bool {
+        self.desired.removed.contains(&id)
     }
 }
 
-/// The largest odd number that is not above `number`; 0 for 0.
+/// Returns the largest odd number that does not exceed `number`, or 0 for 0.
 pub(super) fn round_down_to_odd(number: usize) -> usize {
     number.saturating_sub(usize::from(number.is_multiple_of(2)))
 }

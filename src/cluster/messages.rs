@@ -1,4 +1,4 @@
-//! What the masters are told and asked: registrations, heartbeats, promotions.
+//! Messages exchanged with the masters: registration, heartbeats, promotion and recovery.
 
 use super::slot_migration::{MigrationProgress, SlotSet};
 use super::slots::SlotRange;
@@ -6,257 +6,271 @@ use super::topology::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a worker says of itself: the answer of `/worker`, and the body of a heartbeat.
+/// A worker's status, as returned by `GET /worker` and sent in heartbeats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerReport {
-    /// The id of its cluster.
+    /// The cluster ID.
     pub cluster: String,
-    /// Its index.
+    /// The worker's index.
     pub index: u32,
-    /// Its group.
+    /// The ID of the worker's group.
     pub group: u32,
-    /// The uuid of its data folder.
+    /// The UUID of the data directory.
     pub uuid: String,
-    /// How often the folder was opened.
+    /// The number of times the data directory has been opened.
     pub start_count: u64,
-    /// Where it serves: `host:port`.
+    /// The worker's address (`host:port`).
     pub address: String,
-    /// Its data folder.
+    /// The path of the data directory.
     pub data: String,
     /// `open`, `stalled`, `closed` or `failed`.
     pub state: String,
-    /// `leader`, `follower`, `candidate` or `learner`; empty when it is not open.
+    /// `leader`, `follower`, `candidate` or `learner`. Empty if the worker is not open.
     pub role: String,
-    /// Raft term.
+    /// The current Raft term.
     pub term: u64,
-    /// Keys stored, expired ones that are not swept yet included.
+    /// The number of stored keys, including expired keys that have not been deleted yet.
     pub keys: u64,
-    /// Bytes of keys and values.
+    /// The total size of keys and values, in bytes.
     pub bytes: u64,
     /// The group's version counter.
     pub version: u64,
-    /// Index of the last applied entry.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// The version of catstore that it runs.
+    /// The catstore version.
     pub software_version: String,
-    /// The worker that leads the group, as far as this one knows.
+    /// The index of the group's leader, if this worker knows it.
     pub leader: Option<u32>,
-    /// The voters of the group's configuration, by what this worker has applied; in a joint configuration the
-    /// incoming ones. Empty when it is not open or holds no copy yet.
+    /// The voters in the applied Raft configuration (the incoming voters, if it is joint). Empty if the
+    /// worker is not open or has no replica yet.
     pub voters: Vec<u32>,
     /// The outgoing voters of a joint configuration.
     pub outgoing_voters: Vec<u32>,
-    /// The learners of the group's configuration.
+    /// The learners in the applied Raft configuration.
     pub learners: Vec<u32>,
-    /// Index of the last entry of its log.
+    /// The index of the last log entry.
     pub last_index: u64,
-    /// Term of that entry.
+    /// The term of the last log entry.
     pub last_term: u64,
-    /// The incarnation of the group that it belongs to; 0 is one that does not say, and means 1.
+    /// The group incarnation that the worker belongs to. 0 means unset and is treated as 1.
     pub incarnation: u64,
-    /// The copy of its group's data that it makes or has made in this run.
+    /// Progress of the snapshot that the worker is receiving, or has received since it started.
     pub snapshot: Option<SnapshotProgress>,
-    /// The slots that its group owns, by what it has applied.
+    /// The slots that the group owns, according to the applied state.
     pub slots: SlotSet,
-    /// The migration in which its group gives slots away, if it leads the group.
+    /// Progress of the group's outgoing migration. Only the leader reports it.
     pub migration: Option<MigrationProgress>,
-    /// The last migration that its group has done with as its source, begun or declined.
+    /// The ID of the last outgoing migration that the group finished or declined.
     pub last_outgoing_migration: u64,
-    /// The last migration in which its group was to take slots, if it did.
+    /// The ID of the last incoming migration, if the group took ownership of its slots.
     pub last_incoming_migration: Option<u64>,
-    /// True if its group goes on as another incarnation and has not heard yet which slots are its own: what it says of slots
-    /// is what its copy holds.
+    /// Whether the group has started a new incarnation and is waiting for its slot assignment. If so, `slots`
+    /// describes only what the replica contains and is not authoritative.
     pub awaiting_slots: bool,
-    /// Bytes of values that are not complete yet, or gone and not swept.
+    /// Bytes held by incomplete values and by deleted values that await garbage collection.
     pub unreferenced_bytes: u64,
-    /// Damaged values that another member gave, since it was opened.
+    /// The number of corrupt values repaired from other members since the worker was opened.
     pub repaired_values: u64,
-    /// Damaged values that no member gave.
+    /// The number of corrupt values that no member could supply.
     pub unrecoverable_values: u64,
 }
 
 impl WorkerReport {
-    /// True if the facts are of a member of `group` in that incarnation.
+    /// Returns whether this report comes from the given incarnation of `group`.
     pub fn belongs_to(&self, group: u32, incarnation: u64) -> bool {
         self.group == group && self.incarnation.max(1) == incarnation
     }
 
-    /// True if the configuration that it has applied has a place for worker `index`.
+    /// Returns whether the applied Raft configuration includes worker `index` in any role.
     pub fn config_contains(&self, index: u32) -> bool {
         [&self.voters, &self.outgoing_voters, &self.learners].iter().any(|members| members.contains(&index))
     }
 
-    /// True if the worker is open and holds a copy of its group's data. One that waits for its first copy knows no
-    /// voters yet.
+    /// Returns whether the worker is open and holds a complete replica. A worker that is waiting for its
+    /// first snapshot reports no voters.
     pub fn has_replica(&self) -> bool {
-        self.state == "open" && self.snapshot.is_none_or(|copy| copy.done) && !self.voters.is_empty()
+        self.state == "open" && self.snapshot.is_none_or(|snapshot| snapshot.done) && !self.voters.is_empty()
     }
 }
 
-/// Of the facts of one group in one incarnation, those that name the newest configuration: of the member that had
-/// applied most.
+/// Returns the report with the latest Raft configuration, which is the one with the highest applied index.
+/// All reports must come from the same incarnation of one group.
 pub(super) fn latest_config_report<'a>(
-    facts: impl IntoIterator<Item = &'a WorkerReport>,
+    reports: impl IntoIterator<Item = &'a WorkerReport>,
 ) -> Option<&'a WorkerReport> {
-    facts.into_iter().filter(|facts| !facts.voters.is_empty()).max_by_key(|facts| facts.applied)
+    reports.into_iter().filter(|report| !report.voters.is_empty()).max_by_key(|report| report.applied)
 }
 
-/// Whether `group` may still count on worker `index`, by what live workers tell; none if nobody tells. Without one that votes no
-/// majority may be left, and one that stands by may be made the voter. It may go once the newest configuration has no place for
-/// it, and those who vote there know that: a majority of them says so of the configuration that it has applied itself, and none
-/// that is alive still names it. A voter that holds the entry and has not heard that it is committed needs the vote of who
-/// leaves, if it is to lead; whoever has applied it tells it by a vote (raft-rs, `maybe_commit_by_vote`).
+/// Returns whether `group` may still depend on worker `index`, judging by the reports of live workers, or
+/// `None` if no report contains a configuration.
+///
+/// Stopping a voter may cost the group its quorum, and a learner may be about to become a voter. The worker
+/// is therefore needed until it is absent from the latest configuration and the voters know this: in each
+/// half of the configuration, a majority has applied its removal and no live voter still lists it.
+///
+/// Otherwise, a voter that has the removal entry but does not know that it is committed would need the
+/// departing worker's vote to win an election. A voter that has applied the entry passes on the commit index
+/// in its vote messages (see `maybe_commit_by_vote` in raft-rs).
 pub fn is_still_needed<'a>(
     index: u32,
     group: u32,
     incarnation: u64,
-    facts: impl IntoIterator<Item = &'a WorkerReport>,
+    reports: impl IntoIterator<Item = &'a WorkerReport>,
 ) -> Option<bool> {
-    let told: Vec<&WorkerReport> =
-        facts.into_iter().filter(|facts| facts.belongs_to(group, incarnation)).collect();
-    let newest = latest_config_report(told.iter().copied())?;
-    let know = |half: &[u32]| {
-        let of_half = told.iter().filter(|facts| half.contains(&facts.index) && !facts.voters.is_empty());
-        let (naming, without): (Vec<&WorkerReport>, Vec<&WorkerReport>) =
-            of_half.partition(|facts| facts.config_contains(index));
-        half.is_empty() || (naming.is_empty() && 2 * without.len() > half.len())
+    let reports: Vec<&WorkerReport> =
+        reports.into_iter().filter(|report| report.belongs_to(group, incarnation)).collect();
+    let latest = latest_config_report(reports.iter().copied())?;
+    let removal_is_known = |half: &[u32]| {
+        let voters =
+            reports.iter().filter(|report| half.contains(&report.index) && !report.voters.is_empty());
+        let (unaware, aware): (Vec<&WorkerReport>, Vec<&WorkerReport>) =
+            voters.partition(|report| report.config_contains(index));
+        half.is_empty() || (unaware.is_empty() && 2 * aware.len() > half.len())
     };
-    Some(newest.config_contains(index) || !know(&newest.voters) || !know(&newest.outgoing_voters))
+    Some(
+        latest.config_contains(index)
+            || !removal_is_known(&latest.voters)
+            || !removal_is_known(&latest.outgoing_voters),
+    )
 }
 
-/// Of the facts of live members of one group in one incarnation: who leads.
-pub(super) fn reported_leader<'a>(facts: impl IntoIterator<Item = &'a WorkerReport>) -> Option<u32> {
-    let leads = |facts: &WorkerReport| facts.role == "leader";
-    let said = facts.into_iter().filter(|facts| leads(facts) || facts.leader.is_some());
-    let newest = said.max_by_key(|facts| (facts.term, leads(facts)))?;
-    if leads(newest) { Some(newest.index) } else { newest.leader }
+/// Returns the leader according to the report with the highest term. All reports must come from live members
+/// of the same incarnation of one group.
+pub(super) fn reported_leader<'a>(reports: impl IntoIterator<Item = &'a WorkerReport>) -> Option<u32> {
+    let is_leader = |report: &WorkerReport| report.role == "leader";
+    let with_leader = reports.into_iter().filter(|report| is_leader(report) || report.leader.is_some());
+    let latest = with_leader.max_by_key(|report| (report.term, is_leader(report)))?;
+    if is_leader(latest) { Some(latest.index) } else { latest.leader }
 }
 
-/// How far a new member is with the copy of its group's data.
+/// Progress of a snapshot transfer to a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotProgress {
-    /// Bytes that have arrived.
+    /// Bytes received so far.
     pub bytes: u64,
-    /// Bytes in all, as the source estimates them.
+    /// The sender's estimate of the total size, in bytes.
     pub total_bytes: u64,
-    /// Rows that have arrived.
+    /// Rows received so far.
     pub rows: u64,
-    /// True once the copy is installed.
+    /// Whether the snapshot has been installed.
     pub done: bool,
 }
 
-/// What a worker or a master sends to the leading master when it starts: it is idempotent by `uuid`.
+/// Sent to the master leader by a worker or master at startup. Registration is idempotent per `uuid`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegisterRequest {
-    /// The uuid of its data folder.
+    /// The UUID of the node's data directory.
     pub uuid: String,
-    /// A random number of this run of the process; tells a second process on a copied folder from a repeat.
+    /// A random ID of this process. It distinguishes a retry from a second process that runs on a copy of the
+    /// data directory.
     pub run_id: u64,
-    /// How often the folder was opened.
+    /// The number of times the data directory has been opened.
     pub start_count: u64,
-    /// Where it serves: `host:port`.
+    /// The node's address (`host:port`).
     pub address: String,
-    /// Its data folder.
+    /// The path of the data directory.
     pub data: String,
-    /// The index that it remembers, if it was registered before; the master that founded the cluster is 0.
+    /// The node's index, if it has registered before. The master that created the cluster sends 0.
     pub index: Option<u32>,
-    /// The cluster that it remembers.
+    /// The cluster ID stored in the data directory, if any.
     pub cluster: Option<String>,
-    /// The incarnation of its group that its folder is of; 0 if it does not say.
+    /// The group incarnation stored in the data directory, or 0 if unset.
     pub group_incarnation: u64,
-    /// The worker to clone.
+    /// The index of a worker whose group to join (`--clone`).
     pub clone: Option<u32>,
-    /// The lost worker whose place it takes.
+    /// The index of a lost node to replace (`--replace`).
     pub replace: Option<u32>,
-    /// With `replace`: also where no majority of the group is left.
+    /// Allows `replace` to reset a group that has lost its quorum and all of its replicas.
     pub accept_data_loss: bool,
-    /// How new the topology is that it was told ([`Topology::rank`]). Masters that lead and know less are of the past.
+    /// The latest [`Topology::version`] that the node has seen. A master leader with a lower version is
+    /// stale.
     pub topology_version: (u64, u64),
 }
 
-/// The leading master's answer to a [`RegisterRequest`].
+/// The master leader's reply to a [`RegisterRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterReply {
-    /// The node's index, for life; masters and workers are counted apart.
+    /// The node's permanent index. Masters and workers are numbered separately.
     pub index: u32,
     /// The group of a worker; 0 for a master.
     pub group: u32,
-    /// A remark for the person at the terminal.
+    /// An informational message for the operator.
     pub note: Option<String>,
-    /// The slots that a new founder starts with; none for a worker that joins.
+    /// The initial slots of a worker that bootstraps its group. Empty for a worker that joins one.
     pub slots: Vec<SlotRange>,
-    /// True: it founds `group` with its own folder. False: it joins `group` and copies what the others hold.
+    /// Whether the worker bootstraps `group`. Otherwise, it joins and replicates from the existing members.
     pub bootstrap: bool,
     /// The incarnation of the group, or of the masters.
     pub incarnation: u64,
-    /// What the masters have agreed on.
+    /// The current topology.
     pub topology: Topology,
 }
 
-/// `POST /internal/promote`, to the master that leads: revive a worker's group from its copy.
+/// The body of `POST /internal/promote`, which restarts a group from one worker's replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromoteRequest {
-    /// The worker.
+    /// The index of the worker to promote.
     pub index: u32,
-    /// False: only say what may be missing.
+    /// If false, the master only reports which writes may be lost.
     pub accept_data_loss: bool,
 }
 
-/// The answer to a [`PromoteRequest`].
+/// The reply to a [`PromoteRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromoteReply {
-    /// The group.
+    /// The ID of the worker's group.
     pub group: u32,
-    /// The worker whose copy the group goes on from.
+    /// The index of the promoted worker.
     pub index: u32,
-    /// What may be missing, as a sentence; empty for a repeat.
+    /// A description of the writes that may be lost. Empty if the worker was already promoted.
     pub data_loss: String,
-    /// The group's new incarnation; none if nothing was done yet.
+    /// The group's new incarnation, or `None` if the promotion was not carried out.
     pub incarnation: Option<u64>,
-    /// Members that are removed for good.
+    /// The members that the promotion removes permanently.
     pub removed: Vec<u32>,
 }
 
-/// A heartbeat of a worker.
+/// A worker's heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatRequest {
-    /// The random number of this run, as in [`RegisterRequest`].
+    /// The same value as [`RegisterRequest::run_id`].
     pub run_id: u64,
-    /// What the worker says of itself.
+    /// The worker's current status.
     pub report: WorkerReport,
-    /// How new the topology is that it was told ([`Topology::rank`]).
+    /// The latest [`Topology::version`] that the worker has seen.
     pub topology_version: (u64, u64),
 }
 
-/// The master's answer to a heartbeat.
+/// A master's reply to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// True if the master does not know this run of the worker: it registers again.
+    /// Set if the master does not recognize the run ID. The worker must register again.
     pub must_register: bool,
-    /// What the masters have agreed on, if the worker knows less.
+    /// The current topology, if the worker's is older.
     pub topology: Option<Topology>,
-    /// Which worker leads each group, as the master has heard.
+    /// The known leaders, by group ID.
     pub leaders: BTreeMap<u32, u32>,
-    /// The workers whose heartbeats this master misses.
+    /// The workers from which this master has no recent heartbeat.
     #[serde(default)]
     pub down: BTreeSet<u32>,
-    /// Set if this worker was removed for good: it stops, and says this.
+    /// Set if the worker was permanently removed. The worker reports this reason and exits.
     pub rejection: Option<String>,
-    /// False if another master leads: its word counts for `register` and `refused`.
+    /// Whether this master is the leader. `must_register` and `rejection` are authoritative only if it is.
     pub is_leader: bool,
-    /// The masters' incarnation; 0 is one that does not say, and means 1.
+    /// The masters' incarnation. 0 means unset and is treated as 1.
     pub incarnation: u64,
 }
 
-/// The answer of `GET /internal/facts`: what a worker knows, should the masters be lost. It is not opened for that.
+/// The reply to `GET /internal/facts`: a worker's input to master recovery. The request does not open a
+/// closed worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryReport {
-    /// What it says of itself.
+    /// The worker's current status.
     pub report: WorkerReport,
-    /// The random number of its run.
+    /// The same value as [`RegisterRequest::run_id`].
     pub run_id: u64,
-    /// The newest topology that it was told.
+    /// The latest topology that the worker has received.
     pub topology: Topology,
 }
 
@@ -264,60 +278,73 @@ pub struct RecoveryReport {
 mod tests {
     use super::*;
 
-    fn facts(index: u32, applied: u64, voters: &[u32], outgoing: &[u32], learners: &[u32]) -> WorkerReport {
-        let (voters, outgoing, learners) = (voters.to_vec(), outgoing.to_vec(), learners.to_vec());
-        WorkerReport {
-            index,
-            applied,
-            voters,
-            outgoing_voters: outgoing,
-            learners,
-            ..WorkerReport::default()
-        }
+    fn report(
+        index: u32,
+        applied: u64,
+        voters: &[u32],
+        outgoing_voters: &[u32],
+        learners: &[u32],
+    ) -> WorkerReport {
+        let (voters, outgoing_voters, learners) =
+            (voters.to_vec(), outgoing_voters.to_vec(), learners.to_vec());
+        WorkerReport { index, applied, voters, outgoing_voters, learners, ..WorkerReport::default() }
     }
 
-    fn counts(index: u32, told: &[WorkerReport]) -> Option<bool> {
-        is_still_needed(index, 0, 1, told)
-    }
-
-    #[test]
-    fn who_leaves_stays_until_those_who_vote_know_of_it() {
-        assert_eq!(counts(3, &[]), None);
-        // Worker 3 led, and has left the joint configuration; worker 2 has the entry, and not heard that it is committed.
-        let left = facts(3, 256, &[2], &[], &[4]);
-        let joint = facts(2, 254, &[2], &[3], &[4]);
-        let new = facts(4, 0, &[], &[], &[]);
-        assert_eq!(counts(3, &[joint.clone(), left.clone(), new.clone()]), Some(true));
-        assert_eq!(counts(3, &[left.clone(), new.clone()]), Some(true), "worker 2 is silent");
-        assert_eq!(counts(3, std::slice::from_ref(&joint)), Some(true));
-        let knows = facts(2, 256, &[2], &[], &[4]);
-        assert_eq!(counts(3, &[knows, left, new]), Some(false));
+    fn still_needed(index: u32, reports: &[WorkerReport]) -> Option<bool> {
+        is_still_needed(index, 0, 1, reports)
     }
 
     #[test]
-    fn a_majority_of_each_half_knows_who_left_and_nobody_there_says_otherwise() {
-        let knows = |index| facts(index, 9, &[0, 1, 2], &[], &[]);
-        let behind = facts(2, 5, &[0, 1, 2], &[0, 1, 3], &[]);
-        assert_eq!(counts(3, &[knows(0)]), Some(true), "one of three");
-        assert_eq!(counts(3, &[knows(0), knows(1)]), Some(false));
+    fn departing_worker_is_needed_until_voters_apply_its_removal() {
+        assert_eq!(still_needed(3, &[]), None);
+        // Worker 3 was the leader and has left the joint configuration. Worker 2 has that entry but does not
+        // know that it is committed.
+        let departed = report(3, 256, &[2], &[], &[4]);
+        let joint = report(2, 254, &[2], &[3], &[4]);
+        let joining = report(4, 0, &[], &[], &[]);
+        assert_eq!(still_needed(3, &[joint.clone(), departed.clone(), joining.clone()]), Some(true));
         assert_eq!(
-            counts(3, &[knows(0), knows(1), behind.clone()]),
+            still_needed(3, &[departed.clone(), joining.clone()]),
             Some(true),
-            "it may have the longest log"
+            "worker 2 has not reported"
         );
-        let closed = facts(2, 5, &[], &[], &[]);
-        assert_eq!(counts(3, &[knows(0), knows(1), closed]), Some(false));
-        let learner = facts(4, 5, &[0, 1, 2], &[0, 1, 3], &[4]);
+        assert_eq!(still_needed(3, std::slice::from_ref(&joint)), Some(true));
+        let up_to_date = report(2, 256, &[2], &[], &[4]);
+        assert_eq!(still_needed(3, &[up_to_date, departed, joining]), Some(false));
+    }
+
+    #[test]
+    fn removal_must_be_known_in_both_halves_of_a_joint_configuration() {
+        let up_to_date = |index| report(index, 9, &[0, 1, 2], &[], &[]);
+        let lagging = report(2, 5, &[0, 1, 2], &[0, 1, 3], &[]);
+        assert_eq!(still_needed(3, &[up_to_date(0)]), Some(true), "only one of three voters knows");
+        assert_eq!(still_needed(3, &[up_to_date(0), up_to_date(1)]), Some(false));
         assert_eq!(
-            counts(3, &[knows(0), knows(1), learner]),
-            Some(false),
-            "who does not vote asks for no votes"
+            still_needed(3, &[up_to_date(0), up_to_date(1), lagging.clone()]),
+            Some(true),
+            "the lagging voter may have the longest log"
         );
-        // Voters change again: the old half must know of it too.
-        let next = |index| facts(index, 12, &[0, 5, 6], &[0, 1, 2], &[]);
-        assert_eq!(counts(3, &[next(0), next(5), behind.clone()]), Some(true));
-        assert_eq!(counts(3, &[next(0), next(5)]), Some(true), "one of the old three");
-        assert_eq!(counts(3, &[next(0), next(5), next(1)]), Some(false));
-        assert_eq!(counts(2, &[next(0), next(5), next(1)]), Some(true), "it is of the old half");
+        let closed = report(2, 5, &[], &[], &[]);
+        assert_eq!(still_needed(3, &[up_to_date(0), up_to_date(1), closed]), Some(false));
+        let learner = report(4, 5, &[0, 1, 2], &[0, 1, 3], &[4]);
+        assert_eq!(
+            still_needed(3, &[up_to_date(0), up_to_date(1), learner]),
+            Some(false),
+            "learners do not campaign"
+        );
+        // During the next membership change, the outgoing voters must also know of the removal.
+        let next = |index| report(index, 12, &[0, 5, 6], &[0, 1, 2], &[]);
+        assert_eq!(still_needed(3, &[next(0), next(5), lagging.clone()]), Some(true));
+        assert_eq!(
+            still_needed(3, &[next(0), next(5)]),
+            Some(true),
+            "only one of three outgoing voters knows"
+        );
+        assert_eq!(still_needed(3, &[next(0), next(5), next(1)]), Some(false));
+        assert_eq!(
+            still_needed(2, &[next(0), next(5), next(1)]),
+            Some(true),
+            "worker 2 is an outgoing voter"
+        );
     }
 }

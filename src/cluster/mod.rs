@@ -1,14 +1,22 @@
-//! What a cluster looks like, decided without I/O.
+//! The cluster model: data placement, membership and the messages that describe them.
 //!
-//! A key has a slot ([`slots`]); a slot has a group; a group has members. The masters agree on that in the
-//! [`topology`]; every node keeps a [`view`] of it to find the owner of a key, and the client does the same.
+//! Each key hashes to a *slot* ([`slots`]), each slot is owned by a *group*, and each group is a Raft group
+//! of workers that replicate the same data. The masters replicate this mapping as the [`topology`]. Nodes and
+//! clients route requests with a [`view`] derived from it.
 //!
-//! What a node says of itself is in [`view`] too; [`status`] puts both together for people. From the view the leader of
-//! a group learns who should be a member, and [`membership`] tells it what to do about that.
+//! Workers report their state in heartbeats. [`overview`] combines these reports with the topology for
+//! operators, [`planning`] uses them to schedule slot migrations, and [`membership`] tells a group's leader
+//! which Raft configuration change to propose next.
 //!
-//! Invariants: every slot has at most one owner; an index is given once and never again; a uuid has one index; a
-//! worker that is removed never comes back; voters go from one odd number to another.
-//! Left out: how the topology is stored and agreed on (`replica`), and how documents travel (`server`, `client`).
+//! # Invariants
+//!
+//! - A slot has at most one owner.
+//! - A node index is never reused, and a UUID maps to exactly one index.
+//! - A removed worker never rejoins.
+//! - Membership changes keep the number of voters odd.
+//!
+//! This module performs no I/O. Replication and persistence are in `replica`; transport is in `server` and
+//! `client`.
 
 mod json;
 pub mod membership;

@@ -1,4 +1,4 @@
-//! What `/master` and `catstore status` show: topology and heartbeats together, and what each group may lose.
+//! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
 use super::messages::{latest_config_report, reported_leader};
 use super::slot_migration::MigrationStatus;
@@ -7,175 +7,182 @@ use super::topology::NodeEntry;
 use super::view::{GroupView, WorkerReport};
 use serde::{Deserialize, Serialize};
 
-/// What a master knows of one worker: topology and last heartbeat together.
+/// A worker's topology entry and latest heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
-    /// Its index.
+    /// The worker's index.
     pub index: u32,
-    /// What the topology says of it.
+    /// The worker's entry in the topology.
     #[serde(flatten)]
     pub entry: NodeEntry,
-    /// True if a heartbeat came within the last 3 seconds.
+    /// Whether a heartbeat arrived within the last 3 seconds.
     pub alive: bool,
-    /// Milliseconds since the last heartbeat; none since this master started.
+    /// Milliseconds since the last heartbeat, or `None` if none has arrived since this master started.
     pub heartbeat_age_ms: Option<u64>,
-    /// The last heartbeat.
+    /// The report from the last heartbeat.
     pub report: Option<WorkerReport>,
-    /// For a worker that is down: the command that starts it again.
+    /// The command that restarts the worker, if it is down.
     pub restart_command: Option<String>,
 }
 
-/// What a master knows of one group.
+/// The status of a group, as seen by a master.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// Its id.
+    /// The group ID.
     pub group: u32,
-    /// The indices of its members.
+    /// The indices of the members.
     pub members: Vec<u32>,
-    /// How many slots it owns.
+    /// The number of slots that the group owns.
     pub slots: u16,
-    /// Keys, from the last heartbeat of its leader.
+    /// The number of keys, as reported by the leader or else by the most up-to-date member.
     pub keys: Option<u64>,
-    /// Bytes of keys and values, likewise.
+    /// The total size of keys and values in bytes, from the same report as `keys`.
     pub bytes: Option<u64>,
-    /// The member that leads, if one is known.
+    /// The leader's index, if known.
     pub leader: Option<u32>,
-    /// The members that vote, ascending, by the newest that was heard of the group.
+    /// The voters in the latest reported configuration, sorted.
     pub voters: Vec<u32>,
-    /// The members that do not, likewise.
+    /// The learners in the latest reported configuration, sorted.
     pub learners: Vec<u32>,
-    /// Its incarnation.
+    /// The group's incarnation.
     pub incarnation: u64,
-    /// What it may lose, as a sentence: `1 member: lose worker 0 and its keys are gone`.
+    /// A description of the failures that the group can survive, such as
+    /// `tolerates 1 failure among 3 voters`.
     pub fault_tolerance: String,
-    /// True if its slots are to go to other groups, and then its members.
+    /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
-    /// What it waits for before it gets as many slots as others: `group 3 waits for 2 more members`.
+    /// Why the group has less than its share of slots, such as
+    /// `group 3 needs 2 more members before it receives slots`.
     pub waiting_reason: Option<String>,
-    /// The unfinished migration that it is in.
-    #[serde(default, rename = "migration")]
+    /// The ID of the group's active migration.
+    #[serde(default)]
     pub migration: Option<u64>,
 }
 
-/// The answer of `/master`, and what `catstore status` shows.
+/// The response to `GET /master`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterStatus {
-    /// The id of the cluster.
+    /// The cluster ID.
     pub cluster: String,
     /// The topology's epoch.
     pub epoch: u64,
     /// `open`, `stalled`, `closed` or `failed`.
     pub state: String,
-    /// Where this master serves.
+    /// This master's address (`host:port`).
     pub address: String,
-    /// Its data folder.
+    /// The path of this master's data directory.
     pub data: String,
-    /// The version of catstore that it runs.
+    /// This master's catstore version.
     pub software_version: String,
-    /// The workers, by ascending index.
+    /// The workers, sorted by index.
     pub workers: Vec<WorkerStatus>,
-    /// The groups, by ascending id.
+    /// The groups, sorted by ID.
     pub groups: Vec<GroupStatus>,
     /// Slot ranges and their owners.
     pub slots: SlotTable,
     /// The index of this master, once it is known.
     pub index: Option<u32>,
-    /// What this master is among the masters: `leader`, `follower`, `candidate` or `learner`; empty if it is not open.
+    /// This master's Raft role: `leader`, `follower`, `candidate` or `learner`. Empty if it is not open.
     pub role: String,
-    /// The masters that vote, as this one knows it; in a joint configuration the incoming ones.
+    /// The voting masters in this master's configuration (the incoming voters, if it is joint).
     pub voters: Vec<u32>,
     /// The outgoing voters of a joint configuration.
     pub outgoing_voters: Vec<u32>,
-    /// The masters that are not removed, by ascending index.
+    /// The masters that have not been removed, sorted by index.
     pub masters: Vec<MasterStatusEntry>,
-    /// The index of the master that leads, if one is known.
+    /// The master leader's index, if known.
     pub leader: Option<u32>,
-    /// The moves that are not finished, by ascending id.
+    /// Migrations in progress, sorted by ID.
     pub migrations: Vec<MigrationStatus>,
 }
 
-/// What is known of one master: what another one says, and what `catstore status` adds when it has asked that master too.
+/// The status of one master, as reported by any master.
+///
+/// `catstore status` fills in `state`, `role` and `software_version` by querying the master directly.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterStatusEntry {
-    /// Its index.
+    /// The master's index.
     pub index: u32,
-    /// Where it serves.
+    /// The master's address (`host:port`).
     pub address: String,
-    /// Its data folder.
+    /// The path of the master's data directory.
     pub data: String,
-    /// True if it leads.
+    /// Whether this master is the leader.
     pub leader: bool,
-    /// True if it answered lately; none if this master does not know, because only the one that leads hears of all.
+    /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
+    /// all masters.
     pub alive: Option<bool>,
-    /// True once it has been dead for too long to vote.
+    /// Whether the master has been down for too long to vote.
     pub dead: bool,
-    /// For a master that is down, or may be: the command that starts it again.
+    /// The command that restarts the master, if it is or may be down.
     pub restart_command: Option<String>,
-    /// Added: `open`, `starting`, `joining`, `stalled`, `closed`, `failed`, or `silent` if it did not answer.
+    /// `open`, `starting`, `joining`, `stalled`, `closed`, `failed` or `unreachable`.
     pub state: Option<String>,
-    /// Added: `leader`, `follower`, `candidate` or `learner`; none unless it is open.
+    /// `leader`, `follower`, `candidate` or `learner`. `None` unless the master is open.
     pub role: Option<String>,
-    /// Added: the version of catstore that it runs.
+    /// The master's catstore version.
     pub software_version: Option<String>,
 }
 
 impl WorkerStatus {
-    /// True if it serves and holds a copy of its group's data.
-    fn live_copy(&self) -> bool {
+    fn has_live_replica(&self) -> bool {
         self.alive && self.report.as_ref().is_some_and(WorkerReport::has_replica)
     }
 
-    /// Term and index of the last entry of its log, when it was last heard of.
-    fn last(&self) -> (u64, u64) {
-        self.report.as_ref().map(|facts| (facts.last_term, facts.last_index)).unwrap_or_default()
+    /// Returns the term and index of the last log entry, as of the last heartbeat.
+    fn last_entry(&self) -> (u64, u64) {
+        self.report.as_ref().map(|report| (report.last_term, report.last_index)).unwrap_or_default()
     }
 
-    /// What is wrong with it: `worker 1 is down`.
-    fn trouble(&self) -> String {
-        let what = match self.report.as_ref().map(|facts| facts.state.as_str()) {
+    /// Describes why the worker has no live replica, such as `worker 1 is down`.
+    fn describe_problem(&self) -> String {
+        let problem = match self.report.as_ref().map(|report| report.state.as_str()) {
             _ if !self.alive => "is down",
-            Some("open") => "is copying",
+            Some("open") => "is receiving a snapshot",
             Some("closed") => "is closed",
-            Some("stalled") => "is stalled: check its disk",
-            _ => "does not serve: see its log",
+            Some("stalled") => "is stalled; check its disk",
+            _ => "is not serving; check its log",
         };
-        format!("worker {} {what}", self.index)
+        format!("worker {} {problem}", self.index)
     }
 }
 
 impl GroupStatus {
-    /// What is known of `group`, which owns `slots`; `workers` holds at least its members.
+    /// Builds the status of `group`, which owns `slots` slots. `workers` must include all of its members.
     pub fn new(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
         let members: Vec<&WorkerStatus> =
             workers.iter().filter(|worker| group.member(worker.index).is_some()).collect();
-        let heard = |alive: bool| {
-            let facts = members.iter().filter(move |member| member.alive || !alive);
-            let facts = facts.filter_map(|member| member.report.as_ref());
-            facts.filter(|facts| facts.belongs_to(group.group, group.incarnation))
+        let reports = |live_only: bool| {
+            let members = members.iter().filter(move |member| member.alive || !live_only);
+            let reports = members.filter_map(|member| member.report.as_ref());
+            reports.filter(|report| report.belongs_to(group.group, group.incarnation))
         };
-        // Followers go on naming a stalled leader until they elect another, and learners do so forever.
-        let is_stalled = |index| heard(true).any(|facts| facts.index == index && facts.state == "stalled");
-        let leader = reported_leader(heard(true))
+        // Followers keep reporting a stalled leader until they elect another, and learners do so
+        // indefinitely.
+        let is_stalled =
+            |index| reports(true).any(|report| report.index == index && report.state == "stalled");
+        let leader = reported_leader(reports(true))
             .filter(|index| group.member(*index).is_some() && !is_stalled(*index));
-        let newest = latest_config_report(heard(false));
-        let voters = match (newest, members.as_slice()) {
-            (Some(facts), _) => ascending(&facts.voters),
+        let latest = latest_config_report(reports(false));
+        let voters = match (latest, members.as_slice()) {
+            (Some(report), _) => sorted(&report.voters),
             (None, [only]) => vec![only.index],
             (None, _) => Vec::new(),
         };
-        let size = heard(false).max_by_key(|facts| (Some(facts.index) == leader, facts.applied));
+        let size = reports(false).max_by_key(|report| (Some(report.index) == leader, report.applied));
         GroupStatus {
             group: group.group,
             slots,
-            keys: size.map(|facts| facts.keys),
-            bytes: size.map(|facts| facts.bytes),
+            keys: size.map(|report| report.keys),
+            bytes: size.map(|report| report.bytes),
             leader,
-            learners: newest.map(|facts| ascending(&facts.learners)).unwrap_or_default(),
+            learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
             incarnation: group.incarnation,
             fault_tolerance: match slots {
-                0 => "no slots: nothing to lose".to_owned(),
+                0 => "no slots assigned".to_owned(),
                 _ => {
-                    may_lose(&members, &voters, newest.is_some_and(|facts| !facts.outgoing_voters.is_empty()))
+                    let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
+                    describe_fault_tolerance(group.group, &members, &voters, is_joint)
                 }
             },
             voters,
@@ -187,56 +194,65 @@ impl GroupStatus {
     }
 }
 
-fn ascending(indices: &[u32]) -> Vec<u32> {
+fn sorted(indices: &[u32]) -> Vec<u32> {
     let mut sorted = indices.to_vec();
     sorted.sort_unstable();
     sorted
 }
 
-/// What a group may lose, and what is wrong with its members, as a sentence. `members` are those that are not removed; `voters` the
-/// indices of those that vote, empty if that is not known; while these change nothing may be lost.
-fn may_lose(members: &[&WorkerStatus], voters: &[u32], is_changing: bool) -> String {
-    let serves = |index: &&u32| members.iter().any(|member| member.index == **index && member.live_copy());
-    let up = voters.iter().filter(serves).count();
-    let copies = members.iter().filter(|member| member.live_copy() && voters != [member.index]);
-    let copy = copies.max_by_key(|member| member.last()).map(|member| member.index);
-    let mut text = match (up.checked_sub(voters.len() / 2 + 1), voters, copy) {
-        _ if is_changing => "its voters are changing: no loss until that is done".to_owned(),
-        (None, [], _) => "which members vote is not known yet".to_owned(),
-        (None, _, Some(copy)) => format!("no majority: start the others, or catstore promote {copy}"),
-        (None, _, None) => "no majority".to_owned(),
-        (Some(_), [only], Some(copy)) => {
-            format!("if worker {only} dies, writes wait for it or for catstore promote {copy}")
+/// Describes the failures that `group` can survive and any problems with its members.
+///
+/// `members` excludes removed workers. `voters` is empty if the configuration is unknown.
+fn describe_fault_tolerance(group: u32, members: &[&WorkerStatus], voters: &[u32], is_joint: bool) -> String {
+    let is_live =
+        |index: &&u32| members.iter().any(|member| member.index == **index && member.has_live_replica());
+    let live_voters = voters.iter().filter(is_live).count();
+    let spare_voters = live_voters.checked_sub(voters.len() / 2 + 1);
+    let promotable = members.iter().filter(|member| member.has_live_replica() && voters != [member.index]);
+    let candidate = promotable.max_by_key(|member| member.last_entry()).map(|member| member.index);
+    let unhealthy = members.iter().filter(|member| !member.has_live_replica());
+    let problems = unhealthy.map(|member| member.describe_problem()).collect::<Vec<_>>().join(", ");
+
+    let summary = match (spare_voters, voters, candidate) {
+        _ if is_joint => "membership change in progress; a failure may make the group unavailable".to_owned(),
+        (None, [], _) => "unknown: voters not reported yet".to_owned(),
+        (None, _, Some(candidate)) => {
+            format!("unavailable: no quorum; restart the other members or run catstore promote {candidate}")
         }
-        (Some(_), [only], None) if members.len() == 1 => {
-            format!("1 member: lose worker {only} and its keys are gone")
+        (None, _, None) => "unavailable: no quorum".to_owned(),
+        (Some(_), [only], Some(candidate)) => format!(
+            "single voter: if worker {only} fails, writes stop until it returns or you run \
+             catstore promote {candidate}"
+        ),
+        (Some(_), [only], None) => format!("not replicated: worker {only} holds the only replica"),
+        (Some(0), _, _) => {
+            let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
+            return format!("degraded: {cause}one more failure makes group {group} unavailable");
         }
-        (Some(_), [only], None) => format!("lose worker {only} and its keys are gone"),
-        (Some(0), _, _) => "no further loss".to_owned(),
-        (Some(spare), _, _) => format!("any {spare} of {up} may be lost"),
+        (Some(1), _, _) => format!("tolerates 1 failure among {live_voters} voters"),
+        (Some(spare), _, _) => format!("tolerates {spare} failures among {live_voters} voters"),
     };
-    let trouble = members.iter().filter(|member| !member.live_copy()).map(|member| member.trouble());
-    let trouble: Vec<String> = trouble.collect();
-    if !trouble.is_empty() {
-        text.push_str(&format!(": {}", trouble.join(", ")));
-    }
-    text
+    if problems.is_empty() { summary } else { format!("{summary} ({problems})") }
 }
 
-/// What may be missing if worker `index` is promoted, as a sentence. `members` are those of its group that are not
-/// removed, with what was heard of them last.
+/// Describes the writes that may be lost if worker `index` is promoted. `members` are the current members of
+/// its group.
 pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
-    let own = members.iter().find(|member| member.index == index).map(WorkerStatus::last).unwrap_or_default();
-    let heard = members.iter().filter(|member| member.index != index && member.report.is_some());
-    let others = match heard.max_by_key(|member| member.last()) {
-        None => "nothing was heard of the others since this master started".to_owned(),
+    let promoted = members.iter().find(|member| member.index == index);
+    let (_, last_index) = promoted.map(WorkerStatus::last_entry).unwrap_or_default();
+    let reported = members.iter().filter(|member| member.index != index && member.report.is_some());
+    let others = match reported.max_by_key(|member| member.last_entry()) {
+        None => "no other member has reported since this master started".to_owned(),
         Some(other) => {
-            let ago = other.heartbeat_age_ms.unwrap_or_default() / 1000;
-            let end = other.last().1;
-            format!("worker {}'s ended at entry {end} when it was last heard of {ago} s ago", other.index)
+            let age_secs = other.heartbeat_age_ms.unwrap_or_default() / 1000;
+            let (_, other_last_index) = other.last_entry();
+            format!("worker {} last reported entry {other_last_index}, {age_secs} s ago", other.index)
         }
     };
-    format!("worker {index}'s log ends at entry {}; {others}; what was written after that is missing", own.1)
+    format!(
+        "worker {index}'s log ends at entry {last_index}; {others}; any writes after entry {last_index} \
+         will be lost"
+    )
 }
 
 #[cfg(test)]
@@ -244,67 +260,100 @@ mod tests {
     use super::*;
     use crate::cluster::view::{MemberView, SnapshotProgress};
 
-    /// A member in a word: `up`, `down`, `closed`, `failed`, `copying`, with the end of its log.
-    fn member(index: u32, word: &str, last: u64) -> WorkerStatus {
-        let state = if ["copying", "new", "down", "up"].contains(&word) { "open" } else { word };
-        let copy = (word == "copying").then(SnapshotProgress::default);
-        let voters = if word == "new" { Vec::new() } else { vec![0] };
-        let facts = WorkerReport {
+    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `new`, `copying` or a
+    /// worker state such as `closed`.
+    fn member(index: u32, condition: &str, last_index: u64) -> WorkerStatus {
+        let state = if ["copying", "new", "down", "up"].contains(&condition) { "open" } else { condition };
+        let snapshot = (condition == "copying").then(SnapshotProgress::default);
+        let voters = if condition == "new" { Vec::new() } else { vec![0] };
+        let report = WorkerReport {
             index,
             state: state.into(),
-            snapshot: copy,
-            last_index: last,
+            snapshot,
+            last_index,
             voters,
             ..WorkerReport::default()
         };
         WorkerStatus {
             index,
             entry: NodeEntry::default(),
-            alive: word != "down",
+            alive: condition != "down",
             heartbeat_age_ms: Some(1),
-            report: Some(facts),
-            restart_command: (word == "down").then(|| format!("restart {index}")),
+            report: Some(report),
+            restart_command: (condition == "down").then(|| format!("restart {index}")),
         }
     }
 
     #[test]
-    fn what_a_group_may_lose() {
+    fn fault_tolerance_descriptions() {
         let table: &[(&[&str], &[u32], &str)] = &[
-            (&["up"], &[0], "1 member: lose worker 0 and its keys are gone"),
-            (&["down"], &[0], "no majority: worker 0 is down"),
-            (&["closed"], &[0], "no majority: worker 0 is closed"),
-            (&["up", "up"], &[0], "if worker 0 dies, writes wait for it or for catstore promote 1"),
-            (&["up", "copying"], &[0], "lose worker 0 and its keys are gone: worker 1 is copying"),
-            (&["down", "up"], &[0], "no majority: start the others, or catstore promote 1: worker 0 is down"),
-            (&["up", "up", "up"], &[], "which members vote is not known yet"),
-            (&["up", "up", "up"], &[0, 1, 2], "any 1 of 3 may be lost"),
-            (&["up", "failed", "up"], &[0, 1, 2], "no further loss: worker 1 does not serve: see its log"),
-            (&["up", "up", "up", "down", "up"], &[0, 1, 2, 3, 4], "any 1 of 4 may be lost: worker 3 is down"),
-            // A voter that was removed for good is no member; it does not come back.
-            (&["up", "up"], &[0, 1, 9], "no further loss"),
+            (&["up"], &[0], "not replicated: worker 0 holds the only replica"),
+            (&["down"], &[0], "unavailable: no quorum (worker 0 is down)"),
+            (&["closed"], &[0], "unavailable: no quorum (worker 0 is closed)"),
+            (
+                &["up", "up"],
+                &[0],
+                "single voter: if worker 0 fails, writes stop until it returns or you run \
+                 catstore promote 1",
+            ),
+            (
+                &["up", "copying"],
+                &[0],
+                "not replicated: worker 0 holds the only replica (worker 1 is receiving a snapshot)",
+            ),
+            (
+                &["down", "up"],
+                &[0],
+                "unavailable: no quorum; restart the other members or run catstore promote 1 \
+                 (worker 0 is down)",
+            ),
+            (&["up", "up", "up"], &[], "unknown: voters not reported yet"),
+            (&["up", "up", "up"], &[0, 1, 2], "tolerates 1 failure among 3 voters"),
+            (&["up"; 5], &[0, 1, 2, 3, 4], "tolerates 2 failures among 5 voters"),
+            (
+                &["down", "up", "up"],
+                &[0, 1, 2],
+                "degraded: worker 0 is down; one more failure makes group 0 unavailable",
+            ),
+            (
+                &["up", "failed", "up"],
+                &[0, 1, 2],
+                "degraded: worker 1 is not serving; check its log; one more failure makes group 0 \
+                 unavailable",
+            ),
+            (
+                &["up", "up", "up", "down", "up"],
+                &[0, 1, 2, 3, 4],
+                "tolerates 1 failure among 4 voters (worker 3 is down)",
+            ),
+            // Worker 9 was removed but is still a voter.
+            (&["up", "up"], &[0, 1, 9], "degraded: one more failure makes group 0 unavailable"),
         ];
-        for (words, voters, expected) in table {
-            let members: Vec<WorkerStatus> =
-                (0..).zip(*words).map(|(index, word)| member(index, word, 10 + u64::from(index))).collect();
+        for (conditions, voters, expected) in table {
+            let members: Vec<WorkerStatus> = (0..)
+                .zip(*conditions)
+                .map(|(index, condition)| member(index, condition, 10 + u64::from(index)))
+                .collect();
             let members: Vec<&WorkerStatus> = members.iter().collect();
-            assert_eq!(may_lose(&members, voters, false), *expected, "{words:?}");
+            assert_eq!(describe_fault_tolerance(0, &members, voters, false), *expected, "{conditions:?}");
         }
     }
 
     #[test]
-    fn a_group_is_described_by_the_newest_that_was_heard() {
+    fn group_status_uses_the_latest_reports() {
         let mut workers: Vec<WorkerStatus> = (0..4).map(|index| member(index, "up", 9)).collect();
-        let mut tell = |at: usize, role: &str, term, applied, leader, voters: &[u32]| {
-            if let Some(facts) = &mut workers[at].report {
-                (facts.role, facts.term, facts.applied, facts.leader) = (role.into(), term, applied, leader);
-                (facts.voters, facts.learners, facts.keys) = (voters.to_vec(), vec![3], applied);
+        let mut set_report = |index: usize, role: &str, term, applied, leader, voters: &[u32]| {
+            if let Some(report) = &mut workers[index].report {
+                (report.role, report.term, report.applied, report.leader) =
+                    (role.into(), term, applied, leader);
+                (report.voters, report.learners, report.keys) = (voters.to_vec(), vec![3], applied);
             }
         };
-        tell(0, "leader", 4, 5, Some(0), &[0]);
-        tell(1, "leader", 5, 9, Some(1), &[0, 1, 2]);
-        tell(2, "follower", 5, 8, Some(1), &[0]);
-        tell(3, "leader", 9, 99, Some(3), &[3]);
-        // Worker 3 is of another incarnation.
+        set_report(0, "leader", 4, 5, Some(0), &[0]);
+        set_report(1, "leader", 5, 9, Some(1), &[0, 1, 2]);
+        set_report(2, "follower", 5, 8, Some(1), &[0]);
+        set_report(3, "leader", 9, 99, Some(3), &[3]);
+        // Worker 3 belongs to another incarnation.
         workers[3].report.as_mut().unwrap().incarnation = 7;
         let view = |index| MemberView {
             index,
@@ -317,13 +366,12 @@ mod tests {
         let status = GroupStatus::new(&group, 16384, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
-        assert_eq!(status.fault_tolerance, "any 1 of 3 may be lost");
+        assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
-        assert!(
-            GroupStatus::new(&group, 16384, &workers).fault_tolerance.starts_with("its voters are changing")
-        );
+        assert!(GroupStatus::new(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
-        // The leader dies: the others still name it, and know what it knew last.
+        // After the leader fails, a follower still reports it as the leader, and its last configuration is
+        // still the latest.
         workers[1].alive = false;
         assert_eq!(GroupStatus::new(&group, 16384, &workers).leader, Some(1));
         workers[2].report.as_mut().unwrap().leader = None;
@@ -332,14 +380,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_promotion_loses() {
+    fn promotion_loss_compares_log_positions() {
         let mut members = [member(0, "down", 120), member(1, "up", 100), member(2, "up", 90)];
         members[0].heartbeat_age_ms = Some(42_000);
-        let says = |members: &[WorkerStatus]| describe_promotion_loss(1, members);
+        let describe = |members: &[WorkerStatus]| describe_promotion_loss(1, members);
         assert_eq!(
-            says(&members),
-            "worker 1's log ends at entry 100; worker 0's ended at entry 120 when it was last heard of 42 s ago; what was written after that is missing"
+            describe(&members),
+            "worker 1's log ends at entry 100; worker 0 last reported entry 120, 42 s ago; any writes after \
+             entry 100 will be lost"
         );
-        assert!(says(&members[1..2]).contains("nothing was heard of the others"));
+        assert!(describe(&members[1..2]).contains("no other member has reported"));
     }
 }

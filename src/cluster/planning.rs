@@ -1,13 +1,16 @@
-//! Where slots should be, and what the leading master does about that, from the topology and what it has heard: which move it
-//! notes as switched or done, which one begins, which members of a drained group leave. Pure: the answer is commands for the
-//! topology, and to ask again with the same answers changes nothing.
+//! Slot placement and migration scheduling for the master leader.
 //!
-//! Every group gets the same share, give or take one slot, and a group that owns more gives away just that. But slots do not go where
-//! fewer vote than in any group that owns some: there would be fewer copies of them, and nobody asked for that. Such a group keeps
-//! what it has, up to the others' share, and waits for members.
+//! [`next_commands`] derives topology commands from the topology and the latest heartbeats: it records
+//! migrations as switched or done, starts new ones, and removes the members of drained groups. [`plan`]
+//! previews the migrations without starting them.
 //!
-//! Groups carry moves out by themselves; here nothing is waited for, and a master that was away catches up with what
-//! heartbeats say now. [`plan`] says what would move where, for people who ask first.
+//! Each group gets an equal share of the slots, to within one slot, and only surplus slots move. By default,
+//! a group receives no slots while it has fewer voters than any group that owns slots, because that would
+//! reduce their replication. Such a group keeps the slots that it has, up to an equal share, and waits for
+//! more members.
+//!
+//! All functions are pure. Groups run migrations on their own, so a master that was offline catches up from
+//! the current heartbeats.
 
 use super::messages::{latest_config_report, reported_leader};
 use super::slot_migration::{
@@ -19,112 +22,125 @@ use super::view::WorkerReport;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A group, as far as its share of the slots is concerned.
+/// A group's input to [`balance_slots`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its id.
+    /// The group ID.
     pub group: u32,
-    /// How many of its members vote; none if that is not known: then it keeps what it owns.
+    /// The number of voters. If it is unknown, the group keeps its current slots.
     pub voters: Option<usize>,
-    /// How many members it has.
+    /// The number of members.
     pub members: usize,
-    /// True if it has a leader, which can give and take slots now.
+    /// Whether the group has a leader that can send or receive slots now.
     pub ready: bool,
-    /// True while it is in a migration: its share is counted, and no other migration begins.
+    /// Whether the group has an active migration. It is still assigned a share but starts no other migration.
     pub busy: bool,
-    /// True if it is to end without slots.
+    /// Whether the group must give up all of its slots.
     pub draining: bool,
 }
 
-/// Slots that are to go from one group to another.
+/// A migration that has been planned but not started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMigration {
-    /// The group that owns the slots.
+    /// The source group.
     pub from: u32,
-    /// The group that is to own them.
+    /// The target group.
     pub to: u32,
-    /// The slots; never none.
+    /// The slots to migrate. Never empty.
     pub slots: SlotSet,
-    /// About how many keys they hold: of what the group holds, their part.
+    /// The estimated number of keys, assuming that the source's keys are spread evenly over its slots.
     pub keys: u64,
-    /// About how many bytes of keys and values, likewise.
+    /// The size of keys and values in bytes, estimated in the same way.
     pub bytes: u64,
 }
 
-/// What would move where.
+/// The migrations needed to balance the slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The moves; those of one group come one after the other.
+    /// The planned migrations. Those that involve the same group run sequentially.
     pub migrations: Vec<PlannedMigration>,
-    /// The moves that are under way.
+    /// The migrations already in progress.
     pub running: Vec<MigrationStatus>,
-    /// What groups wait for that get fewer slots than others, because they have fewer voters: `group 3 waits for 2 more members`.
+    /// The groups that get less than an equal share because they have too few voters, each with an
+    /// explanation for the operator.
     pub waiting_groups: BTreeMap<u32, String>,
-    /// How many slots each group owns in the end.
+    /// The number of slots that each group will own afterwards.
     pub target_slots: BTreeMap<u32, u16>,
-    /// Groups that are in the way, because nothing was heard of a leader.
+    /// The groups that cannot take part because they have no known leader.
     pub leaderless_groups: Vec<u32>,
 }
 
-/// `POST /internal/rebalance`: slots move until every group has its share. The answer is a [`Plan`].
+/// The body of `POST /internal/rebalance`. The reply is a [`Plan`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RebalanceRequest {
-    /// True: only say what would move where.
+    /// Returns the plan without executing it.
     pub dry_run: bool,
-    /// True if slots may go to groups with fewer voters.
+    /// Allows slots to move to groups with fewer voters.
     pub accept_fewer_copies: bool,
-    /// From now on slots move by themselves, or do not; with false, moves that can be called off are.
+    /// Enables or disables automatic rebalancing. Disabling it also cancels migrations where possible.
     pub auto: Option<bool>,
 }
 
-/// `POST /internal/drain`: a group gives its slots away and is dissolved, or one worker leaves its group. One of `group`
-/// and `index` is given.
+/// The body of `POST /internal/drain`, which dissolves a group after migrating its slots away, or removes one
+/// worker from its group. Exactly one of `group` and `index` must be set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainRequest {
-    /// The worker that leaves.
+    /// The worker to remove.
     pub index: Option<u32>,
-    /// The group that is drained.
+    /// The group to drain.
     pub group: Option<u32>,
-    /// True: only say what would happen.
+    /// Reports the effect without changing anything.
     pub dry_run: bool,
-    /// True: the group keeps what it still has.
+    /// Stops draining the group, which keeps its remaining slots.
     pub undo: bool,
 }
 
-/// The answer to a [`DrainRequest`].
+/// The reply to a [`DrainRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainReply {
-    /// The group.
+    /// The ID of the affected group.
     pub group: u32,
-    /// The workers that leave, ascending.
+    /// The workers that leave, sorted by index.
     pub leaving: Vec<u32>,
-    /// True if nothing is left to do.
+    /// Whether the drain is complete.
     pub done: bool,
-    /// True if the group keeps its slots, as far as it was not asked just now.
+    /// Whether the group keeps its slots unless this request changes that.
     pub keeps_slots: bool,
-    /// What moves where, for a group.
+    /// The planned migrations, if a group is being drained.
     pub plan: Plan,
 }
 
-/// Where the slots of `table` should be, and what can move now. Greedy: one slot after the other goes from who has most to who has
-/// least. Slots of groups that are no candidates stay.
+/// Computes each group's target slot count and the migrations that can start now.
+///
+/// The algorithm is greedy: it repeatedly moves one slot from the group with the most slots to the eligible
+/// group with the fewest. Slots of groups that are not in `candidates` stay in place.
 pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
-    // A member that is down is counted nevertheless, so that an outage moves nothing twice. But who leaves does not wait for it.
-    let drains = candidates.iter().any(|one| one.draining);
-    let counts =
-        |one: &&Candidate| one.voters.is_some() && (one.ready || one.busy || one.draining || !drains);
-    let counted: Vec<&Candidate> = candidates.iter().filter(counts).collect();
-    let owners = counted.iter().filter(|one| table.count(one.group) > 0 && !accept_fewer_copies);
-    let needs = owners.filter_map(|one| one.voters).max().unwrap_or_default();
-    let takes = |one: &Candidate| !one.draining && one.voters >= Some(needs);
+    // A group that is down still gets a share, so that an outage does not move slots back and forth. The
+    // exception is a drain, which does not wait for such a group.
+    let any_draining = candidates.iter().any(|candidate| candidate.draining);
+    let participates = |candidate: &&Candidate| {
+        candidate.voters.is_some()
+            && (candidate.ready || candidate.busy || candidate.draining || !any_draining)
+    };
+    let participants: Vec<&Candidate> = candidates.iter().filter(participates).collect();
+    let owners =
+        participants.iter().filter(|candidate| table.count(candidate.group) > 0 && !accept_fewer_copies);
+    let required_voters = owners.filter_map(|candidate| candidate.voters).max().unwrap_or_default();
+    let can_receive =
+        |candidate: &Candidate| !candidate.draining && candidate.voters >= Some(required_voters);
     let mut shares: BTreeMap<u32, u16> =
-        candidates.iter().map(|one| (one.group, table.count(one.group))).collect();
+        candidates.iter().map(|candidate| (candidate.group, table.count(candidate.group))).collect();
     loop {
-        let share = |one: &Candidate| shares[&one.group];
-        let from = counted.iter().max_by_key(|one| (one.draining && share(one) > 0, share(one)));
-        let to = counted.iter().filter(|one| takes(one)).min_by_key(|one| share(one));
+        let share = |candidate: &Candidate| shares[&candidate.group];
+        let from = participants
+            .iter()
+            .max_by_key(|candidate| (candidate.draining && share(candidate) > 0, share(candidate)));
+        let to = participants
+            .iter()
+            .filter(|candidate| can_receive(candidate))
+            .min_by_key(|candidate| share(candidate));
         let (Some(from), Some(to)) = (from, to) else { break };
         if share(from) <= share(to) + 1 && (share(from) == 0 || !from.draining) {
             break;
@@ -132,45 +148,49 @@ pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_c
         shares.entry(from.group).and_modify(|share| *share -= 1);
         shares.entry(to.group).and_modify(|share| *share += 1);
     }
-    let fair = counted.iter().map(|one| shares[&one.group]).max().unwrap_or_default();
-    let short = |one: &&&Candidate| !one.draining && !takes(one) && shares[&one.group] + 1 < fair;
-    let waits = counted.iter().filter(short).map(|Candidate { group, members, .. }| {
-        let text = match needs.saturating_sub(*members) {
-            0 => format!("group {group} waits until {needs} of its members vote"),
-            1 => format!("group {group} waits for 1 more member"),
-            lacks => format!("group {group} waits for {lacks} more members"),
-        };
-        (*group, text)
-    });
-    let waits = waits.collect();
+    let fair_share = participants.iter().map(|candidate| shares[&candidate.group]).max().unwrap_or_default();
+    let is_underfilled = |candidate: &&&Candidate| {
+        !candidate.draining && !can_receive(candidate) && shares[&candidate.group] + 1 < fair_share
+    };
+    let waiting_groups =
+        participants.iter().filter(is_underfilled).map(|Candidate { group, members, .. }| {
+            let text = match required_voters.saturating_sub(*members) {
+                0 => format!("group {group} needs {required_voters} voters before it receives slots"),
+                1 => format!("group {group} needs 1 more member before it receives slots"),
+                missing => format!("group {group} needs {missing} more members before it receives slots"),
+            };
+            (*group, text)
+        });
+    let waiting_groups = waiting_groups.collect();
     Plan {
-        migrations: migrations(table, candidates, &shares),
-        waiting_groups: waits,
+        migrations: plan_migrations(table, candidates, &shares),
+        waiting_groups,
         target_slots: shares,
         ..Plan::default()
     }
 }
 
-/// Who gives what to whom: of those that can now, who has most to spare to who lacks most.
-fn migrations(
+/// Plans migrations among the idle groups, repeatedly pairing the largest surplus with the largest deficit.
+fn plan_migrations(
     table: &SlotTable,
     candidates: &[Candidate],
     shares: &BTreeMap<u32, u16>,
 ) -> Vec<PlannedMigration> {
     let mut table = table.clone();
-    let spare = |group| i32::from(table.count(group)) - i32::from(shares[&group]);
-    let able = candidates.iter().filter(|one| one.ready && !one.busy);
-    let mut spare: Vec<(i32, u32)> = able.map(|one| (spare(one.group), one.group)).collect();
+    let surplus = |group| i32::from(table.count(group)) - i32::from(shares[&group]);
+    let idle = candidates.iter().filter(|candidate| candidate.ready && !candidate.busy);
+    let mut surplus: Vec<(i32, u32)> =
+        idle.map(|candidate| (surplus(candidate.group), candidate.group)).collect();
     let mut migrations = Vec::new();
     loop {
-        spare.sort_unstable();
-        let [(taker, to), .., (giver, from)] = spare.as_mut_slice() else { return migrations };
-        let count = (*giver).min(-*taker);
+        surplus.sort_unstable();
+        let [(to_surplus, to), .., (from_surplus, from)] = surplus.as_mut_slice() else { return migrations };
+        let count = (*from_surplus).min(-*to_surplus);
         if count <= 0 {
             return migrations;
         }
-        (*giver, *taker) = (*giver - count, *taker + count);
-        // The last ones: few runs.
+        (*from_surplus, *to_surplus) = (*from_surplus - count, *to_surplus + count);
+        // Take the highest slots to limit fragmentation.
         let owned = table.slots_of(*from);
         let last = owned.iter().skip(usize::from(owned.count()) - count as usize);
         let slots = SlotSet::from_spans(last.map(|slot| SlotSpan { first: slot, last: slot }));
@@ -179,177 +199,183 @@ fn migrations(
     }
 }
 
-/// What was heard of a group in its present incarnation.
+/// The relevant reports from a group's current incarnation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupReports {
-    /// What its leader says of itself, if it is alive.
+    /// The leader's report, if the leader is alive.
     pub leader: Option<WorkerReport>,
-    /// What the member had said last that knows the newest configuration, also if nobody of the group is alive now.
+    /// The report with the latest Raft configuration, even if its sender is now down.
     pub latest_config: Option<WorkerReport>,
 }
 
-/// What was heard of each group; one of which nothing was heard is missing. `beats` holds the last facts of each worker,
-/// of this run of the master, and true for those that are alive now.
+/// Groups worker reports by group ID. Groups without reports are omitted.
+///
+/// `heartbeats` yields each worker's last report since this master started, and whether the worker is alive.
 pub fn collect_reports<'a>(
     topology: &Topology,
-    beats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
+    heartbeats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
 ) -> BTreeMap<u32, GroupReports> {
     let mut groups: BTreeMap<u32, Vec<(&WorkerReport, bool)>> = BTreeMap::new();
-    for (facts, alive) in beats.into_iter().filter(|(facts, _)| topology.is_member(facts)) {
-        groups.entry(facts.group).or_default().push((facts, alive));
+    for (report, alive) in heartbeats.into_iter().filter(|(report, _)| topology.is_member(report)) {
+        groups.entry(report.group).or_default().push((report, alive));
     }
-    let facts = |beats: Vec<(&WorkerReport, bool)>| {
-        let live = || beats.iter().filter(|(_, alive)| *alive).map(|(facts, _)| *facts);
+    let summarize = |heartbeats: Vec<(&WorkerReport, bool)>| {
+        let live = || heartbeats.iter().filter(|(_, alive)| *alive).map(|(report, _)| *report);
         let leader = reported_leader(live());
-        let leader = live().find(|facts| Some(facts.index) == leader && facts.role == "leader");
-        let newest = latest_config_report(beats.iter().map(|(facts, _)| *facts));
-        GroupReports { leader: leader.cloned(), latest_config: newest.cloned() }
+        let leader = live().find(|report| Some(report.index) == leader && report.role == "leader");
+        let latest = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
+        GroupReports { leader: leader.cloned(), latest_config: latest.cloned() }
     };
-    groups.into_iter().map(|(group, beats)| (group, facts(beats))).collect()
+    groups.into_iter().map(|(group, heartbeats)| (group, summarize(heartbeats))).collect()
 }
 
-fn leader(heard: &BTreeMap<u32, GroupReports>, group: u32) -> Option<&WorkerReport> {
-    heard.get(&group)?.leader.as_ref()
+fn leader(reports: &BTreeMap<u32, GroupReports>, group: u32) -> Option<&WorkerReport> {
+    reports.get(&group)?.leader.as_ref()
 }
 
-/// What the topology is to be told now.
-pub fn next_commands(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
+/// Returns the commands that the master leader should propose now.
+pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
     let mut commands: Vec<TopologyCommand> =
-        topology.migrations.values().filter_map(|order| migration_update(order, heard)).collect();
-    let starts = starts(topology, heard);
-    // A group without a leader for a moment may have slots to give or to take.
+        topology.migrations.values().filter_map(|task| migration_update(task, reports)).collect();
+    let starts = start_commands(topology, reports);
+    // A rebalance is not finished while a group has no leader: it may still have slots to send or receive.
     let mut groups = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
-    let is_over = starts.is_empty() && topology.migrations.is_empty();
-    if topology.requested_rebalance.is_some() && is_over && groups.all(|group| leader(heard, group).is_some())
+    let is_finished = starts.is_empty() && topology.migrations.is_empty();
+    if topology.requested_rebalance.is_some()
+        && is_finished
+        && groups.all(|group| leader(reports, group).is_some())
     {
         commands.push(TopologyCommand::Rebalance(None));
     }
     commands.extend(starts);
-    commands.extend(leavers(topology, heard).map(|index| TopologyCommand::DrainMember { index }));
+    commands.extend(drained_members(topology, reports).map(|index| TopologyCommand::DrainMember { index }));
     commands
 }
 
-/// What became of a migration, if the masters do not know it yet. The target's word that it owns the slots is the last one.
+/// Returns the command that records a migration's progress, if the topology is behind. A target's report that
+/// it owns the slots overrides the source's.
 pub(super) fn migration_update(
-    order: &MigrationTask,
-    heard: &BTreeMap<u32, GroupReports>,
+    task: &MigrationTask,
+    reports: &BTreeMap<u32, GroupReports>,
 ) -> Option<TopologyCommand> {
-    let (id, source) = (order.id, leader(heard, order.from));
-    let received = leader(heard, order.to).is_some_and(|target| target.last_incoming_migration == Some(id));
-    let moving = source.and_then(|source| source.migration.as_ref()).filter(|moving| moving.id == id);
-    let withdrawn = match (moving, source) {
-        (Some(MigrationProgress { phase: MigrationPhase::Done, aborted: withdrawn, .. }), _) => *withdrawn,
-        // Once the source says nothing of the migration, what it owns says how it ended.
+    let (id, source) = (task.id, leader(reports, task.from));
+    let received = leader(reports, task.to).is_some_and(|target| target.last_incoming_migration == Some(id));
+    let progress = source.and_then(|source| source.migration.as_ref()).filter(|progress| progress.id == id);
+    let aborted = match (progress, source) {
+        (Some(MigrationProgress { phase: MigrationPhase::Done, aborted, .. }), _) => *aborted,
+        // The source no longer reports the migration, so infer the outcome from the slots that it owns.
         (None, Some(source)) if source.last_outgoing_migration >= id => {
-            order.slots.difference(&source.slots).is_empty()
+            task.slots.difference(&source.slots).is_empty()
         }
         _ => {
-            let given = moving.is_some_and(|moving| moving.phase == MigrationPhase::Cleanup);
-            let is_news = (received || given) && !order.switched;
-            return is_news.then_some(TopologyCommand::MigrationSwitched { id });
+            let released = progress.is_some_and(|progress| progress.phase == MigrationPhase::Cleanup);
+            let newly_switched = (received || released) && !task.switched;
+            return newly_switched.then_some(TopologyCommand::MigrationSwitched { id });
         }
     };
-    Some(TopologyCommand::MigrationDone { id, aborted: withdrawn && !received })
+    Some(TopologyCommand::MigrationDone { id, aborted: aborted && !received })
 }
 
-/// Moves that begin now, each between two groups that are in none and know their slots.
-fn starts(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
-    let mut taken = BTreeSet::new();
+/// Returns the migrations to start now. Both groups must be idle and know their slot assignment.
+fn start_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
+    let mut busy = BTreeSet::new();
     let mut starts = Vec::new();
-    for PlannedMigration { from, to, slots, .. } in placement(topology, heard).migrations {
-        let knows = |group| leader(heard, group).is_some_and(|leader| !leader.awaiting_slots);
-        let owns = leader(heard, from).is_some_and(|leader| slots.difference(&leader.slots).is_empty());
-        if owns && knows(from) && knows(to) && !taken.contains(&from) && !taken.contains(&to) {
-            taken.extend([from, to]);
+    for PlannedMigration { from, to, slots, .. } in placement(topology, reports).migrations {
+        let knows_slots = |group| leader(reports, group).is_some_and(|leader| !leader.awaiting_slots);
+        let owns = leader(reports, from).is_some_and(|leader| slots.difference(&leader.slots).is_empty());
+        if owns && knows_slots(from) && knows_slots(to) && !busy.contains(&from) && !busy.contains(&to) {
+            busy.extend([from, to]);
             starts.push(TopologyCommand::StartMigration { from, to, slots });
         }
     }
     starts
 }
 
-/// Where the slots should be once the migrations under way are done, and what could begin beside them: nothing, unless
-/// rebalancing is on or was asked for, or a group is draining.
-pub fn placement(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Plan {
-    let accept = topology.requested_rebalance.is_some_and(|asked| asked.accept_fewer_copies);
-    let mut plan = balance_slots(&table(topology), &candidates(topology, heard), accept);
-    let moves_all = topology.settings.rebalance || topology.requested_rebalance.is_some();
-    plan.migrations.retain(|planned| moves_all || topology.group(planned.from).draining);
+/// Computes the target placement and the migrations that could start alongside the active ones. Unless
+/// rebalancing is enabled or was requested, only migrations from draining groups are included.
+pub fn placement(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Plan {
+    let accept_fewer_copies = topology.requested_rebalance.is_some_and(|options| options.accept_fewer_copies);
+    let mut plan =
+        balance_slots(&projected_table(topology), &candidates(topology, reports), accept_fewer_copies);
+    let is_rebalancing = topology.settings.rebalance || topology.requested_rebalance.is_some();
+    plan.migrations.retain(|planned| is_rebalancing || topology.group(planned.from).draining);
     plan
 }
 
-/// The slots as they are once the migrations under way are done.
-fn table(topology: &Topology) -> SlotTable {
+/// Returns the slot table as it will be once the active migrations complete.
+fn projected_table(topology: &Topology) -> SlotTable {
     let mut table = topology.slots.clone();
-    for order in topology.migrations.values().filter(|order| !order.cancelled) {
-        table.assign(&order.slots, order.to);
+    for task in topology.migrations.values().filter(|task| !task.cancelled) {
+        table.assign(&task.slots, task.to);
     }
     table
 }
 
-/// The groups that are not dissolved.
-fn candidates(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<Candidate> {
+/// Returns a candidate for each group that is not dissolved.
+fn candidates(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<Candidate> {
     let ids = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
-    let at_rest =
-        |leader: &WorkerReport| leader.migration.as_ref().is_none_or(|it| it.phase == MigrationPhase::Done);
+    let is_idle = |leader: &WorkerReport| {
+        leader.migration.as_ref().is_none_or(|progress| progress.phase == MigrationPhase::Done)
+    };
     let candidate = |group| Candidate {
         group,
-        voters: heard.get(&group).and_then(|facts| Some(facts.latest_config.as_ref()?.voters.len())),
+        voters: reports.get(&group).and_then(|known| Some(known.latest_config.as_ref()?.voters.len())),
         members: topology.members(group).count(),
-        ready: leader(heard, group).is_some_and(at_rest),
+        ready: leader(reports, group).is_some_and(is_idle),
         busy: topology.migration_of(group).is_some(),
         draining: topology.group(group).draining,
     };
     ids.map(candidate).collect()
 }
 
-/// The members of groups that are drained: nothing is left to give, and their leader says the same, or all are dead.
-fn leavers(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> impl Iterator<Item = u32> {
+/// Returns the members of draining groups that have no slots left. The group's leader must confirm this,
+/// unless all members are dead.
+fn drained_members(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> impl Iterator<Item = u32> {
     let is_empty = |group: u32| topology.slots.count(group) == 0 && topology.migration_of(group).is_none();
-    let agrees = |group: u32| match leader(heard, group) {
+    let is_confirmed = |group: u32| match leader(reports, group) {
         Some(leader) => leader.slots.is_empty() && leader.has_replica(),
         None => topology.members(group).all(|index| topology.workers[&index].dead),
     };
-    let drained = move |group: &u32| topology.group(*group).draining && is_empty(*group) && agrees(*group);
+    let drained =
+        move |group: &u32| topology.group(*group).draining && is_empty(*group) && is_confirmed(*group);
     topology.group_ids().into_iter().filter(drained).flat_map(|group| topology.members(group))
 }
 
-/// The moves that are not finished, with what their sources say of them.
-pub fn active_migrations(topology: &Topology, heard: &BTreeMap<u32, GroupReports>) -> Vec<MigrationStatus> {
-    let status = |order: &MigrationTask| {
-        let facts = leader(heard, order.from).and_then(|leader| leader.migration.clone());
-        MigrationStatus { task: order.clone(), progress: facts.filter(|facts| facts.id == order.id) }
+/// Returns the unfinished migrations with the progress reported by their sources.
+pub fn active_migrations(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<MigrationStatus> {
+    let status = |task: &MigrationTask| {
+        let progress = leader(reports, task.from).and_then(|leader| leader.migration.clone());
+        MigrationStatus { task: task.clone(), progress: progress.filter(|progress| progress.id == task.id) }
     };
     topology.migrations.values().map(status).collect()
 }
 
-/// What a rebalance would move where; the topology says which groups drain.
+/// Previews a rebalance. If `rebalance` is `None`, only migrations from draining groups are planned.
 pub fn plan(
     topology: &Topology,
-    heard: &BTreeMap<u32, GroupReports>,
+    reports: &BTreeMap<u32, GroupReports>,
     rebalance: Option<RebalanceOptions>,
 ) -> Plan {
-    let mut candidates = candidates(topology, heard);
+    let mut candidates = candidates(topology, reports);
     candidates.iter_mut().for_each(|candidate| candidate.busy = false);
-    let accept = rebalance.or(topology.requested_rebalance).is_some_and(|asked| asked.accept_fewer_copies);
-    let mut plan = balance_slots(&table(topology), &candidates, accept);
+    let accept_fewer_copies =
+        rebalance.or(topology.requested_rebalance).is_some_and(|options| options.accept_fewer_copies);
+    let mut plan = balance_slots(&projected_table(topology), &candidates, accept_fewer_copies);
     plan.migrations.retain(|planned| rebalance.is_some() || topology.group(planned.from).draining);
     for PlannedMigration { from, slots, keys, bytes, .. } in &mut plan.migrations {
-        let facts = heard.get(from).and_then(|facts| facts.leader.as_ref().or(facts.latest_config.as_ref()));
+        let report =
+            reports.get(from).and_then(|group| group.leader.as_ref().or(group.latest_config.as_ref()));
         let owned = topology.slots.count(*from).max(slots.count());
-        let part = f64::from(slots.count()) / f64::from(owned);
-        [*keys, *bytes] =
-            facts.map_or([0; 2], |facts| [facts.keys, facts.bytes]).map(|all| (all as f64 * part) as u64);
+        let fraction = f64::from(slots.count()) / f64::from(owned);
+        [*keys, *bytes] = report
+            .map_or([0; 2], |report| [report.keys, report.bytes])
+            .map(|all| (all as f64 * fraction) as u64);
     }
-    plan.running = active_migrations(topology, heard);
+    plan.running = active_migrations(topology, reports);
     let groups = candidates.iter().map(|candidate| candidate.group);
-    plan.leaderless_groups = groups.filter(|group| leader(heard, *group).is_none()).collect();
+    plan.leaderless_groups = groups.filter(|group| leader(reports, *group).is_none()).collect();
     plan
 }
 
 #[cfg(test)]
-#[path = "planning_tests.rs"]
 mod tests;
-
-#[cfg(test)]
-#[path = "placement_tests.rs"]
-mod placement_tests;

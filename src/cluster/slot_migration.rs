@@ -1,9 +1,9 @@
-//! Moves of slots from one group to another: what the masters order, and the words in which a migration is spoken of.
+//! Slot sets and the types that describe a migration of slots between two groups.
 
 use super::slots::SLOT_COUNT;
 use serde::{Deserialize, Serialize};
 
-/// A run of slots; both ends are included.
+/// An inclusive range of slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SlotSpan {
     /// The first slot.
@@ -12,7 +12,7 @@ pub struct SlotSpan {
     pub last: u16,
 }
 
-/// A set of slots: disjoint spans in ascending order that do not touch.
+/// A set of slots, stored as sorted spans that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotSet {
@@ -20,12 +20,12 @@ pub struct SlotSet {
 }
 
 impl SlotSet {
-    /// Every slot.
+    /// Returns the set of all slots.
     pub fn all() -> SlotSet {
         SlotSet { spans: vec![SlotSpan { first: 0, last: SLOT_COUNT - 1 }] }
     }
 
-    /// The slots of these spans, in any order; they may overlap.
+    /// Creates a set from spans, which may be unsorted and may overlap.
     pub fn from_spans(spans: impl IntoIterator<Item = SlotSpan>) -> SlotSet {
         let mut spans: Vec<SlotSpan> = spans.into_iter().filter(|span| span.first <= span.last).collect();
         spans.sort_by_key(|span| span.first);
@@ -41,49 +41,53 @@ impl SlotSet {
         set
     }
 
-    /// True if `slot` is in the set.
+    /// Returns whether `slot` is in the set.
     pub fn contains(&self, slot: u16) -> bool {
-        let at = self.spans.partition_point(|span| span.last < slot);
-        self.spans.get(at).is_some_and(|span| span.first <= slot)
+        let position = self.spans.partition_point(|span| span.last < slot);
+        self.spans.get(position).is_some_and(|span| span.first <= slot)
     }
 
-    /// How many slots there are.
+    /// Returns the number of slots in the set.
     pub fn count(&self) -> u16 {
         self.spans.iter().map(|span| span.last - span.first + 1).sum()
     }
 
-    /// True if there is none.
+    /// Returns whether the set contains no slots.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The spans, ascending.
+    /// Returns the spans in ascending order.
     pub fn spans(&self) -> &[SlotSpan] {
         &self.spans
     }
 
-    /// Every slot, ascending.
+    /// Iterates over the slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> + '_ {
         self.spans.iter().flat_map(|span| span.first..=span.last)
     }
 
-    /// The slots of either.
+    /// Returns the slots that are in either set.
     pub fn union(&self, other: &SlotSet) -> SlotSet {
         SlotSet::from_spans(self.spans.iter().chain(&other.spans).copied())
     }
 
-    /// The slots of this set that are not in `other`.
+    /// Returns the slots that are in this set but not in `other`.
     pub fn difference(&self, other: &SlotSet) -> SlotSet {
-        let left = self.iter().filter(|slot| !other.contains(*slot));
-        SlotSet::from_spans(left.map(|slot| SlotSpan { first: slot, last: slot }))
+        let remaining = self.iter().filter(|slot| !other.contains(*slot));
+        SlotSet::from_spans(remaining.map(|slot| SlotSpan { first: slot, last: slot }))
     }
 
-    /// True if a slot is in both.
+    /// Returns whether the sets have a slot in common.
     pub fn overlaps(&self, other: &SlotSet) -> bool {
         self.iter().any(|slot| other.contains(slot))
     }
 
-    /// Proves that the spans are as they must be; says what is wrong otherwise.
+    /// Checks that the spans are in bounds and in canonical form, which deserialization does not guarantee.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message that lists the spans if they are invalid.
     pub fn validate(&self) -> Result<(), String> {
         let is_valid = self.spans.iter().all(|span| span.last < SLOT_COUNT)
             && *self == SlotSet::from_spans(self.spans.clone());
@@ -91,78 +95,80 @@ impl SlotSet {
     }
 }
 
-/// A migration that the masters ordered and that is not finished. A group is in one unfinished migration at most.
+/// An unfinished migration scheduled by the masters. A group takes part in at most one at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationTask {
-    /// Its number; a later migration has a higher one.
+    /// The migration ID. IDs increase monotonically.
     pub id: u64,
-    /// The slots.
+    /// The slots to migrate.
     pub slots: SlotSet,
-    /// The group that owns them.
+    /// The source group.
     pub from: u32,
-    /// The group that is to own them.
+    /// The target group.
     pub to: u32,
-    /// True once it was called off: the source asks the target to refuse it, which it does unless it owns the slots
-    /// already.
+    /// Whether the migration was cancelled. The source then asks the target to reject it, which the target
+    /// does unless it already owns the slots.
     pub cancelled: bool,
-    /// True once the masters know that `to` owns the slots: what is left is to remove what `from` still has of them.
+    /// Whether the masters know that the target owns the slots. Only cleanup on the source remains.
     pub switched: bool,
 }
 
-/// How far a migration is, as its source knows.
+/// The phase of a migration, as seen by the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum MigrationPhase {
-    /// Records are copied; the source serves.
+    /// The source copies existing records and keeps serving requests.
     Copy,
-    /// What changed meanwhile is sent after them; the source serves.
+    /// The source sends the changes made during the copy and keeps serving requests.
     CatchUp,
-    /// Requests for the slots wait.
+    /// Requests for the slots are blocked while ownership is transferred.
     Frozen,
-    /// The target owns the slots; the source removes what it had of them.
+    /// The target owns the slots, and the source deletes its copy of their data.
     Cleanup,
-    /// The target has refused: the source keeps the slots, and what was written for the migration is removed.
+    /// The target rejected the migration. The source keeps the slots, and data written for the migration is
+    /// deleted.
     Abort,
-    /// Nothing is left to do; the masters are to be told.
+    /// The migration has finished and only needs to be reported to the masters.
     Done,
 }
 
-/// What the leader of a source says of its migration in heartbeats.
+/// Migration progress, as reported in the heartbeats of the source group's leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationProgress {
-    /// The migration.
+    /// The migration ID.
     pub id: u64,
-    /// How far it is.
+    /// The current phase.
     pub phase: MigrationPhase,
-    /// True if the target refused it.
+    /// Whether the target rejected the migration.
     pub aborted: bool,
     /// Records sent so far by this leader.
     pub keys: u64,
     /// Bytes sent so far by this leader.
     pub bytes: u64,
-    /// About how many bytes there are.
+    /// The estimated total number of bytes to send.
     pub total_bytes: u64,
-    /// Changes that wait to be sent after the copy.
+    /// The number of changes queued for the catch-up phase.
     pub pending_changes: u64,
-    /// Bytes a second, lately.
+    /// The recent transfer rate.
     pub bytes_per_second: u64,
 }
 
-/// A migration that is not finished, as people see it.
+/// An unfinished migration and its progress, for display.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationStatus {
-    /// What the masters ordered.
+    /// The migration as scheduled by the masters.
     #[serde(flatten)]
     pub task: MigrationTask,
-    /// How far it is, if the leader of its source has said so.
+    /// The progress, if the source group's leader has reported any.
     pub progress: Option<MigrationProgress>,
 }
 
 impl MigrationStatus {
-    /// Seconds until the copy is complete, at the rate of the last ones; none if that is not known or not the question.
+    /// Estimates the seconds left in the copy phase at the recent transfer rate. Returns `None` in other
+    /// phases or if the rate is unknown.
     pub fn eta_seconds(&self) -> Option<u64> {
-        let facts = self.progress.as_ref().filter(|facts| facts.phase == MigrationPhase::Copy)?;
-        facts.total_bytes.saturating_sub(facts.bytes).checked_div(facts.bytes_per_second)
+        let progress = self.progress.as_ref().filter(|progress| progress.phase == MigrationPhase::Copy)?;
+        progress.total_bytes.saturating_sub(progress.bytes).checked_div(progress.bytes_per_second)
     }
 }
 
@@ -177,21 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_touch_are_one() {
-        let joined = set(&[(10, 12), (0, 3), (4, 5), (11, 20)]);
-        assert_eq!(joined.spans(), [SlotSpan { first: 0, last: 5 }, SlotSpan { first: 10, last: 20 }]);
-        assert_eq!((joined.count(), joined.validate()), (17, Ok(())));
-        assert!(joined.contains(0) && joined.contains(20) && !joined.contains(6) && !joined.contains(21));
+    fn adjacent_spans_are_merged() {
+        let merged = set(&[(10, 12), (0, 3), (4, 5), (11, 20)]);
+        assert_eq!(merged.spans(), [SlotSpan { first: 0, last: 5 }, SlotSpan { first: 10, last: 20 }]);
+        assert_eq!((merged.count(), merged.validate()), (17, Ok(())));
+        assert!(merged.contains(0) && merged.contains(20) && !merged.contains(6) && !merged.contains(21));
         assert_eq!(SlotSet::all().count(), SLOT_COUNT);
         assert!(SlotSet { spans: vec![SlotSpan { first: 3, last: 2 }] }.validate().is_err());
         assert!(SlotSet { spans: vec![SlotSpan { first: 0, last: SLOT_COUNT }] }.validate().is_err());
     }
 
     #[test]
-    fn the_time_that_a_copy_takes_yet() {
-        let order =
+    fn eta_requires_the_copy_phase_and_a_known_rate() {
+        let task =
             MigrationTask { id: 1, slots: set(&[(0, 1)]), from: 0, to: 1, cancelled: false, switched: false };
-        let facts = MigrationProgress {
+        let progress = MigrationProgress {
             id: 1,
             phase: MigrationPhase::Copy,
             aborted: false,
@@ -201,32 +207,33 @@ mod tests {
             pending_changes: 0,
             bytes_per_second: 300,
         };
-        let left = |facts: Option<MigrationProgress>| {
-            MigrationStatus { task: order.clone(), progress: facts }.eta_seconds()
+        let eta = |progress: Option<MigrationProgress>| {
+            MigrationStatus { task: task.clone(), progress }.eta_seconds()
         };
-        assert_eq!(left(Some(facts.clone())), Some(3));
-        assert_eq!(left(Some(MigrationProgress { bytes_per_second: 0, ..facts.clone() })), None);
-        assert_eq!(left(Some(MigrationProgress { phase: MigrationPhase::CatchUp, ..facts })), None);
-        assert_eq!(left(None), None);
+        assert_eq!(eta(Some(progress.clone())), Some(3));
+        assert_eq!(eta(Some(MigrationProgress { bytes_per_second: 0, ..progress.clone() })), None);
+        assert_eq!(eta(Some(MigrationProgress { phase: MigrationPhase::CatchUp, ..progress })), None);
+        assert_eq!(eta(None), None);
     }
 
     proptest! {
         #[test]
-        fn sets_are_sets(
-            one in prop::collection::vec((0..200u16, 0..20u16), 0..8),
-            two in prop::collection::vec((0..200u16, 0..20u16), 0..8),
+        fn set_operations_match_btree_set(
+            first_spans in prop::collection::vec((0..200u16, 0..20u16), 0..8),
+            second_spans in prop::collection::vec((0..200u16, 0..20u16), 0..8),
         ) {
             let slots = |spans: &[(u16, u16)]| -> BTreeSet<u16> {
-                spans.iter().flat_map(|(first, more)| *first..=first + more).collect()
+                spans.iter().flat_map(|(first, extra)| *first..=first + extra).collect()
             };
-            let of = |spans: &[(u16, u16)]| SlotSet::from_spans(
-                spans.iter().map(|(first, more)| SlotSpan { first: *first, last: first + more }));
-            let (a, b) = (of(&one), of(&two));
-            let (x, y) = (slots(&one), slots(&two));
+            let to_set = |spans: &[(u16, u16)]| SlotSet::from_spans(
+                spans.iter().map(|(first, extra)| SlotSpan { first: *first, last: first + extra }));
+            let (a, b) = (to_set(&first_spans), to_set(&second_spans));
+            let (x, y) = (slots(&first_spans), slots(&second_spans));
             prop_assert_eq!(a.iter().collect::<BTreeSet<_>>(), x.clone());
             prop_assert_eq!(a.count() as usize, x.len());
             prop_assert_eq!(a.union(&b).iter().collect::<BTreeSet<_>>(), x.union(&y).copied().collect());
-            prop_assert_eq!(a.difference(&b).iter().collect::<BTreeSet<_>>(), x.difference(&y).copied().collect());
+            let difference: BTreeSet<_> = a.difference(&b).iter().collect();
+            prop_assert_eq!(difference, x.difference(&y).copied().collect());
             prop_assert_eq!(a.overlaps(&b), x.intersection(&y).next().is_some());
             prop_assert_eq!(a.union(&b).validate(), Ok(()));
         }

@@ -1,22 +1,25 @@
-//! Slots: CRC-16/XMODEM of the key modulo 16384, of the `{tag}` if the key has one. It is the function of the
-//! Redis Cluster specification ("Key distribution model", "Hash tags"), so that its clients can route here.
+//! Key-to-slot hashing and slot ownership.
+//!
+//! A key's slot is the CRC-16/XMODEM of the key, or of its `{tag}` if it has one, modulo 16384. This matches
+//! the Redis Cluster specification ("Key distribution model" and "Hash tags"), so Redis Cluster clients can
+//! route requests correctly.
 
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
 
-/// The number of slots of a cluster.
+/// The number of slots in a cluster.
 pub const SLOT_COUNT: u16 = 16384;
 
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// The slot of `key`, in `0..SLOTS`.
+/// Returns the slot of `key`, in `0..SLOT_COUNT`.
 pub fn slot(key: &[u8]) -> u16 {
     CRC.checksum(tag(key)) % SLOT_COUNT
 }
 
-/// The bytes that decide the slot: what stands between the first `{` and the first `}` after it, if that is not
-/// empty; else the whole key.
+/// Returns the part of `key` to hash: the bytes between the first `{` and the next `}`, or the entire key if
+/// there are none.
 fn tag(key: &[u8]) -> &[u8] {
     if let Some(open) = key.iter().position(|byte| *byte == b'{') {
         let rest = &key[open + 1..];
@@ -29,18 +32,18 @@ fn tag(key: &[u8]) -> &[u8] {
     key
 }
 
-/// A run of slots with one owner; both ends are included.
+/// An inclusive range of slots with a single owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotRange {
     /// The first slot.
     pub first: u16,
     /// The last slot.
     pub last: u16,
-    /// The owner.
+    /// The ID of the owning group.
     pub group: u32,
 }
 
-/// Who owns which slot: disjoint ranges in ascending order. Slots without a range have no owner yet.
+/// Maps slots to groups as sorted, disjoint ranges. Slots outside all ranges are unassigned.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotTable {
@@ -48,46 +51,50 @@ pub struct SlotTable {
 }
 
 impl SlotTable {
-    /// A table in which `group` owns every slot.
+    /// Creates a table in which `group` owns every slot.
     pub fn with_single_owner(group: u32) -> SlotTable {
         SlotTable { ranges: vec![SlotRange { first: 0, last: SLOT_COUNT - 1, group }] }
     }
 
-    /// A table of these ranges. Errors say which of them overlap or are out of range.
+    /// Creates a table from ranges in any order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ranges overlap or are out of bounds.
     pub fn from_ranges(mut ranges: Vec<SlotRange>) -> Result<SlotTable, String> {
         ranges.sort_by_key(|range| range.first);
         let table = SlotTable { ranges };
         table.validate().map(|()| table)
     }
 
-    /// The owner of `slot`.
+    /// Returns the group that owns `slot`.
     pub fn owner(&self, slot: u16) -> Option<u32> {
         let after = self.ranges.partition_point(|range| range.last < slot);
         self.ranges.get(after).filter(|range| range.first <= slot).map(|range| range.group)
     }
 
-    /// The slots that `group` owns.
+    /// Returns the slots that `group` owns.
     pub fn slots_of(&self, group: u32) -> SlotSet {
-        let own = self.ranges.iter().filter(|range| range.group == group);
-        SlotSet::from_spans(own.map(|range| SlotSpan { first: range.first, last: range.last }))
+        let owned = self.ranges.iter().filter(|range| range.group == group);
+        SlotSet::from_spans(owned.map(|range| SlotSpan { first: range.first, last: range.last }))
     }
 
-    /// The slots that have an owner.
+    /// Returns the slots that have an owner.
     pub fn assigned_slots(&self) -> SlotSet {
         SlotSet::from_spans(self.ranges.iter().map(|range| SlotSpan { first: range.first, last: range.last }))
     }
 
-    /// Gives `slots` to `group`, whoever owned them, and nobody else anything.
+    /// Assigns `slots` to `group`, replacing any previous owners.
     pub fn assign(&mut self, slots: &SlotSet, group: u32) {
-        self.change(slots, Some(group));
+        self.set_owner(slots, Some(group));
     }
 
     /// Leaves `slots` without an owner.
     pub fn unassign(&mut self, slots: &SlotSet) {
-        self.change(slots, None);
+        self.set_owner(slots, None);
     }
 
-    fn change(&mut self, slots: &SlotSet, owner: Option<u32>) {
+    fn set_owner(&mut self, slots: &SlotSet, owner: Option<u32>) {
         let mut owners = vec![None; usize::from(SLOT_COUNT)];
         let before = self.ranges.iter().map(|range| (range.first, range.last, Some(range.group)));
         for (first, last, owner) in
@@ -97,28 +104,32 @@ impl SlotTable {
         }
         let mut first = 0;
         self.ranges.clear();
-        for run in owners.chunk_by(|one, two| one == two) {
+        for run in owners.chunk_by(|a, b| a == b) {
             let next = first + run.len() as u16;
             self.ranges.extend(run[0].map(|group| SlotRange { first, last: next - 1, group }));
             first = next;
         }
     }
 
-    /// The ranges in ascending order.
+    /// Returns the ranges in ascending order.
     pub fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }
 
-    /// How many slots `group` owns.
+    /// Returns the number of slots that `group` owns.
     pub fn count(&self, group: u32) -> u16 {
         self.slots_of(group).count()
     }
 
-    /// Proves that no slot has two owners and that the ranges are well formed; says what is wrong otherwise.
+    /// Checks that the ranges are well formed and that no slot has two owners.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message that lists the ranges if they are invalid.
     pub fn validate(&self) -> Result<(), String> {
-        let is_range = |range: &SlotRange| range.first <= range.last && range.last < SLOT_COUNT;
-        let is_apart = |pair: &[SlotRange]| pair[0].last < pair[1].first;
-        match self.ranges.iter().all(is_range) && self.ranges.windows(2).all(is_apart) {
+        let is_valid = |range: &SlotRange| range.first <= range.last && range.last < SLOT_COUNT;
+        let is_disjoint = |pair: &[SlotRange]| pair[0].last < pair[1].first;
+        match self.ranges.iter().all(is_valid) && self.ranges.windows(2).all(is_disjoint) {
             true => Ok(()),
             false => Err(format!("slots overlap or are out of range: {:?}", self.ranges)),
         }
@@ -131,7 +142,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn slots_are_those_of_the_redis_cluster_specification() {
+    fn slots_match_the_redis_cluster_specification() {
         assert_eq!(CRC.checksum(b"123456789"), 0x31C3);
         assert_eq!(slot(b"123456789"), 12739);
         assert_eq!(slot(b"foo"), 12182);
@@ -153,18 +164,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_change_hands_and_nothing_else_does(
-            gifts in prop::collection::vec((prop::collection::vec((0..SLOT_COUNT, 0..3000u16), 1..4), 0..5u32), 1..8),
+        fn assignments_affect_only_the_given_slots(
+            assignments in prop::collection::vec(
+                (prop::collection::vec((0..SLOT_COUNT, 0..3000u16), 1..4), 0..5u32),
+                1..8,
+            ),
         ) {
             let mut table = SlotTable::with_single_owner(0);
             let mut owners = vec![Some(0u32); usize::from(SLOT_COUNT)];
-            for (spans, group) in gifts {
-                let set = SlotSet::from_spans(spans.iter().map(|(first, more)| {
-                    SlotSpan { first: *first, last: (first + more).min(SLOT_COUNT - 1) }
+            for (spans, group) in assignments {
+                let set = SlotSet::from_spans(spans.iter().map(|(first, extra)| {
+                    SlotSpan { first: *first, last: (first + extra).min(SLOT_COUNT - 1) }
                 }));
-                let takes = group == 4;
-                if takes { table.unassign(&set) } else { table.assign(&set, group) }
-                set.iter().for_each(|slot| owners[usize::from(slot)] = (!takes).then_some(group));
+                let unassign = group == 4;
+                if unassign { table.unassign(&set) } else { table.assign(&set, group) }
+                set.iter().for_each(|slot| owners[usize::from(slot)] = (!unassign).then_some(group));
                 prop_assert_eq!(table.validate(), Ok(()));
             }
             for slot in 0..SLOT_COUNT {
@@ -172,7 +186,7 @@ mod tests {
             }
             prop_assert!(table.ranges().windows(2).all(|pair| {
                 pair[0].group != pair[1].group || pair[0].last + 1 != pair[1].first
-            }), "neighbours are joined");
+            }), "adjacent ranges with the same owner are merged");
             for group in 0..4 {
                 prop_assert_eq!(table.slots_of(group).count(), table.count(group));
             }
@@ -180,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_knows_owners_and_checks_itself() {
+    fn table_finds_owners_and_detects_overlaps() {
         let table = SlotTable::with_single_owner(3);
         assert_eq!(table.owner(0), Some(3));
         assert_eq!(table.owner(16383), Some(3));

@@ -1,41 +1,40 @@
-//! What a verification finds, counted: keys and bytes that were read, values that were mended, the keys that are hurt.
-//! The counting is here; who reads what is elsewhere (`replica`, `store`).
+//! Progress and results of data verification. The checks themselves are in `replica` and `store`.
 
 use super::json::JsonBytes;
 use serde::{Deserialize, Serialize};
 
-/// So many hurt keys are named.
+/// Maximum number of unrecoverable keys listed in a report.
 pub const MAX_REPORTED_KEYS: usize = 100;
 
-/// What has been found so far.
+/// Running totals of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationStats {
-    /// Keys whose records were checked.
+    /// The number of keys checked.
     pub keys: u64,
-    /// Bytes of keys and values that were checked.
+    /// The total size of the checked keys and values, in bytes.
     pub bytes: u64,
-    /// Values, or parts of them, that were damaged and that another member gave.
+    /// The number of corrupt values or chunks repaired from other members.
     pub repaired: u64,
-    /// Keys whose values cannot be read whole.
+    /// The number of keys whose values are corrupt and could not be repaired.
     pub unrecoverable: u64,
-    /// The first [`MOST_NAMED`] of them.
+    /// The first [`MAX_REPORTED_KEYS`] unrecoverable keys.
     pub unrecoverable_keys: Vec<JsonBytes>,
-    /// Why the last of them could not be mended.
+    /// The reason for the most recent repair failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_error: Option<String>,
-    /// The worker that leads, if all rows were the same as there.
+    /// The leader's index, if all rows matched the leader's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub matches_leader: Option<u32>,
 }
 
 impl VerificationStats {
-    /// A record was checked, of a key and value of `bytes` bytes.
+    /// Counts one checked record whose key and value total `bytes` bytes.
     pub fn record_checked(&mut self, bytes: u64) {
         self.keys += 1;
         self.bytes += bytes;
     }
 
-    /// The value of `key` cannot be read whole.
+    /// Records that the value of `key` is corrupt and could not be repaired.
     pub fn record_unrecoverable(&mut self, key: &[u8], reason: &str) {
         self.unrecoverable += 1;
         self.repair_error = Some(reason.to_owned());
@@ -44,48 +43,48 @@ impl VerificationStats {
         }
     }
 
-    /// True if nothing is hurt: everything was whole, or was mended.
+    /// Returns whether every checked value was intact or has been repaired.
     pub fn is_intact(&self) -> bool {
         self.unrecoverable == 0
     }
 }
 
-/// Whether a verification goes on.
+/// The state of a verification.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VerificationState {
-    /// It goes on.
+    /// Still in progress.
     #[default]
     Running,
-    /// Everything was read.
+    /// All data has been checked.
     Done,
-    /// It came to nothing; the error says why.
+    /// Stopped early; see [`Verification::error`].
     Failed,
 }
 
-/// The answer of `/verify/IDX`: how far the verification of a worker is, or how its last one ended.
+/// The status of a worker's current or most recent verification, as returned by `/verify/IDX`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
-    /// The worker.
+    /// The worker's index.
     pub worker: u32,
-    /// Counts the verifications since the worker was opened, from 1.
+    /// A sequence number that restarts at 1 when the worker is opened.
     pub id: u64,
-    /// Whether it goes on.
+    /// Whether the verification is running, done or failed.
     pub state: VerificationState,
-    /// Keys in all, about: they come and go meanwhile.
+    /// The estimated total number of keys. Concurrent writes can change the actual number.
     pub estimated_keys: u64,
-    /// Bytes of keys and values in all, about.
+    /// The estimated total size of keys and values, in bytes.
     pub estimated_bytes: u64,
-    /// What has been found.
+    /// The results so far.
     #[serde(flatten)]
     pub stats: VerificationStats,
-    /// Milliseconds since it began, or that it took.
+    /// The running time so far, or the total duration once finished, in milliseconds.
     pub elapsed_ms: u64,
-    /// Milliseconds since it ended.
+    /// Milliseconds since the verification finished.
     pub finished_ago_ms: Option<u64>,
-    /// The kind of the error, as a stable word, if it failed.
+    /// The error code, if the verification failed.
     pub error_code: Option<String>,
-    /// The error, if it failed.
+    /// The error message, if the verification failed.
     pub error: Option<String>,
 }
 
@@ -94,29 +93,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_found_is_counted() {
-        let mut findings = VerificationStats::default();
-        findings.record_checked(10);
-        findings.record_checked(100);
-        assert_eq!((findings.keys, findings.bytes), (2, 110));
-        assert!(findings.is_intact());
+    fn stats_count_all_keys_but_list_a_limited_number() {
+        let mut stats = VerificationStats::default();
+        stats.record_checked(10);
+        stats.record_checked(100);
+        assert_eq!((stats.keys, stats.bytes), (2, 110));
+        assert!(stats.is_intact());
         for key in 0..=MAX_REPORTED_KEYS {
-            findings.record_unrecoverable(&[0xff, key as u8], "no member has it");
+            stats.record_unrecoverable(&[0xff, key as u8], "no member has it");
         }
-        assert!(!findings.is_intact());
+        assert!(!stats.is_intact());
         assert_eq!(
-            (findings.unrecoverable, findings.unrecoverable_keys.len()),
+            (stats.unrecoverable, stats.unrecoverable_keys.len()),
             (MAX_REPORTED_KEYS as u64 + 1, MAX_REPORTED_KEYS)
         );
     }
 
     #[test]
-    fn a_document_comes_back_whatever_the_keys_are() {
+    fn binary_keys_round_trip_through_json() {
         let mut verification = Verification { worker: 2, id: 1, ..Verification::default() };
-        verification.stats.record_unrecoverable(b"\xff\"%00\n", "why");
-        verification.stats.record_unrecoverable(b"plain", "why");
+        verification.stats.record_unrecoverable(b"\xff\"%00\n", "checksum mismatch");
+        verification.stats.record_unrecoverable(b"plain", "checksum mismatch");
         let text = serde_json::to_string(&verification).unwrap();
-        assert!(text.contains(r#""course":"running""#) && text.contains(r#""plain""#), "{text}");
+        assert!(text.contains(r#""state":"running""#) && text.contains(r#""plain""#), "{text}");
         assert_eq!(serde_json::from_str::<Verification>(&text).unwrap(), verification);
     }
 }

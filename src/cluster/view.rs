@@ -1,5 +1,6 @@
-//! Documents that nodes and clients exchange as JSON: what the cluster looks like, and the others of this room under
-//! one name. Unknown fields are ignored, so that a newer node can add some.
+//! The routing view of the cluster, and re-exports of the other JSON types that nodes and clients exchange.
+//!
+//! Unknown fields are ignored during deserialization so that newer nodes can add fields.
 
 pub use super::json::*;
 pub use super::messages::*;
@@ -10,7 +11,7 @@ use super::slots::{SlotTable, slot};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A condition on the record that a write would replace or delete.
+/// A precondition on the record that a write would replace or delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 pub enum Condition {
     /// No condition.
@@ -24,47 +25,49 @@ pub enum Condition {
     Version(u64),
 }
 
-/// What every node knows of its cluster: enough to find the owner of any key. `GET /cluster` answers it.
+/// The routing information that every node holds, as returned by `GET /cluster`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
-    /// The id of the cluster, 32 hexadecimal digits.
+    /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// The masters' incarnation, which `--recover` raises; 0 is one that does not say, and means 1.
+    /// The masters' incarnation, which `--recover` increases. 0 means unset and is treated as 1.
     pub incarnation: u64,
-    /// Raised by every change of the topology; a higher epoch of the same incarnation replaces a lower one.
+    /// Increases with every topology change. Within an incarnation, a higher epoch supersedes a lower one.
     pub epoch: u64,
     /// The addresses (`host:port`) of the masters.
     pub masters: Vec<String>,
-    /// The groups, by ascending id.
+    /// The groups, sorted by ID.
     pub groups: Vec<GroupView>,
     /// Slot ranges and the group that owns them.
     pub slots: SlotTable,
-    /// Moves under way, by ascending id.
+    /// Migrations in progress, sorted by ID.
     pub migrations: Vec<MigrationTask>,
-    /// The id that the next migration gets.
+    /// The ID that the next migration will receive.
     pub next_migration_id: u64,
-    /// Bytes a second that the copy of a migration may take; none: half of the time that it could.
+    /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
+    /// its time copying.
     pub move_rate: Option<u64>,
 }
 
 /// A group and its members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupView {
-    /// The id of the group: its founder's index.
+    /// The group ID, which is the index of the worker that created the group.
     pub group: u32,
-    /// The index of the member that leads, as far as is known.
+    /// The index of the last known leader.
     pub leader: Option<u32>,
-    /// The members, by ascending index.
+    /// The members, sorted by index.
     pub members: Vec<MemberView>,
-    /// Raised when the group is revived after the loss of its majority; fences what came before.
+    /// Increases when the group is restarted after losing its quorum. Earlier incarnations are fenced.
     pub incarnation: u64,
-    /// The member whose copy this incarnation began with, if it was promoted.
+    /// The member whose replica seeded this incarnation, if it began with a forced promotion.
     pub promoted: Option<u32>,
-    /// Former members, by ascending index: they never come back.
+    /// The indices of permanently removed members, sorted.
     pub removed: Vec<u32>,
-    /// Where those of them are who were drained: until the group has let go of one, others ask it for what they lack.
+    /// The removed members that were drained. Their addresses are kept because the others may still need to
+    /// fetch data from them until they have left the Raft configuration.
     pub drained: Vec<MemberView>,
-    /// True if its slots are to go to other groups, and then its members.
+    /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
 }
 
@@ -73,129 +76,131 @@ pub struct GroupView {
 pub struct MemberView {
     /// The worker's index.
     pub index: u32,
-    /// Where it serves: `host:port`.
+    /// The worker's address (`host:port`).
     pub address: String,
-    /// True for a voter, false for a learner or a member of which this is not known.
+    /// Whether the member is known to be a voter. False for learners and when the role is unknown.
     pub voter: bool,
-    /// False for a member that has been dead for too long to vote.
+    /// False if the member has been down for longer than `--dead-after`.
     pub vote_eligible: bool,
-    /// Its data folder on its own machine.
+    /// The path of the worker's data directory on its host.
     pub data: String,
 }
 
-/// All rows of a group as of one moment, as its leader holds them for a backup until nobody has asked for any for a minute.
+/// A point-in-time snapshot of a group, held by its leader for a backup. It is released after a minute
+/// without reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupView {
-    /// The address of the node that holds them.
+    /// The address of the node that holds the snapshot.
     pub node: String,
-    /// Their number there.
+    /// The snapshot's ID on that node.
     pub id: u64,
-    /// The slots that the group owned.
+    /// The slots that the group owned when the snapshot was taken.
     pub slots: SlotSet,
-    /// The group's clock in milliseconds: what expired until then is gone.
+    /// The group's clock in milliseconds. Keys that had expired by this time are excluded.
     pub clock: u64,
-    /// Bytes of keys and values, about.
+    /// The approximate size of all keys and values, in bytes.
     pub bytes: u64,
 }
 
 impl ClusterView {
-    /// What makes one view newer than another: the masters' incarnation, then the epoch.
+    /// Returns `(incarnation, epoch)`. The view with the greater version is newer.
     pub fn version(&self) -> (u64, u64) {
         (self.incarnation.max(1), self.epoch)
     }
 
-    /// The group that owns `key`.
+    /// Returns the group that owns `key`.
     pub fn group_of_key(&self, key: &[u8]) -> Option<&GroupView> {
         self.slots.owner(slot(key)).and_then(|group| self.group(group))
     }
 
-    /// The group with the id `group`.
+    /// Returns the group with the given ID.
     pub fn group(&self, group: u32) -> Option<&GroupView> {
         self.groups.iter().find(|candidate| candidate.group == group)
     }
 
-    /// True if worker `index` was removed from its group for good.
+    /// Returns whether worker `index` was permanently removed from its group.
     pub fn is_removed(&self, index: u32) -> bool {
         self.groups.iter().any(|group| group.removed.contains(&index))
     }
 
-    /// True if `group` went on without its member `index`, whose folder is of `incarnation`: what that one holds and
-    /// acknowledges counts no more.
+    /// Returns whether `group` has moved past `incarnation` without worker `index`. The data and
+    /// acknowledgements of a fenced worker must be ignored.
     pub fn is_fenced(&self, group: u32, index: u32, incarnation: u64) -> bool {
-        let goes_on = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
-        self.group(group).is_some_and(goes_on)
+        let moved_on = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
+        self.group(group).is_some_and(moved_on)
     }
 
-    /// The worker `index` and the group that it is in.
+    /// Returns worker `index` and its group.
     pub fn worker(&self, index: u32) -> Option<(&GroupView, &MemberView)> {
         self.groups.iter().find_map(|group| {
             group.members.iter().find(|member| member.index == index).map(|member| (group, member))
         })
     }
 
-    /// Fills in what only heartbeats tell: who leads each group and who votes. `facts` are those of workers that are
-    /// alive. What they do not tell stays as it is.
-    pub fn apply_reports(&mut self, facts: &[&WorkerReport]) {
+    /// Updates leaders and voters, which the topology does not record, from the reports of live workers.
+    /// Anything that the reports do not cover is left unchanged.
+    pub fn apply_reports(&mut self, reports: &[&WorkerReport]) {
         for group in &mut self.groups {
             let (id, incarnation) = (group.group, group.incarnation);
             let members: Vec<u32> = group.members.iter().map(|member| member.index).collect();
-            let member =
-                |facts: &WorkerReport| facts.belongs_to(id, incarnation) && members.contains(&facts.index);
-            let own = || facts.iter().copied().filter(|facts| member(facts));
-            if let Some(leader) = reported_leader(own()) {
+            let is_member =
+                |report: &WorkerReport| report.belongs_to(id, incarnation) && members.contains(&report.index);
+            let member_reports = || reports.iter().copied().filter(|report| is_member(report));
+            if let Some(leader) = reported_leader(member_reports()) {
                 group.set_leader(leader);
             }
-            if let Some(newest) = latest_config_report(own()) {
+            if let Some(latest) = latest_config_report(member_reports()) {
                 for member in &mut group.members {
-                    member.voter = newest.voters.contains(&member.index);
+                    member.voter = latest.voters.contains(&member.index);
                 }
             }
         }
     }
 
-    /// Who leads each group, as far as is known.
+    /// Returns the known leaders, by group ID.
     pub fn leaders(&self) -> BTreeMap<u32, u32> {
         self.groups.iter().filter_map(|group| Some((group.group, group.leader?))).collect()
     }
 
-    /// Takes over who leads. Returns true if that was news.
+    /// Updates the leaders from a map of group ID to worker index. Returns whether anything changed.
     pub fn set_leaders(&mut self, leaders: &BTreeMap<u32, u32>) -> bool {
-        let mut news = false;
+        let mut changed = false;
         for group in &mut self.groups {
             if let Some(leader) = leaders.get(&group.group) {
-                news |= group.set_leader(*leader);
+                changed |= group.set_leader(*leader);
             }
         }
-        news
+        changed
     }
 }
 
 impl GroupView {
-    /// A group in its first incarnation of which nobody was removed.
+    /// Creates a group in its first incarnation, with no removed members.
     pub fn new(group: u32, leader: Option<u32>, members: Vec<MemberView>) -> GroupView {
         GroupView { group, leader, members, incarnation: 1, ..GroupView::default() }
     }
 
-    /// The member `index`.
+    /// Returns the member with the given index.
     pub fn member(&self, index: u32) -> Option<&MemberView> {
         self.members.iter().find(|member| member.index == index)
     }
 
-    /// Notes that the member `index` leads; one that is not a member does not. Returns true if that was news.
+    /// Records `index` as the leader, unless it is not a member. Returns whether the leader changed.
     pub fn set_leader(&mut self, index: u32) -> bool {
-        let news = self.leader != Some(index) && self.member(index).is_some();
-        if news {
+        let changed = self.leader != Some(index) && self.member(index).is_some();
+        if changed {
             self.leader = Some(index);
         }
-        news
+        changed
     }
 
-    /// The member to send requests to: the leader, else the first voter, else the first that is fit, or any.
+    /// Returns the member to send requests to. In order of preference: the leader, a voter, a member that is
+    /// eligible to vote, any member.
     pub fn preferred_member(&self) -> Option<&MemberView> {
         let leader = self.leader.and_then(|index| self.member(index));
         let voter = || self.members.iter().find(|member| member.voter);
-        let fit = || self.members.iter().find(|member| member.vote_eligible);
-        leader.or_else(voter).or_else(fit).or_else(|| self.members.first())
+        let eligible = || self.members.iter().find(|member| member.vote_eligible);
+        leader.or_else(voter).or_else(eligible).or_else(|| self.members.first())
     }
 }
 
@@ -215,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_fill_in_who_leads_and_who_votes() {
+    fn reports_update_leaders_and_voters() {
         let mut view =
             ClusterView { groups: vec![group(0, &[0, 1, 2]), group(3, &[3, 4])], ..ClusterView::default() };
         view.groups[1].incarnation = 2;
-        let facts = |index: u32, group: u32, role: &str, term| WorkerReport {
+        let report = |index: u32, group: u32, role: &str, term| WorkerReport {
             index,
             group,
             role: role.into(),
@@ -230,34 +235,34 @@ mod tests {
             ..WorkerReport::default()
         };
         let before = view.clone();
-        // Of group 3 only a former incarnation is heard of, and of group 0 a worker that is no member leads.
-        view.apply_reports(&[&facts(3, 3, "leader", 9), &facts(9, 0, "leader", 9)]);
+        // Neither report counts: worker 3 reports an earlier incarnation, and worker 9 is not a member.
+        view.apply_reports(&[&report(3, 3, "leader", 9), &report(9, 0, "leader", 9)]);
         assert!(view.groups[0].members.iter().all(|member| !member.voter));
         assert_eq!(view.leaders(), BTreeMap::new());
         assert_eq!(view.groups[1], before.groups[1]);
-        view.apply_reports(&[&facts(0, 0, "leader", 4), &facts(2, 0, "follower", 5)]);
-        assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "the newer term counts");
+        view.apply_reports(&[&report(0, 0, "leader", 4), &report(2, 0, "follower", 5)]);
+        assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "the higher term wins");
         let voters: Vec<bool> = view.groups[0].members.iter().map(|member| member.voter).collect();
         assert_eq!(voters, [true, true, false]);
         assert_eq!(view.groups[0].preferred_member().unwrap().index, 1);
         view.apply_reports(&[]);
-        assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "silence changes nothing");
+        assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "missing reports keep the last known leader");
         assert!(!view.set_leaders(&BTreeMap::from([(0, 1), (3, 9), (7, 7)])));
         assert!(view.set_leaders(&BTreeMap::from([(0, 2), (3, 4)])));
         assert_eq!(view.leaders(), BTreeMap::from([(0, 2), (3, 4)]));
     }
 
     #[test]
-    fn there_is_always_a_member_to_ask() {
+    fn preferred_member_falls_back_in_order() {
         let mut group = group(0, &[0, 1, 2]);
-        let target = |group: &GroupView| group.preferred_member().map(|member| member.index);
-        assert_eq!(target(&group), Some(0));
+        let preferred = |group: &GroupView| group.preferred_member().map(|member| member.index);
+        assert_eq!(preferred(&group), Some(0));
         group.members[0].vote_eligible = false;
-        assert_eq!(target(&group), Some(1));
+        assert_eq!(preferred(&group), Some(1));
         group.members[2].voter = true;
-        assert_eq!(target(&group), Some(2));
+        assert_eq!(preferred(&group), Some(2));
         group.leader = Some(0);
-        assert_eq!(target(&group), Some(0));
+        assert_eq!(preferred(&group), Some(0));
         assert!(!group.set_leader(7), "not a member");
     }
 }

@@ -1,4 +1,4 @@
-//! Single steps as a table, and whole ways from any start to the end of it.
+//! Example-based tests of single membership changes, and property tests of convergence.
 
 use super::{
     CurrentMembership, DesiredMembership, MembershipChange, PeerProgress, desired_master_membership,
@@ -17,12 +17,12 @@ fn set(ids: &[u64]) -> BTreeSet<u64> {
     ids.iter().copied().collect()
 }
 
-/// A group of the members 1 to `members`, of which nobody is removed or unfit.
+/// Returns a desired membership of `1..=members`, with no removed or ineligible nodes.
 fn members(members: u64) -> DesiredMembership {
     DesiredMembership { members: (1..=members).collect(), ..DesiredMembership::default() }
 }
 
-/// What member 1 knows as the leader: all are ready.
+/// Returns a configuration led by member 1 in which all peers are ready.
 fn led_by_1(voters: &[u64], learners: &[u64]) -> CurrentMembership {
     let all = voters.iter().chain(learners).chain(&[1]);
     CurrentMembership {
@@ -34,12 +34,12 @@ fn led_by_1(voters: &[u64], learners: &[u64]) -> CurrentMembership {
     }
 }
 
-fn with(mut current: CurrentMembership, peers: &[(u64, PeerProgress)]) -> CurrentMembership {
+fn with_peers(mut current: CurrentMembership, peers: &[(u64, PeerProgress)]) -> CurrentMembership {
     current.peers.extend(peers.iter().copied());
     current
 }
 
-fn voters(promote: &[u64], demote: &[u64], remove: &[u64]) -> Option<MembershipChange> {
+fn enter_joint(promote: &[u64], demote: &[u64], remove: &[u64]) -> Option<MembershipChange> {
     Some(MembershipChange::EnterJoint {
         promote: promote.to_vec(),
         demote: demote.to_vec(),
@@ -47,128 +47,141 @@ fn voters(promote: &[u64], demote: &[u64], remove: &[u64]) -> Option<MembershipC
     })
 }
 
-fn step(wanted: &DesiredMembership, current: &CurrentMembership) -> Option<MembershipChange> {
-    next_change(wanted, current, false)
+fn step(desired: &DesiredMembership, current: &CurrentMembership) -> Option<MembershipChange> {
+    next_change(desired, current, false)
 }
 
 #[test]
-fn a_new_member_joins_as_a_learner() {
+fn new_member_joins_as_a_learner() {
     assert_eq!(step(&members(1), &led_by_1(&[1], &[])), None);
     assert_eq!(step(&members(2), &led_by_1(&[1], &[])), Some(MembershipChange::AddLearner(2)));
-    assert_eq!(step(&members(2), &led_by_1(&[1], &[2])), None, "an even number does not vote");
+    assert_eq!(step(&members(2), &led_by_1(&[1], &[2])), None, "the number of voters stays odd");
 }
 
 #[test]
-fn voters_grow_from_odd_to_odd_once_all_have_caught_up() {
+fn learners_are_promoted_in_pairs_once_caught_up() {
     let current = led_by_1(&[1], &[2, 3]);
-    assert_eq!(step(&members(3), &current), voters(&[2, 3], &[], &[]));
-    assert_eq!(step(&members(3), &with(current.clone(), &[(3, BEHIND)])), None);
-    assert_eq!(step(&members(3), &with(current, &[(2, DEAD)])), None);
+    assert_eq!(step(&members(3), &current), enter_joint(&[2, 3], &[], &[]));
+    assert_eq!(step(&members(3), &with_peers(current.clone(), &[(3, BEHIND)])), None);
+    assert_eq!(step(&members(3), &with_peers(current, &[(2, DEAD)])), None);
     assert_eq!(step(&members(4), &led_by_1(&[1, 2, 3], &[4])), None);
-    assert_eq!(step(&members(5), &led_by_1(&[1, 2, 3], &[4, 5])), voters(&[4, 5], &[], &[]));
+    assert_eq!(step(&members(5), &led_by_1(&[1, 2, 3], &[4, 5])), enter_joint(&[4, 5], &[], &[]));
 }
 
 #[test]
-fn a_dead_voter_stays_and_an_unfit_one_changes_places() {
-    let current = with(led_by_1(&[1, 2, 3], &[4]), &[(3, DEAD)]);
+fn failed_voter_is_swapped_out_only_once_ineligible() {
+    let current = with_peers(led_by_1(&[1, 2, 3], &[4]), &[(3, DEAD)]);
     assert_eq!(step(&members(4), &current), None);
-    let unfit = DesiredMembership { ineligible: set(&[3]), ..members(4) };
-    assert_eq!(step(&unfit, &current), voters(&[4], &[3], &[]));
-    assert_eq!(step(&unfit, &with(current.clone(), &[(4, BEHIND)])), None, "nobody could take its place");
+    let ineligible = DesiredMembership { ineligible: set(&[3]), ..members(4) };
+    assert_eq!(step(&ineligible, &current), enter_joint(&[4], &[3], &[]));
+    assert_eq!(
+        step(&ineligible, &with_peers(current.clone(), &[(4, BEHIND)])),
+        None,
+        "no learner can replace it"
+    );
     assert_eq!(step(&DesiredMembership { ineligible: set(&[3, 4]), ..members(4) }, &current), None);
-    let back = DesiredMembership { ineligible: set(&[]), ..members(4) };
-    assert_eq!(step(&back, &led_by_1(&[1, 2, 4], &[3])), None, "it does not change back");
+    let recovered = DesiredMembership { ineligible: set(&[]), ..members(4) };
+    assert_eq!(step(&recovered, &led_by_1(&[1, 2, 4], &[3])), None, "the swap is not reverted");
 }
 
 #[test]
-fn a_removed_voter_leaves() {
+fn removed_voter_leaves_the_configuration() {
     let removed = |members: &[u64]| DesiredMembership {
         members: set(members),
         removed: set(&[3]),
         ..DesiredMembership::default()
     };
-    let current = with(led_by_1(&[1, 2, 3], &[4]), &[(3, DEAD)]);
-    assert_eq!(step(&removed(&[1, 2, 4]), &current), voters(&[4], &[], &[3]));
-    let copying = with(current, &[(4, BEHIND)]);
-    assert_eq!(step(&removed(&[1, 2, 4]), &copying), None, "it stays until the new one has caught up");
-    let unfit = DesiredMembership { ineligible: set(&[4]), ..removed(&[1, 2, 4]) };
-    assert_eq!(step(&unfit, &copying), voters(&[], &[2], &[3]), "nobody is coming");
-    assert_eq!(step(&removed(&[1, 2]), &led_by_1(&[1, 2, 3], &[])), voters(&[], &[2], &[3]));
+    let current = with_peers(led_by_1(&[1, 2, 3], &[4]), &[(3, DEAD)]);
+    assert_eq!(step(&removed(&[1, 2, 4]), &current), enter_joint(&[4], &[], &[3]));
+    let copying = with_peers(current, &[(4, BEHIND)]);
+    assert_eq!(
+        step(&removed(&[1, 2, 4]), &copying),
+        None,
+        "the voter stays until its replacement catches up"
+    );
+    let ineligible = DesiredMembership { ineligible: set(&[4]), ..removed(&[1, 2, 4]) };
+    assert_eq!(step(&ineligible, &copying), enter_joint(&[], &[2], &[3]), "no eligible replacement exists");
+    assert_eq!(step(&removed(&[1, 2]), &led_by_1(&[1, 2, 3], &[])), enter_joint(&[], &[2], &[3]));
     assert_eq!(step(&removed(&[1, 2]), &led_by_1(&[1], &[2, 3])), Some(MembershipChange::RemoveLearner(3)));
-    assert_eq!(step(&removed(&[1, 2, 3]), &led_by_1(&[1], &[2])), None, "it never joins again");
+    assert_eq!(step(&removed(&[1, 2, 3]), &led_by_1(&[1], &[2])), None, "a removed member is not added back");
 }
 
 #[test]
-fn a_leader_that_is_removed_hands_over_inside_the_joint_configuration() {
-    let wanted =
+fn removed_leader_transfers_leadership_during_joint_consensus() {
+    let desired =
         DesiredMembership { members: set(&[2, 3]), removed: set(&[1]), ..DesiredMembership::default() };
-    assert_eq!(step(&wanted, &led_by_1(&[1, 2, 3], &[])), voters(&[], &[3], &[1]));
+    assert_eq!(step(&desired, &led_by_1(&[1, 2, 3], &[])), enter_joint(&[], &[3], &[1]));
     let joint = CurrentMembership {
         outgoing_voters: set(&[1, 2, 3]),
         learners_next: set(&[3]),
         ..led_by_1(&[2], &[])
     };
-    assert_eq!(step(&wanted, &joint), Some(MembershipChange::TransferLeader(2)));
-    assert_eq!(step(&wanted, &with(joint.clone(), &[(2, BEHIND)])), None, "it waits");
-    let led_by_2 = CurrentMembership { leader_id: 2, ..joint };
-    assert_eq!(step(&wanted, &led_by_2), Some(MembershipChange::LeaveJoint));
+    assert_eq!(step(&desired, &joint), Some(MembershipChange::TransferLeader(2)));
     assert_eq!(
-        step(&wanted, &led_by_1(&[2], &[3])),
+        step(&desired, &with_peers(joint.clone(), &[(2, BEHIND)])),
+        None,
+        "the successor must catch up first"
+    );
+    let led_by_2 = CurrentMembership { leader_id: 2, ..joint };
+    assert_eq!(step(&desired, &led_by_2), Some(MembershipChange::LeaveJoint));
+    assert_eq!(
+        step(&desired, &led_by_1(&[2], &[3])),
         Some(MembershipChange::TransferLeader(2)),
-        "a leader that is no voter"
+        "a non-voting leader transfers leadership"
     );
     let alone = DesiredMembership { removed: set(&[1]), ..DesiredMembership::default() };
-    assert_eq!(step(&alone, &led_by_1(&[1], &[])), None, "never an empty set of voters");
+    assert_eq!(step(&alone, &led_by_1(&[1], &[])), None, "the last voter is never removed");
 }
 
 #[test]
-fn a_joint_configuration_is_left_once_a_majority_of_the_new_voters_has_all_chunks() {
-    let wanted = DesiredMembership { members: set(&[2]), removed: set(&[1]), ..DesiredMembership::default() };
+fn incoming_leader_leaves_the_joint_configuration() {
+    let desired =
+        DesiredMembership { members: set(&[2]), removed: set(&[1]), ..DesiredMembership::default() };
     let alone = CurrentMembership { leader_id: 2, outgoing_voters: set(&[1]), ..led_by_1(&[2], &[]) };
-    assert_eq!(step(&wanted, &alone), Some(MembershipChange::LeaveJoint));
+    assert_eq!(step(&desired, &alone), Some(MembershipChange::LeaveJoint));
     let growing = CurrentMembership { outgoing_voters: set(&[1]), ..led_by_1(&[1, 2, 3], &[]) };
     assert_eq!(step(&members(3), &growing), Some(MembershipChange::LeaveJoint));
 }
 
 #[test]
-fn the_leader_stays_a_voter_where_it_can() {
+fn leader_remains_a_voter_when_possible() {
     let led_by_3 = CurrentMembership { leader_id: 3, ..led_by_1(&[1, 2, 3], &[]) };
-    let led_by_3 = with(led_by_3, &[(1, READY)]);
-    let wanted =
+    let led_by_3 = with_peers(led_by_3, &[(1, READY)]);
+    let desired =
         DesiredMembership { members: set(&[1, 3]), removed: set(&[2]), ..DesiredMembership::default() };
-    assert_eq!(step(&wanted, &led_by_3), voters(&[], &[1], &[2]));
+    assert_eq!(step(&desired, &led_by_3), enter_joint(&[], &[1], &[2]));
 }
 
 #[test]
-fn nothing_is_begun_while_joint_or_without_a_majority() {
+fn no_change_starts_while_joint_or_without_a_quorum() {
     let joint = CurrentMembership { outgoing_voters: set(&[1]), ..led_by_1(&[1, 2, 3], &[]) };
     assert_eq!(step(&members(5), &joint), Some(MembershipChange::LeaveJoint));
-    let dead = with(led_by_1(&[1, 2, 3], &[4, 5]), &[(2, DEAD), (3, DEAD)]);
+    let dead = with_peers(led_by_1(&[1, 2, 3], &[4, 5]), &[(2, DEAD), (3, DEAD)]);
     assert_eq!(step(&DesiredMembership { ineligible: set(&[2, 3]), ..members(5) }, &dead), None);
-    // The two that are removed still answer: the group lives of them until one of the dead is back.
+    // The quorum depends on the two removed voters, so they stay until one of the failed voters returns.
     let removed = DesiredMembership { removed: set(&[4, 5]), ..members(3) };
-    let living = with(led_by_1(&[1, 2, 3, 4, 5], &[]), &[(2, DEAD), (3, DEAD)]);
-    assert_eq!(step(&removed, &living), None);
-    let one_back = with(living, &[(2, READY)]);
-    assert_eq!(step(&removed, &one_back), voters(&[], &[], &[4, 5]));
+    let live = with_peers(led_by_1(&[1, 2, 3, 4, 5], &[]), &[(2, DEAD), (3, DEAD)]);
+    assert_eq!(step(&removed, &live), None);
+    let one_back = with_peers(live, &[(2, READY)]);
+    assert_eq!(step(&removed, &one_back), enter_joint(&[], &[], &[4, 5]));
 }
 
 #[test]
-fn one_that_the_view_does_not_know_is_left_alone() {
+fn members_unknown_to_the_view_are_kept() {
     assert_eq!(step(&members(2), &led_by_1(&[1, 2, 9], &[])), None);
     assert_eq!(step(&members(1), &led_by_1(&[1], &[8, 9])), None);
 }
 
 #[test]
-fn before_it_stops_a_leader_gives_way() {
+fn leader_steps_down_before_shutdown() {
     let leave = |current: &CurrentMembership| next_change(&members(3), current, true);
     let three = led_by_1(&[1, 2, 3], &[]);
     assert_eq!(leave(&three), Some(MembershipChange::TransferLeader(2)));
-    assert_eq!(leave(&with(three.clone(), &[(2, BEHIND)])), Some(MembershipChange::TransferLeader(3)));
-    assert_eq!(leave(&with(three, &[(2, DEAD), (3, BEHIND)])), None);
+    assert_eq!(leave(&with_peers(three.clone(), &[(2, BEHIND)])), Some(MembershipChange::TransferLeader(3)));
+    assert_eq!(leave(&with_peers(three, &[(2, DEAD), (3, BEHIND)])), None);
     let two = led_by_1(&[1], &[2]);
-    assert_eq!(leave(&two), voters(&[2], &[1], &[]));
-    assert_eq!(leave(&with(two, &[(2, BEHIND)])), None);
+    assert_eq!(leave(&two), enter_joint(&[2], &[1], &[]));
+    assert_eq!(leave(&with_peers(two, &[(2, BEHIND)])), None);
     let joint =
         CurrentMembership { outgoing_voters: set(&[1]), learners_next: set(&[1]), ..led_by_1(&[2], &[]) };
     assert_eq!(leave(&joint), Some(MembershipChange::TransferLeader(2)));
@@ -182,13 +195,13 @@ fn before_it_stops_a_leader_gives_way() {
 }
 
 #[test]
-fn what_is_wanted_comes_from_the_views() {
+fn desired_membership_follows_the_view_and_topology() {
     assert_eq!((raft_id(0), index_of(1), index_of(0), index_of(u64::MAX)), (1, Some(0), None, None));
-    let member = |index, fit| MemberView {
+    let member = |index, eligible| MemberView {
         index,
         address: String::new(),
         voter: false,
-        vote_eligible: fit,
+        vote_eligible: eligible,
         data: String::new(),
     };
     let mut group = GroupView::new(0, None, vec![member(0, true), member(2, false)]);
@@ -219,18 +232,18 @@ fn what_is_wanted_comes_from_the_views() {
     );
 }
 
-/// A group that does what its leader asks, with members whose state does not change meanwhile.
+/// A simulated group that applies every proposed change. Peer states stay fixed.
 #[derive(Debug, Clone)]
 struct Model {
-    wanted: DesiredMembership,
+    desired: DesiredMembership,
     current: CurrentMembership,
-    /// The node that is about to stop.
+    /// The node that is shutting down.
     leaving: Option<u64>,
 }
 
 impl Model {
     fn next(&self) -> Option<MembershipChange> {
-        next_change(&self.wanted, &self.current, self.leaving == Some(self.current.leader_id))
+        next_change(&self.desired, &self.current, self.leaving == Some(self.current.leader_id))
     }
 
     fn ready(&self, id: u64) -> bool {
@@ -242,9 +255,9 @@ impl Model {
         2 * ids.iter().filter(active).count() > ids.len()
     }
 
-    /// Carries out a step; what must not be asked for fails.
+    /// Applies a change and asserts its preconditions.
     fn apply(&mut self, change: &MembershipChange) {
-        let DesiredMembership { members, removed, .. } = &self.wanted;
+        let DesiredMembership { members, removed, .. } = &self.desired;
         let known =
             |current: &CurrentMembership, id| current.voters.contains(&id) || current.learners.contains(&id);
         match change {
@@ -255,21 +268,21 @@ impl Model {
             }
             MembershipChange::RemoveLearner(id) => {
                 assert!(removed.contains(id) && self.current.outgoing_voters.is_empty());
-                assert!(self.current.learners.remove(id), "only a learner");
+                assert!(self.current.learners.remove(id), "not a learner");
             }
             MembershipChange::EnterJoint { promote, demote, remove } => {
                 assert!(self.current.outgoing_voters.is_empty());
                 assert!(promote.iter().all(|id| self.current.learners.contains(id) && self.ready(*id)));
                 assert!(promote.iter().all(|id| !removed.contains(id)));
-                assert!(remove.iter().all(|id| removed.contains(id)), "only the removed leave");
+                assert!(remove.iter().all(|id| removed.contains(id)), "only removed members may leave");
                 assert!(demote.iter().chain(remove).all(|id| self.current.voters.contains(id)));
                 let mut incoming = self.current.voters.clone();
                 incoming.retain(|id| !demote.contains(id) && !remove.contains(id));
                 incoming.extend(promote);
-                assert_eq!(incoming.len() % 2, 1, "from odd to odd");
-                assert!(self.active(&self.current.voters), "begun without a majority");
+                assert_eq!(incoming.len() % 2, 1, "the number of voters must be odd");
+                assert!(self.active(&self.current.voters), "change proposed without a quorum");
                 let ready = incoming.iter().filter(|id| self.ready(**id)).count();
-                assert!(2 * ready > incoming.len(), "the new voters could not serve");
+                assert!(2 * ready > incoming.len(), "the incoming voters have no quorum");
                 self.current.learners.retain(|id| !promote.contains(id));
                 self.current.outgoing_voters = std::mem::replace(&mut self.current.voters, incoming);
                 self.current.learners_next = demote.iter().copied().collect();
@@ -290,7 +303,7 @@ impl Model {
         }
     }
 
-    /// Goes on to the end; returns how many joint changes that took.
+    /// Applies changes until the group converges. Returns the number of joint configurations entered.
     fn settle(&mut self) -> usize {
         let mut joint = 0;
         for _ in 0..60 {
@@ -298,7 +311,7 @@ impl Model {
             joint += usize::from(matches!(change, MembershipChange::EnterJoint { .. }));
             self.apply(&change);
         }
-        panic!("it never ends: {self:?} wants {:?}", self.next());
+        panic!("did not converge: {self:?}, next change: {:?}", self.next());
     }
 
     fn joined(&self) -> BTreeSet<u64> {
@@ -306,88 +319,97 @@ impl Model {
     }
 
     fn may_vote(&self, id: u64) -> bool {
-        let DesiredMembership { members, removed, ineligible: unfit } = &self.wanted;
-        members.contains(&id) && !removed.contains(&id) && !unfit.contains(&id)
+        let DesiredMembership { members, removed, ineligible } = &self.desired;
+        members.contains(&id) && !removed.contains(&id) && !ineligible.contains(&id)
     }
 
-    /// Every other odd set of voters that could be chosen, by brute force.
-    fn others(&self) -> Vec<BTreeSet<u64>> {
+    /// Enumerates all other viable voter sets of odd size.
+    fn alternative_voter_sets(&self) -> Vec<BTreeSet<u64>> {
         let CurrentMembership { voters, learners, .. } = &self.current;
         let promotable = learners.iter().filter(|id| self.may_vote(**id) && self.ready(**id));
         let pool: Vec<u64> = voters.iter().chain(promotable).copied().collect();
-        let most = round_down_to_odd(self.joined().difference(&self.wanted.removed).count());
+        let max_size = round_down_to_odd(self.joined().difference(&self.desired.removed).count());
         (1..1u32 << pool.len())
-            .map(|bits| (0..pool.len()).filter(|at| bits >> at & 1 == 1).map(|at| pool[at]).collect())
-            .filter(|set: &BTreeSet<u64>| set.len() % 2 == 1 && set.len() <= most && set != voters)
+            .map(|bits| (0..pool.len()).filter(|bit| bits >> bit & 1 == 1).map(|bit| pool[bit]).collect())
+            .filter(|set: &BTreeSet<u64>| set.len() % 2 == 1 && set.len() <= max_size && set != voters)
             .filter(|set| 2 * set.iter().filter(|id| self.ready(**id)).count() > set.len())
             .collect()
     }
 
-    /// What must hold at the end, beyond what each step was checked for.
+    /// Asserts the properties of a converged group.
     fn check(&self) {
-        let DesiredMembership { members, removed, ineligible: unfit } = &self.wanted;
-        let CurrentMembership { leader_id: me, voters, learners, outgoing_voters: outgoing, .. } =
-            &self.current;
-        if !outgoing.is_empty() || !voters.contains(me) {
-            let stuck = voters.iter().all(|id| id == me || !self.ready(*id));
-            assert!(stuck && !voters.contains(me), "a joint configuration was not left");
+        let DesiredMembership { members, removed, ineligible } = &self.desired;
+        let CurrentMembership { leader_id, voters, learners, outgoing_voters: outgoing, .. } = &self.current;
+        if !outgoing.is_empty() || !voters.contains(leader_id) {
+            let stuck = voters.iter().all(|id| id == leader_id || !self.ready(*id));
+            assert!(stuck && !voters.contains(leader_id), "a joint configuration was not left");
             return;
         }
-        assert!(members.is_subset(&self.joined()), "somebody did not join");
-        assert!(learners.is_disjoint(removed), "a removed learner is still there");
+        assert!(members.is_subset(&self.joined()), "a member was not added");
+        assert!(learners.is_disjoint(removed), "a removed learner is still in the configuration");
         if !self.active(voters) {
             return;
         }
-        let gone = |set: &BTreeSet<u64>| set.intersection(removed).count();
-        let dead = |set: &BTreeSet<u64>| set.difference(removed).filter(|id| unfit.contains(id)).count();
-        let fit = |id: &&u64| !unfit.contains(id) && !removed.contains(id);
-        let coming = learners.iter().any(|id| self.may_vote(*id) && !self.ready(*id));
-        let living = voters.difference(removed).filter(|id| self.ready(**id)).count();
-        if 2 * living <= voters.len() {
-            // It lives by members that leave, and may wait for those that stay.
+        let count_removed = |set: &BTreeSet<u64>| set.intersection(removed).count();
+        let dead = |set: &BTreeSet<u64>| set.difference(removed).filter(|id| ineligible.contains(id)).count();
+        let eligible = |id: &&u64| !ineligible.contains(id) && !removed.contains(id);
+        let catching_up = learners.iter().any(|id| self.may_vote(*id) && !self.ready(*id));
+        let live = voters.difference(removed).filter(|id| self.ready(**id)).count();
+        if 2 * live <= voters.len() {
+            // The quorum depends on removed members, so the group may wait for the others to recover.
             return;
         }
-        let waits = coming || voters.iter().filter(fit).any(|id| !self.ready(*id));
-        for other in self.others() {
-            let no_worse = other.len() >= voters.len() && gone(&other) <= gone(voters);
+        let may_wait = catching_up || voters.iter().filter(eligible).any(|id| !self.ready(*id));
+        for other in self.alternative_voter_sets() {
+            let no_worse = other.len() >= voters.len() && count_removed(&other) <= count_removed(voters);
             let better = no_worse
                 && dead(&other) <= dead(voters)
-                && (other.len() > voters.len() || gone(&other) < gone(voters) || dead(&other) < dead(voters));
-            assert!(coming || !better, "{other:?} would be better");
-            let keeps = voters.iter().filter(fit).count() <= other.iter().filter(fit).count() + 1;
-            let smaller = !waits && gone(&other) < gone(voters) && dead(&other) <= dead(voters) && keeps;
-            assert!(!smaller, "{other:?} would do without the removed");
+                && (other.len() > voters.len()
+                    || count_removed(&other) < count_removed(voters)
+                    || dead(&other) < dead(voters));
+            assert!(catching_up || !better, "{other:?} would be better");
+            let keeps = voters.iter().filter(eligible).count() <= other.iter().filter(eligible).count() + 1;
+            let smaller = !may_wait
+                && count_removed(&other) < count_removed(voters)
+                && dead(&other) <= dead(voters)
+                && keeps;
+            assert!(!smaller, "{other:?} would have fewer removed voters");
         }
     }
 }
 
 const IDS: std::ops::RangeInclusive<u64> = 1..=8;
 
-/// Any group: each id has a role in the configuration, a wish of the topology, and a state.
+/// Generates a group in which each ID has a random Raft role, desired state and replication state.
 fn any_model(odd_start: bool) -> impl Strategy<Value = Model> {
-    let one = (0..7u8, 0..5u8, prop_oneof![3 => Just(READY), 1 => Just(BEHIND), 2 => Just(DEAD)]);
-    let nodes = proptest::collection::vec(one, IDS.count());
+    let node = (0..7u8, 0..5u8, prop_oneof![3 => Just(READY), 1 => Just(BEHIND), 2 => Just(DEAD)]);
+    let nodes = proptest::collection::vec(node, IDS.count());
     (nodes, any::<prop::sample::Index>(), any::<bool>(), any::<bool>()).prop_filter_map(
-        "a leader, an odd start",
+        "the voter set is empty or has an even size",
         move |(nodes, leader, joint, leaving)| {
-            let mut wanted = DesiredMembership::default();
+            let mut desired = DesiredMembership::default();
             let mut current = CurrentMembership::default();
-            for (id, (role, wish, peer)) in IDS.zip(nodes) {
-                match role {
-                    0 | 1 => drop(current.voters.insert(id)),
-                    2 => drop(current.learners.insert(id)),
-                    3 if joint => drop(current.voters.insert(id) && current.outgoing_voters.insert(id)),
-                    4 if joint => drop(current.outgoing_voters.insert(id)),
-                    5 if joint => {
-                        drop(current.outgoing_voters.insert(id) && current.learners_next.insert(id))
-                    }
-                    _ => {}
+            for (id, (role, desired_state, peer)) in IDS.zip(nodes) {
+                if matches!(role, 0 | 1) || (joint && role == 3) {
+                    current.voters.insert(id);
                 }
-                match wish {
-                    0 | 1 => drop(wanted.members.insert(id)),
-                    2 => drop(wanted.members.insert(id) && wanted.ineligible.insert(id)),
-                    3 => drop(wanted.removed.insert(id)),
-                    _ => {}
+                if role == 2 {
+                    current.learners.insert(id);
+                }
+                if joint && matches!(role, 3..=5) {
+                    current.outgoing_voters.insert(id);
+                }
+                if joint && role == 5 {
+                    current.learners_next.insert(id);
+                }
+                if matches!(desired_state, 0..=2) {
+                    desired.members.insert(id);
+                }
+                if desired_state == 2 {
+                    desired.ineligible.insert(id);
+                }
+                if desired_state == 3 {
+                    desired.removed.insert(id);
                 }
                 current.peers.insert(id, peer);
             }
@@ -398,16 +420,20 @@ fn any_model(odd_start: bool) -> impl Strategy<Value = Model> {
             current.leader_id = *leader.get(&leaders);
             current.peers.insert(current.leader_id, READY);
             let leaving = leaving.then_some(current.leader_id);
-            Some(Model { wanted, current, leaving })
+            Some(Model { desired, current, leaving })
         },
     )
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1024, max_global_rejects: 1 << 20, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 1024,
+        max_global_rejects: 1 << 20,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn every_way_ends_where_it_should(model in any_model(true)) {
+    fn membership_converges_from_any_state(model in any_model(true)) {
         let mut model = Model { leaving: None, ..model };
         let changes = model.settle();
         prop_assert!(changes <= 4, "{} joint changes", changes);
@@ -416,54 +442,55 @@ proptest! {
     }
 
     #[test]
-    fn a_node_that_leaves_ends_as_neither_leader_nor_only_voter(model in any_model(true)) {
+    fn leaving_node_ends_as_neither_leader_nor_only_voter(model in any_model(true)) {
         let leaving = model.current.leader_id;
         let mut model = Model { leaving: Some(leaving), ..model };
         model.settle();
         let CurrentMembership { leader_id, voters, learners, .. } = &model.current;
-        let heirs = voters.iter().any(|id| *id != leaving && model.ready(*id));
+        let has_successor = voters.iter().any(|id| *id != leaving && model.ready(*id));
         let learners = learners.iter().any(|id| model.may_vote(*id) && model.ready(*id));
         if *leader_id == leaving {
-            let could = if voters.len() == 1 { learners } else { heirs };
-            prop_assert!(!could || !voters.contains(leader_id), "{:?}", model);
+            let could_step_down = if voters.len() == 1 { learners } else { has_successor };
+            prop_assert!(!could_step_down || !voters.contains(leader_id), "{:?}", model);
         } else {
             prop_assert!(voters.len() > 1 || !voters.contains(&leaving));
-            // It comes back as a member like others, and the group settles without it leading.
+            // After the node restarts as an ordinary member, the group must converge again.
             model.leaving = None;
             model.settle();
         }
     }
 
     #[test]
-    fn an_even_start_is_mended(model in any_model(false)) {
+    fn even_voter_count_becomes_odd(model in any_model(false)) {
         let mut model = Model { leaving: None, ..model };
         model.settle();
-        let healthy = model.wanted.removed.is_empty() && model.current.peers.values().all(|peer| *peer == READY);
+        let healthy =
+            model.desired.removed.is_empty() && model.current.peers.values().all(|peer| *peer == READY);
         prop_assert!(!healthy || model.current.voters.len() % 2 == 1);
     }
 
     #[test]
-    fn a_healthy_group_obeys_the_odd_rule(model in any_model(true)) {
+    fn healthy_group_has_the_largest_odd_voter_count(model in any_model(true)) {
         let mut model = Model { leaving: None, ..model };
-        model.wanted.ineligible.clear();
+        model.desired.ineligible.clear();
         model.current.peers = IDS.map(|id| (id, READY)).collect();
         model.settle();
-        let unknown = |id: &&u64| !model.wanted.members.contains(id) && !model.wanted.removed.contains(id);
+        let unknown = |id: &&u64| !model.desired.members.contains(id) && !model.desired.removed.contains(id);
         let joined = model.joined();
         prop_assume!(joined.iter().find(unknown).is_none());
-        if model.wanted.members.is_empty() {
+        if model.desired.members.is_empty() {
             prop_assert!(!model.current.voters.is_empty());
         } else {
-            prop_assert_eq!(&joined, &model.wanted.members);
+            prop_assert_eq!(&joined, &model.desired.members);
             prop_assert_eq!(model.current.voters.len(), round_down_to_odd(joined.len()));
         }
     }
 }
 
 #[test]
-fn a_learner_that_catches_up_later_is_not_forgotten() {
-    let wanted = members(3);
-    let mut model = Model { wanted, current: led_by_1(&[1], &[]), leaving: None };
+fn learner_is_promoted_after_catching_up() {
+    let desired = members(3);
+    let mut model = Model { desired, current: led_by_1(&[1], &[]), leaving: None };
     model.current.peers = BTreeMap::from([(2, READY), (3, BEHIND)]);
     model.settle();
     assert_eq!(model.current.voters, set(&[1]));
@@ -473,9 +500,9 @@ fn a_learner_that_catches_up_later_is_not_forgotten() {
 }
 
 #[test]
-fn changes_name_members_by_their_index() {
+fn changes_display_member_indices() {
     let voters = MembershipChange::EnterJoint { promote: vec![2, 3], demote: Vec::new(), remove: vec![1] };
-    assert_eq!(voters.to_string(), "become voters: 1, 2; become learners: none; leave: 0");
-    assert_eq!(MembershipChange::AddLearner(4).to_string(), "member 3 joins as a learner");
-    assert_eq!(MembershipChange::TransferLeader(1).to_string(), "member 0 is to lead");
+    assert_eq!(voters.to_string(), "enter joint configuration (promote: 1, 2; demote: none; remove: 0)");
+    assert_eq!(MembershipChange::AddLearner(4).to_string(), "add member 3 as a learner");
+    assert_eq!(MembershipChange::TransferLeader(1).to_string(), "transfer leadership to member 0");
 }

@@ -1,7 +1,7 @@
-//! Moves of slots, as the masters order them and hear of them, and groups and members that leave.
+//! Topology commands for slot migration and for draining groups and members.
 //!
-//! The masters say what is to move, and note what became of it; groups carry it out by themselves. So whatever a group
-//! says of a migration is taken, however late, and a repeat changes nothing.
+//! The masters only schedule migrations and record their outcome; the groups carry them out. A group's report
+//! is therefore accepted however late it arrives, and applying it twice has no effect.
 
 use super::{
     CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, Topology, TopologyReply, format_ids, reject,
@@ -10,36 +10,36 @@ use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use std::collections::BTreeSet;
 
 impl Topology {
-    /// The ids of all groups that there ever were, ascending.
+    /// Returns the IDs of all groups, including dissolved ones.
     pub fn group_ids(&self) -> BTreeSet<u32> {
         self.workers.values().map(|worker| worker.group).collect()
     }
 
-    /// The unfinished migration that `group` is in.
+    /// Returns the unfinished migration that has `group` as its source or target.
     pub fn migration_of(&self, group: u32) -> Option<&MigrationTask> {
-        self.migrations.values().find(|order| order.from == group || order.to == group)
+        self.migrations.values().find(|task| task.from == group || task.to == group)
     }
 
     pub(super) fn start_migration(&mut self, from: u32, to: u32, slots: &SlotSet) -> CommandResult {
         self.check_group(from)?;
         self.check_group(to)?;
         if from == to || slots.validate().is_err() || slots.is_empty() {
-            return reject("a migration takes slots from one group to another".into());
+            return reject("a migration requires valid slots and two different groups".into());
         }
         if self.group(to).draining {
-            return reject(format!("group {to} is draining: it takes no slots"));
+            return reject(format!("group {to} is draining and cannot receive slots"));
         }
         if let Some(MigrationTask { id, from, to, .. }) =
             self.migration_of(from).or_else(|| self.migration_of(to))
         {
-            return reject(format!("groups {from} and {to} are in migration {id}"));
+            return reject(format!("groups {from} and {to} are busy with migration {id}"));
         }
         if let Some(slot) = slots.difference(&self.slots.slots_of(from)).iter().next() {
             return reject(format!("group {from} does not own slot {slot}"));
         }
         let id = self.next_migration_id.max(1);
-        let order = MigrationTask { id, slots: slots.clone(), from, to, cancelled: false, switched: false };
-        self.migrations.insert(id, order);
+        let task = MigrationTask { id, slots: slots.clone(), from, to, cancelled: false, switched: false };
+        self.migrations.insert(id, task);
         self.next_migration_id = id + 1;
         self.epoch += 1;
         Ok(TopologyReply::MigrationStarted { id })
@@ -47,20 +47,20 @@ impl Topology {
 
     pub(super) fn migration_switched(&mut self, id: u64) -> CommandResult {
         self.check_migration(id)?;
-        if let Some(order) = self.migrations.get_mut(&id).filter(|order| !order.switched) {
-            (order.switched, order.cancelled) = (true, false);
-            self.slots.assign(&order.slots, order.to);
+        if let Some(task) = self.migrations.get_mut(&id).filter(|task| !task.switched) {
+            (task.switched, task.cancelled) = (true, false);
+            self.slots.assign(&task.slots, task.to);
             self.epoch += 1;
         }
         Ok(TopologyReply::Done)
     }
 
-    /// Where the slots are in the end is for the groups to say. One that was withdrawn after all (a target that was
-    /// revived from an older copy took the slots and has lost them again) gives them back.
-    pub(super) fn migration_done(&mut self, id: u64, withdrawn: bool) -> CommandResult {
+    /// The groups decide the final owner. A migration can be aborted even after it switched, if the target
+    /// was then restarted from an older replica and lost the slots. They return to the source in that case.
+    pub(super) fn migration_done(&mut self, id: u64, aborted: bool) -> CommandResult {
         self.check_migration(id)?;
-        if let Some(order) = self.migrations.remove(&id) {
-            self.slots.assign(&order.slots, if withdrawn { order.from } else { order.to });
+        if let Some(task) = self.migrations.remove(&id) {
+            self.slots.assign(&task.slots, if aborted { task.from } else { task.to });
             self.epoch += 1;
         }
         Ok(TopologyReply::Done)
@@ -69,13 +69,13 @@ impl Topology {
     pub(super) fn cancel_migration(&mut self, id: u64) -> CommandResult {
         self.check_migration(id)?;
         match self.migrations.get_mut(&id) {
-            None => reject(format!("migration {id} is over")),
-            Some(order) if order.switched => {
-                reject(format!("migration {id} cannot be called off: its slots have changed hands"))
+            None => reject(format!("migration {id} has already finished")),
+            Some(task) if task.switched => {
+                reject(format!("migration {id} cannot be cancelled: the target already owns the slots"))
             }
-            Some(order) => {
-                self.epoch += u64::from(!order.cancelled);
-                order.cancelled = true;
+            Some(task) => {
+                self.epoch += u64::from(!task.cancelled);
+                task.cancelled = true;
                 Ok(TopologyReply::Done)
             }
         }
@@ -85,7 +85,7 @@ impl Topology {
         self.check_group(group)?;
         if !undo && !self.active_groups().any(|other| other != group) {
             return reject(format!(
-                "there is no group that could take the slots of group {group}; start a new worker first, it founds one"
+                "no other group can take the slots of group {group}; start a new worker to create one"
             ));
         }
         let mut entry = self.group(group);
@@ -110,12 +110,13 @@ impl Topology {
         if self.members(group).count() == 1 {
             if !entry.draining {
                 return reject(format!(
-                    "worker {index} is the last member of group {group}; catstore drain --group {group} moves its slots to other groups first"
+                    "worker {index} is the last member of group {group}; run catstore drain --group \
+                     {group} to migrate its slots first"
                 ));
             }
             if self.slots.count(group) > 0 || self.migration_of(group).is_some() {
                 return reject(format!(
-                    "worker {index} is the last of group {group}, which still gives slots away"
+                    "worker {index} is the last member of group {group}, which is still migrating its slots"
                 ));
             }
             entry.dissolved = true;
@@ -126,23 +127,23 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    pub(super) fn rebalance(&mut self, wish: Option<RebalanceOptions>) -> CommandResult {
-        self.epoch += u64::from(self.requested_rebalance != wish);
-        self.requested_rebalance = wish;
+    pub(super) fn rebalance(&mut self, options: Option<RebalanceOptions>) -> CommandResult {
+        self.epoch += u64::from(self.requested_rebalance != options);
+        self.requested_rebalance = options;
         Ok(TopologyReply::Done)
     }
 
-    /// Calls off the migration by which `group` is to take slots, unless it has them.
+    /// Cancels the migration into `group`, unless it has already switched.
     pub(super) fn cancel_migrations_to(&mut self, group: u32) {
-        for order in self.migrations.values_mut().filter(|order| order.to == group && !order.switched) {
-            order.cancelled = true;
+        for task in self.migrations.values_mut().filter(|task| task.to == group && !task.switched) {
+            task.cancelled = true;
         }
     }
 
-    /// The groups that neither drain nor are dissolved, ascending.
+    /// Returns the groups that are neither draining nor dissolved, in ascending order.
     pub(super) fn active_groups(&self) -> impl Iterator<Item = u32> {
-        let stays = move |group: &u32| !self.group(*group).draining && !self.group(*group).dissolved;
-        self.group_ids().into_iter().filter(stays)
+        let is_active = move |group: &u32| !self.group(*group).draining && !self.group(*group).dissolved;
+        self.group_ids().into_iter().filter(is_active)
     }
 
     fn check_group(&self, group: u32) -> Result<(), TopologyReply> {
@@ -150,13 +151,13 @@ impl Topology {
             true if self.group(group).dissolved => reject(format!("group {group} was dissolved")),
             true => Ok(()),
             false => {
-                let there = format_ids(self.active_groups());
-                reject(format!("there is no group {group}; groups of this cluster: {there}"))
+                let active = format_ids(self.active_groups());
+                reject(format!("there is no group {group}; active groups: {active}"))
             }
         }
     }
 
-    /// Refuses a migration that was never ordered; one that is over is none of these.
+    /// Rejects IDs that were never allocated. The IDs of finished migrations are accepted.
     fn check_migration(&self, id: u64) -> Result<(), TopologyReply> {
         if (1..self.next_migration_id).contains(&id) {
             Ok(())

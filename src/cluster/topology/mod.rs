@@ -1,18 +1,24 @@
-//! The topology: what the masters agree on. A pure machine: commands in, replies out.
+//! The topology: the deterministic state machine that the masters replicate with Raft.
 //!
-//! Workers and masters register (`register.rs`), lost workers are replaced or a member is promoted (`promote.rs`), slots
-//! move and groups leave (`migrations.rs`), and workers give it back to masters that have lost it (`recover.rs`). What a
-//! command needs to know beside the topology, such as who is alive, travels in the command
-//! ([`Heard`]), so that every master applies it alike. Every worker keeps the newest topology that it was told.
+//! The submodules implement node registration (`register`), replacement and forced promotion (`promote`),
+//! slot migration and draining (`migrate`), and recovery after the loss of all masters (`recover`). Inputs
+//! that are not part of the topology, such as which nodes are alive, are carried in the command (see
+//! [`GroupHealth`]) so that every master computes the same result. Every worker stores the latest topology
+//! that it has received.
 //!
-//! Invariants ([`Topology::check`]): an index is given once; a worker that is removed stays so; each group keeps at
-//! least one member, or is dissolved and owns nothing; an incarnation only grows; once a slot has an owner it has one for
-//! ever; a group is in one unfinished migration at most. A refusal changes nothing. Left out: who votes and leads, which is
-//! decided by each group ([`super::membership`]) and known from heartbeats.
+//! # Invariants
+//!
+//! - A node index is never reused, and a removed worker stays removed.
+//! - A group has at least one member, or it is dissolved and owns no slots.
+//! - Incarnations only increase.
+//! - Once assigned, a slot always has an owner.
+//! - A group takes part in at most one unfinished migration.
+//! - A rejected command changes nothing.
+//!
+//! The topology does not record voters or leaders. Each group determines its own (see [`super::membership`])
+//! and reports them in heartbeats.
 
 mod migrate;
-#[cfg(test)]
-mod migrations_tests;
 mod promote;
 mod recover;
 mod register;
@@ -28,10 +34,11 @@ use super::view::{ClusterView, GroupView, MemberView, RegisterRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a worker was removed that somebody let go: it ends in peace.
-pub const REMOVAL_REASON_DRAINED: &str = "it left its group";
+/// The removal reason of a drained worker, which exits without an error. This value is persisted and
+/// compared, so it is part of the on-disk format.
+pub const REMOVAL_REASON_DRAINED: &str = "drained";
 
-/// What nodes are called in messages.
+/// Node roles, as they appear in messages.
 const WORKER: &str = "worker";
 const MASTER: &str = "master";
 
@@ -39,37 +46,37 @@ const MASTER: &str = "master";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEntry {
-    /// The uuid of its data folder.
+    /// The UUID of the node's data directory.
     pub uuid: String,
     /// The group of a worker; 0 for a master.
     pub group: u32,
-    /// Where it serves: `host:port`.
+    /// The node's address (`host:port`).
     pub address: String,
-    /// Its data folder.
+    /// The path of the node's data directory.
     pub data: String,
-    /// The start counter of its last registration.
+    /// The start count from the node's last registration.
     pub start_count: u64,
-    /// The random number of the run that registered last.
+    /// The run ID from the node's last registration.
     pub run_id: u64,
-    /// Why it was removed for good: a phrase after `worker 0 was removed: `.
+    /// Why the node was permanently removed. The text follows `worker 0 was removed: ` in messages.
     pub removal_reason: Option<String>,
-    /// True once it has been dead for too long to vote.
+    /// Whether the node has been down for too long to vote.
     pub dead: bool,
 }
 
-/// What is known of a group beside its members. A group without an entry is as its founder made it.
+/// A group's state, apart from its members. A group without an entry has the default state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GroupEntry {
-    /// Starts at 1, raised when the group is revived without its majority.
+    /// Starts at 1 and increases each time the group is restarted without a quorum.
     pub incarnation: u64,
-    /// The member whose copy this incarnation began with.
+    /// The member whose replica seeded this incarnation.
     pub promoted: Option<u32>,
-    /// The worker that founded this incarnation with an empty folder; none: the group's first founder.
+    /// The worker that bootstrapped this incarnation with no data, if the group was reset.
     pub bootstrap_worker: Option<u32>,
-    /// True if its slots are to go to other groups, and then its members.
+    /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
-    /// True once its last member has left: it never comes back.
+    /// Whether the last member has left. Dissolution is permanent.
     pub dissolved: bool,
 }
 
@@ -85,17 +92,19 @@ impl Default for GroupEntry {
     }
 }
 
-/// What the person who runs the cluster chose for all of it.
+/// Cluster-wide settings chosen by the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// A new worker that names no group joins the first one that has fewer members; at least 1.
+    /// The target group size, at least 1. A new worker that does not specify a group joins the first group
+    /// below this size.
     pub replicas: u32,
-    /// A node that was not heard of for so many milliseconds is unfit to vote.
+    /// Milliseconds without contact after which a node becomes ineligible to vote.
     pub dead_after_ms: u64,
-    /// True if slots move by themselves until every group has its share.
+    /// Whether slots are rebalanced automatically.
     pub rebalance: bool,
-    /// Bytes a second that the copy of a migration may take; none: half of the time that it could.
+    /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
+    /// its time copying.
     pub move_rate: Option<u64>,
 }
 
@@ -105,248 +114,261 @@ impl Default for Settings {
     }
 }
 
-/// A rebalance that somebody asked for; over once nothing is left to move.
+/// Options of a manually requested rebalance, which ends when no slots are left to move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebalanceOptions {
-    /// True if slots may go to groups with fewer voters.
+    /// Allows slots to move to groups with fewer voters.
     pub accept_fewer_copies: bool,
 }
 
-/// A change of the topology. `alive` holds the index of every worker (or master) that the proposing master has heard
-/// of in the last seconds, so that apply stays deterministic.
+/// A change to the topology, stored in the masters' Raft log.
+///
+/// Liveness is recorded in the command by the proposing master so that applying it is deterministic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopologyCommand {
-    /// A worker starts.
+    /// Registers a new or restarted worker.
     RegisterWorker {
-        /// The worker's own facts.
+        /// The worker's request.
         request: RegisterRequest,
-        /// Workers that are alive now.
+        /// The workers with a recent heartbeat.
         alive: Vec<u32>,
-        /// What was heard of the group of the worker that it replaces, if it replaces one.
+        /// The health of the replaced worker's group, if this is a replacement.
         #[serde(default)]
         health: GroupHealth,
     },
-    /// A worker has been dead for so long that it should not vote, or is back. One that is closed is not dead: it
-    /// still sends heartbeats, and the leading master that proposes this goes by them.
+    /// Marks a worker as dead, which makes it ineligible to vote, or as alive again. A closed worker still
+    /// sends heartbeats and is therefore not dead.
     SetWorkerDead {
-        /// The worker.
+        /// The worker's index.
         index: u32,
-        /// True: unfit. False: fit again.
+        /// Whether the worker is dead.
         dead: bool,
     },
-    /// Revives the group of a worker from that worker's copy, without the majority.
+    /// Restarts a group that has lost its quorum from one worker's replica.
     Promote {
-        /// The worker.
+        /// The worker to promote.
         index: u32,
-        /// What was heard of its group.
+        /// The health of the worker's group.
         health: GroupHealth,
     },
-    /// A master starts.
+    /// Registers a new or restarted master.
     RegisterMaster {
-        /// The master's own facts.
+        /// The master's request.
         request: RegisterRequest,
-        /// Masters that are alive now.
+        /// The masters that have responded recently.
         alive: Vec<u32>,
     },
-    /// As [`TopologyCommand::Dead`], of a master.
+    /// Like [`TopologyCommand::SetWorkerDead`], for a master.
     SetMasterDead {
-        /// The master.
+        /// The master's index.
         index: u32,
-        /// True: unfit. False: fit again.
+        /// Whether the master is dead.
         dead: bool,
     },
-    /// Other settings.
+    /// Replaces the cluster settings.
     UpdateSettings(Settings),
-    /// Orders a migration of slots.
+    /// Schedules a slot migration.
     StartMigration {
-        /// The group that owns them.
+        /// The source group.
         from: u32,
-        /// The group that is to own them.
+        /// The target group.
         to: u32,
-        /// The slots.
+        /// The slots to migrate.
         slots: SlotSet,
     },
-    /// The target of a migration owns the slots.
+    /// Records that the target of a migration now owns the slots.
     MigrationSwitched {
-        /// The migration.
+        /// The migration ID.
         id: u64,
     },
-    /// A migration is over.
+    /// Records that a migration has finished.
     MigrationDone {
-        /// The migration.
+        /// The migration ID.
         id: u64,
-        /// True if the slots stayed where they were.
+        /// Whether the slots stayed with the source.
         aborted: bool,
     },
-    /// Calls a migration off, as long as its target does not own the slots.
+    /// Cancels a migration whose target does not own the slots yet.
     CancelMigration {
-        /// The migration.
+        /// The migration ID.
         id: u64,
     },
-    /// The slots of a group are to go to others, and then its members.
+    /// Starts or stops draining a group.
     DrainGroup {
-        /// The group.
+        /// The group ID.
         group: u32,
-        /// True: no, they stay.
+        /// Stops draining instead of starting.
         undo: bool,
     },
-    /// A worker leaves its group for good, without another in its place. The last one dissolves the group.
+    /// Permanently removes a worker without replacing it. Removing the last member dissolves the group.
     DrainMember {
-        /// The worker.
+        /// The worker's index.
         index: u32,
     },
-    /// Asks for a rebalance, also if it is not done by itself; none: it is over.
+    /// Requests a rebalance, even if automatic rebalancing is disabled. `None` marks it as finished.
     Rebalance(Option<RebalanceOptions>),
 }
 
-/// The topology's reply.
+/// The result of applying a [`TopologyCommand`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopologyReply {
-    /// A worker or a master is registered.
+    /// A worker or master was registered.
     Registered {
-        /// Its index; masters and workers are counted apart.
+        /// The node's index. Masters and workers are numbered separately.
         index: u32,
         /// The group of a worker; 0 for a master.
         group: u32,
-        /// A remark for the person at the terminal.
+        /// An informational message for the operator.
         note: Option<String>,
-        /// The slots that a new founder starts with; none for a worker that joins.
+        /// The initial slots of a worker that bootstraps its group. Empty for a worker that joins one.
         slots: Vec<SlotRange>,
-        /// True: it founds `group`. False: it joins `group` and copies what the others hold.
+        /// Whether the worker bootstraps `group`. Otherwise, it joins and replicates from the existing
+        /// members.
         bootstrap: bool,
         /// The incarnation of the group, or of the masters.
         incarnation: u64,
     },
-    /// A worker's group is revived from its copy.
+    /// A worker was promoted.
     Promoted {
-        /// The group.
+        /// The ID of the worker's group.
         group: u32,
-        /// Its new incarnation.
+        /// The group's new incarnation.
         incarnation: u64,
-        /// Every former member, removed for good.
+        /// The other members, which were permanently removed.
         removed: Vec<u32>,
     },
-    /// Refused: nothing changed.
+    /// The command was rejected, and the topology is unchanged.
     Rejected {
-        /// Why.
+        /// The reason for the rejection.
         detail: String,
-        /// What to do.
+        /// A suggestion for resolving it.
         hint: Option<String>,
     },
-    /// A migration is ordered.
+    /// A migration was scheduled.
     MigrationStarted {
-        /// Its number.
+        /// The migration ID.
         id: u64,
     },
-    /// Done.
+    /// The command succeeded and has no result.
     Done,
 }
 
-/// What the masters agree on.
+/// The cluster metadata that the masters replicate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Topology {
-    /// The id of the cluster, 32 hexadecimal digits.
+    /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// The masters' incarnation: raised by recovery of the masters; fences what came before.
+    /// The masters' incarnation. Master recovery increases it to fence the previous masters.
     pub incarnation: u64,
-    /// Raised by every change.
+    /// Increases with every change.
     pub epoch: u64,
-    /// Addresses of the masters, those of `master_nodes` once the first of them has registered.
+    /// The masters' addresses. Derived from `master_nodes` once the first master has registered.
     pub masters: Vec<String>,
     /// The workers by index.
     pub workers: BTreeMap<u32, NodeEntry>,
-    /// Who owns which slot.
+    /// The owner of each slot.
     pub slots: SlotTable,
-    /// The index that the next worker gets.
+    /// The index that the next new worker will receive.
     pub next_worker_index: u32,
-    /// Groups that are not as their first founder made them.
+    /// Group state by ID. Groups in the default state may have no entry.
     pub groups: BTreeMap<u32, GroupEntry>,
     /// The masters by index.
     pub master_nodes: BTreeMap<u32, NodeEntry>,
-    /// The index that the next master gets.
+    /// The index that the next new master will receive.
     pub next_master_index: u32,
-    /// What was chosen for the whole cluster.
+    /// The cluster-wide settings.
     pub settings: Settings,
-    /// The moves that are not finished, by id.
+    /// Unfinished migrations by ID.
     pub migrations: BTreeMap<u64, MigrationTask>,
-    /// The id that the next migration gets; ids begin with 1, 0 stands for that.
+    /// The ID that the next migration will receive. IDs start at 1; 0 is treated as 1.
     pub next_migration_id: u64,
-    /// A rebalance that was asked for.
+    /// The manually requested rebalance, if one is in progress.
     pub requested_rebalance: Option<RebalanceOptions>,
 }
 
 impl Topology {
-    /// Applies one command. A refusal changes nothing.
+    /// Applies a command. A rejected command leaves the topology unchanged.
     pub fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
         let reply = match command {
-            TopologyCommand::RegisterWorker { request, alive, health: heard } => {
-                self.register_worker(request, alive, heard)
+            TopologyCommand::RegisterWorker { request, alive, health } => {
+                self.register_worker(request, alive, health)
             }
-            TopologyCommand::SetWorkerDead { index, dead } => self.dead(WORKER, *index, *dead),
-            TopologyCommand::Promote { index, health: heard } => self.promote(*index, heard),
+            TopologyCommand::SetWorkerDead { index, dead } => self.set_dead(WORKER, *index, *dead),
+            TopologyCommand::Promote { index, health } => self.promote(*index, health),
             TopologyCommand::RegisterMaster { request, alive } => self.register_master(request, alive),
-            TopologyCommand::SetMasterDead { index, dead } => self.dead(MASTER, *index, *dead),
-            TopologyCommand::UpdateSettings(settings) => self.set(*settings),
+            TopologyCommand::SetMasterDead { index, dead } => self.set_dead(MASTER, *index, *dead),
+            TopologyCommand::UpdateSettings(settings) => self.update_settings(*settings),
             TopologyCommand::StartMigration { from, to, slots } => self.start_migration(*from, *to, slots),
             TopologyCommand::MigrationSwitched { id } => self.migration_switched(*id),
-            TopologyCommand::MigrationDone { id, aborted: withdrawn } => self.migration_done(*id, *withdrawn),
+            TopologyCommand::MigrationDone { id, aborted } => self.migration_done(*id, *aborted),
             TopologyCommand::CancelMigration { id } => self.cancel_migration(*id),
             TopologyCommand::DrainGroup { group, undo } => self.drain_group(*group, *undo),
             TopologyCommand::DrainMember { index } => self.drain_member(*index),
-            TopologyCommand::Rebalance(wish) => self.rebalance(*wish),
+            TopologyCommand::Rebalance(options) => self.rebalance(*options),
         };
         debug_assert_eq!(self.validate(), Ok(()));
-        reply.unwrap_or_else(|refusal| refusal)
+        reply.unwrap_or_else(|rejection| rejection)
     }
 
-    /// Proves the invariants of the topology; says what is wrong otherwise.
+    /// Checks the structural invariants of the topology.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first violated invariant.
     pub fn validate(&self) -> Result<(), String> {
-        let must = |holds: bool, what: &str| if holds { Ok(()) } else { Err(what.to_owned()) };
+        let ensure =
+            |condition: bool, violation: &str| if condition { Ok(()) } else { Err(violation.to_owned()) };
         let is_empty = |group: u32| self.members(group).next().is_none();
         self.slots.validate()?;
         let owned = self.slots.assigned_slots().count();
-        must(owned == 0 || owned == SLOT_COUNT, "slots have lost their owner")?;
+        ensure(owned == 0 || owned == SLOT_COUNT, "some slots have no owner")?;
         let mut owners = self.slots.ranges().iter().map(|range| range.group);
-        must(!owners.any(is_empty), "slots belong to a group that has no member")?;
+        ensure(!owners.any(is_empty), "a group without members owns slots")?;
         let uuids: BTreeSet<&String> = self.workers.values().map(|worker| &worker.uuid).collect();
-        must(uuids.len() == self.workers.len(), "two workers have the same uuid")?;
-        must(self.workers.keys().all(|index| *index < self.next_worker_index), "an index was not given yet")?;
-        let ends = |group: u32| is_empty(group) == self.group(group).dissolved;
-        must(self.group_ids().into_iter().all(ends), "a group has no member, or is dissolved and has some")?;
+        ensure(uuids.len() == self.workers.len(), "two workers have the same UUID")?;
+        ensure(
+            self.workers.keys().all(|index| *index < self.next_worker_index),
+            "a worker has an unallocated index",
+        )?;
+        let dissolved_iff_empty = |group: u32| is_empty(group) == self.group(group).dissolved;
+        ensure(
+            self.group_ids().into_iter().all(dissolved_iff_empty),
+            "an empty group is not dissolved, or a dissolved group has members",
+        )?;
         let mut busy = BTreeSet::new();
-        for (id, order) in &self.migrations {
-            order.slots.validate()?;
-            let owner = if order.switched { order.to } else { order.from };
-            must(*id == order.id && *id < self.next_migration_id, "a migration was not ordered like that")?;
-            must(busy.insert(order.from) && busy.insert(order.to), "a group is in two migrations")?;
-            must(
-                order.slots.difference(&self.slots.slots_of(owner)).is_empty(),
-                "the owner lacks slots of a migration",
+        for (id, task) in &self.migrations {
+            task.slots.validate()?;
+            let owner = if task.switched { task.to } else { task.from };
+            ensure(*id == task.id && *id < self.next_migration_id, "a migration has an invalid ID")?;
+            ensure(busy.insert(task.from) && busy.insert(task.to), "a group is in two migrations")?;
+            ensure(
+                task.slots.difference(&self.slots.slots_of(owner)).is_empty(),
+                "a migration's slots have an unexpected owner",
             )?;
-            must(!(order.switched && order.cancelled), "a migration was called off and has switched")?;
-            must(!is_empty(order.from) && !is_empty(order.to), "a group in a migration has no member")?;
+            ensure(!(task.switched && task.cancelled), "a migration is both cancelled and switched")?;
+            ensure(!is_empty(task.from) && !is_empty(task.to), "a migrating group has no members")?;
         }
         Ok(())
     }
 
-    /// The indices of the members of `group` that are not removed, ascending.
+    /// Returns the indices of the current members of `group`, in ascending order.
     pub fn members(&self, group: u32) -> impl Iterator<Item = u32> + '_ {
-        let of_group = self.workers.iter().filter(move |(_, worker)| worker.group == group);
-        of_group.filter(|(_, worker)| worker.removal_reason.is_none()).map(|(index, _)| *index)
+        let in_group = self.workers.iter().filter(move |(_, worker)| worker.group == group);
+        in_group.filter(|(_, worker)| worker.removal_reason.is_none()).map(|(index, _)| *index)
     }
 
-    /// What is known of `group` beside its members.
+    /// Returns the state of `group`, or the default if it has no entry.
     pub fn group(&self, group: u32) -> GroupEntry {
         self.groups.get(&group).cloned().unwrap_or_default()
     }
 
-    /// What makes one topology newer than another: the masters' incarnation, then the epoch.
+    /// Returns `(incarnation, epoch)`. The topology with the greater version is newer.
     pub fn version(&self) -> (u64, u64) {
         (self.incarnation.max(1), self.epoch)
     }
 
-    /// The indices of the masters that are not removed, ascending.
+    /// Returns the indices of the masters that have not been removed, in ascending order.
     pub fn master_indices(&self) -> impl Iterator<Item = u32> + '_ {
         self.master_nodes
             .iter()
@@ -354,7 +376,7 @@ impl Topology {
             .map(|(index, _)| *index)
     }
 
-    fn dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
+    fn set_dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
         let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
             return reject(format!("there is no {role} {index}; see catstore status"));
@@ -364,24 +386,24 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn set(&mut self, settings: Settings) -> CommandResult {
+    fn update_settings(&mut self, settings: Settings) -> CommandResult {
         if settings.replicas == 0 || settings.move_rate == Some(0) {
-            return reject("a group has a member, and a migration some bytes a second; say 1 or more".into());
+            return reject("--replicas and --move-rate cannot be 0; use a value of at least 1".into());
         }
         self.epoch += u64::from(self.settings != settings);
         self.settings = settings;
         Ok(TopologyReply::Done)
     }
 
-    /// Removes a worker for good, unless it is removed already.
-    fn remove_worker(&mut self, index: u32, why: String) {
+    /// Permanently removes a worker. A worker that was already removed keeps its original reason.
+    fn remove_worker(&mut self, index: u32, reason: String) {
         if let Some(worker) = self.workers.get_mut(&index) {
-            worker.removal_reason.get_or_insert(why);
+            worker.removal_reason.get_or_insert(reason);
         }
     }
 
-    /// The view that nodes and clients route by. Who leads and votes is known here only of a group with one member;
-    /// [`ClusterView::overlay`] fills it in for the others.
+    /// Builds the routing view. Leaders and voters are set only for single-member groups; use
+    /// [`ClusterView::apply_reports`] to fill in the others.
     pub fn view(&self) -> ClusterView {
         let mut groups: BTreeMap<u32, GroupView> = BTreeMap::new();
         for (index, worker) in &self.workers {
@@ -415,7 +437,7 @@ impl Topology {
         }
     }
 
-    /// A group of the view without its members.
+    /// Builds the view of a group, leaving its member lists empty.
     fn group_view(&self, group: u32) -> GroupView {
         let mut members = self.members(group);
         let GroupEntry { incarnation, promoted, draining, .. } = self.group(group);
@@ -424,17 +446,17 @@ impl Topology {
     }
 }
 
-/// What comes of a command; a refusal is an error, and changes nothing.
+/// The outcome of a command. The error is always [`TopologyReply::Rejected`].
 type CommandResult = Result<TopologyReply, TopologyReply>;
 
-/// Refuses. `why` says what is wrong and, behind a semicolon, what to do.
-fn reject<T>(why: String) -> Result<T, TopologyReply> {
-    let (detail, hint) = why.split_once("; ").unwrap_or((&why, "see catstore status"));
+/// Builds a rejection. `message` is split at the first `"; "` into the detail and the hint.
+fn reject<T>(message: String) -> Result<T, TopologyReply> {
+    let (detail, hint) = message.split_once("; ").unwrap_or((&message, "see catstore status"));
     Err(TopologyReply::Rejected { detail: detail.to_owned(), hint: Some(hint.to_owned()) })
 }
 
-/// Numbers as a list for a person: `0, 1`; `none` if there are none.
-pub(super) fn format_ids(numbers: impl IntoIterator<Item = u32>) -> String {
-    let words: Vec<String> = numbers.into_iter().map(|number| number.to_string()).collect();
-    if words.is_empty() { "none".into() } else { words.join(", ") }
+/// Formats IDs for messages: `0, 1`, or `none` for an empty list.
+pub(super) fn format_ids(ids: impl IntoIterator<Item = u32>) -> String {
+    let ids: Vec<String> = ids.into_iter().map(|id| id.to_string()).collect();
+    if ids.is_empty() { "none".into() } else { ids.join(", ") }
 }

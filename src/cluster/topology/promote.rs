@@ -1,14 +1,18 @@
-//! What happens when members are lost for good: another worker takes a lost one's place, or a group whose majority
-//! is gone goes on from one copy, or from nothing.
+//! Handling of permanently lost members: replacement, forced promotion and group reset.
 //!
-//! A group that goes on without its majority does so under a new incarnation, and every member that is not part of
-//! it is removed for good: whatever comes back is refused.
+//! A group that has lost its quorum can restart from one surviving replica (promotion) or with no data
+//! (reset). Either way it starts a new incarnation, and all other members are permanently removed. They are
+//! rejected if they return and must rejoin as new workers with empty data directories.
 //!
-//! A promoted group keeps one member, the one whose copy it goes on from. That one hears of it from the master that leads
-//! (never from routes of its disk: by now another copy may be the one), closes its store, writes down that it is the only
-//! voter and which incarnation this is, and opens again. Before the first of these steps it notes what it is about to do,
-//! and a folder with that note does not serve until a master has said it again: half of a promotion would be a lone voter
-//! of the old incarnation, whom nobody fences. The others join again as new workers, with empty folders.
+//! # Promotion on the worker
+//!
+//! The promoted worker acts only on the master leader's instruction, never on the topology cached on its
+//! disk, because another replica may have been promoted since. It closes its store, persists the new
+//! incarnation with itself as the only voter, and reopens the store.
+//!
+//! Before these steps it records its intent. A data directory with that marker does not serve until a master
+//! confirms the promotion again. Otherwise, a crash midway could leave a sole voter of the old incarnation
+//! that nothing fences.
 
 use super::register::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, format_ids, reject};
@@ -18,225 +22,235 @@ use crate::cluster::view::{RegisterRequest, WorkerReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The epoch is raised by so much when a group goes on without its majority.
-const LEAP: u64 = 1000;
+/// The amount added to the epoch when a group starts a new incarnation.
+const INCARNATION_EPOCH_GAP: u64 = 1000;
 
-/// What the proposing master has heard of one group. By the time it is applied it may be old: members that were
-/// removed meanwhile do not count, and what was heard of a former incarnation does not at all.
+/// The state of a group as observed by the proposing master.
+///
+/// It may be stale by the time the command is applied. Members removed in the meantime are ignored, and so is
+/// the entire observation if the incarnation has changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupHealth {
-    /// The incarnation of the group that it is about.
+    /// The group incarnation that was observed.
     pub incarnation: u64,
-    /// The voters of the group's configuration, by the member that had applied most when it was last heard of; empty
-    /// if none has said.
+    /// The voters reported by the member with the highest applied index. Empty if no member has reported any.
     pub voters: Vec<u32>,
     /// The outgoing voters, if that configuration is joint.
     pub outgoing_voters: Vec<u32>,
-    /// Members that are alive and whose disk did not fail; a closed one is among them.
+    /// The members that are alive and have a working disk, including closed ones.
     pub available: Vec<u32>,
-    /// Of these, members that are closed: what they hold is not known.
+    /// The available members that are closed. Their log positions are unknown.
     pub closed: Vec<u32>,
-    /// Term and index of the last entry of each member that is alive, open and holds a copy.
+    /// The term and index of the last log entry of each live, open member that holds a replica.
     pub last_entries: BTreeMap<u32, (u64, u64)>,
 }
 
 impl GroupHealth {
-    /// The member whose log reaches furthest, of those that hold a copy, `without` left out; of equals the first.
-    pub(super) fn most_up_to_date(&self, without: Option<u32>) -> Option<u32> {
-        let others = self.last_entries.iter().filter(|(index, _)| Some(**index) != without);
+    /// Returns the member with the most up-to-date log, other than `excluded`. The lowest index wins ties.
+    pub(super) fn most_up_to_date(&self, excluded: Option<u32>) -> Option<u32> {
+        let others = self.last_entries.iter().filter(|(index, _)| Some(**index) != excluded);
         others.max_by_key(|(index, last)| (**last, std::cmp::Reverse(**index))).map(|(index, _)| *index)
     }
 }
 
 impl Topology {
-    /// What was heard of `group`. `beats` holds the last facts of each worker, of this run of the master, and true
-    /// for those that are alive now.
+    /// Summarizes the health of `group`.
+    ///
+    /// `heartbeats` yields each worker's last report since this master started, and whether the worker is
+    /// alive.
     pub fn group_health<'a>(
         &self,
         group: u32,
-        beats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
+        heartbeats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
     ) -> GroupHealth {
         let incarnation = self.group(group).incarnation;
-        let member = |facts: &WorkerReport| facts.group == group && self.is_member(facts);
-        let beats: Vec<_> = beats.into_iter().filter(|(facts, _)| member(facts)).collect();
-        let live = || beats.iter().filter(|(_, alive)| *alive).map(|(facts, _)| *facts);
-        let configuration = latest_config_report(beats.iter().map(|(facts, _)| *facts));
+        let in_group = |report: &WorkerReport| report.group == group && self.is_member(report);
+        let heartbeats: Vec<_> = heartbeats.into_iter().filter(|(report, _)| in_group(report)).collect();
+        let live = || heartbeats.iter().filter(|(_, alive)| *alive).map(|(report, _)| *report);
+        let configuration = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
         let closed: Vec<u32> =
-            live().filter(|facts| facts.state == "closed").map(|facts| facts.index).collect();
-        let open = live().filter(|facts| facts.state == "open").map(|facts| facts.index);
-        let copies = live().filter(|facts| facts.has_replica() && facts.last_index > 0);
+            live().filter(|report| report.state == "closed").map(|report| report.index).collect();
+        let open = live().filter(|report| report.state == "open").map(|report| report.index);
+        let replicas = live().filter(|report| report.has_replica() && report.last_index > 0);
         GroupHealth {
             incarnation,
-            voters: configuration.map(|facts| facts.voters.clone()).unwrap_or_default(),
-            outgoing_voters: configuration.map(|facts| facts.outgoing_voters.clone()).unwrap_or_default(),
+            voters: configuration.map(|report| report.voters.clone()).unwrap_or_default(),
+            outgoing_voters: configuration.map(|report| report.outgoing_voters.clone()).unwrap_or_default(),
             available: open.chain(closed.iter().copied()).collect(),
             closed,
-            last_entries: copies.map(|facts| (facts.index, (facts.last_term, facts.last_index))).collect(),
+            last_entries: replicas
+                .map(|report| (report.index, (report.last_term, report.last_index)))
+                .collect(),
         }
     }
 
-    /// True if these are the facts of a member of its group in its present incarnation.
-    pub(in crate::cluster) fn is_member(&self, facts: &WorkerReport) -> bool {
-        let entry = self.workers.get(&facts.index).filter(|entry| entry.removal_reason.is_none());
-        entry.is_some_and(|entry| entry.uuid == facts.uuid && entry.group == facts.group)
-            && facts.belongs_to(facts.group, self.group(facts.group).incarnation)
+    /// Returns whether `report` comes from a current member of its group's current incarnation.
+    pub(in crate::cluster) fn is_member(&self, report: &WorkerReport) -> bool {
+        let entry = self.workers.get(&report.index).filter(|entry| entry.removal_reason.is_none());
+        entry.is_some_and(|entry| entry.uuid == report.uuid && entry.group == report.group)
+            && report.belongs_to(report.group, self.group(report.group).incarnation)
     }
 
-    /// What of `heard` still holds for `group`.
-    pub(super) fn discard_stale_health(&self, group: u32, heard: &GroupHealth) -> GroupHealth {
-        if heard.incarnation != self.group(group).incarnation {
+    /// Returns the part of `health` that still applies to `group`.
+    pub(super) fn discard_stale_health(&self, group: u32, health: &GroupHealth) -> GroupHealth {
+        if health.incarnation != self.group(group).incarnation {
             return GroupHealth::default();
         }
-        let member = |index: &u32| self.members(group).any(|member| member == *index);
-        let mut heard = heard.clone();
-        heard.available.retain(&member);
-        heard.closed.retain(&member);
-        heard.last_entries.retain(|index, _| member(index));
-        heard
+        let is_member = |index: &u32| self.members(group).any(|member| member == *index);
+        let mut health = health.clone();
+        health.available.retain(&is_member);
+        health.closed.retain(&is_member);
+        health.last_entries.retain(|index, _| is_member(index));
+        health
     }
 
-    /// True if a majority of the voters of `group` is able to go on, even if `without` never comes back. Where the
-    /// voters are not known, whoever is not able is taken for one.
-    pub(super) fn has_majority(&self, group: u32, heard: &GroupHealth, without: Option<u32>) -> bool {
-        let able = |index: &u32| heard.available.contains(index) && Some(*index) != without;
-        if heard.voters.is_empty() {
+    /// Returns whether a majority of the voters is available, not counting `excluded`. If the voters are
+    /// unknown, every unavailable member is assumed to be one.
+    pub(super) fn has_majority(&self, group: u32, health: &GroupHealth, excluded: Option<u32>) -> bool {
+        let is_available = |index: &u32| health.available.contains(index) && Some(*index) != excluded;
+        if health.voters.is_empty() {
             let members: Vec<u32> = self.members(group).collect();
             let voters = round_down_to_odd(members.len());
-            let down = members.iter().filter(|index| !able(index)).count();
+            let down = members.iter().filter(|index| !is_available(index)).count();
             return 2 * voters.saturating_sub(down) > voters;
         }
-        let majority = |voters: &[u32]| 2 * voters.iter().filter(|index| able(index)).count() > voters.len();
-        majority(&heard.voters) && (heard.outgoing_voters.is_empty() || majority(&heard.outgoing_voters))
+        let majority =
+            |voters: &[u32]| 2 * voters.iter().filter(|index| is_available(index)).count() > voters.len();
+        majority(&health.voters) && (health.outgoing_voters.is_empty() || majority(&health.outgoing_voters))
     }
 
-    /// The place of the lost worker `lost`. With a majority the group goes on as it is. Without one, and without any copy, it begins
-    /// anew if the loss is accepted, and nobody may be on its way back.
+    /// Assigns a group to the worker that replaces `lost`.
+    ///
+    /// If the group has a quorum, the new worker simply joins it. Otherwise the group is reset, but only if
+    /// no replica survives, all other members are dead, and the request accepts data loss.
     pub(super) fn replacement_assignment(
         &self,
         lost: u32,
         request: &RegisterRequest,
         alive: &[u32],
-        heard: &GroupHealth,
+        health: &GroupHealth,
     ) -> Result<GroupAssignment, TopologyReply> {
         let group = self.require_member_group(lost, "replace")?;
         if alive.contains(&lost) {
-            return reject(format!("worker {lost} is alive; stop it first, and wait for 5 seconds"));
+            return reject(format!("worker {lost} is alive; stop it and retry in 5 seconds"));
         }
         if let Some(source) =
-            request.clone.filter(|source| self.workers.get(source).map(|it| it.group) != Some(group))
+            request.clone.filter(|source| self.workers.get(source).map(|worker| worker.group) != Some(group))
         {
             return reject(format!(
-                "worker {lost} is in group {group}, worker {source} is not; say either --replace or --clone"
+                "worker {lost} is in group {group} but worker {source} is not; use either --replace \
+                 or --clone"
             ));
         }
-        let place = GroupAssignment { group: Some(group), ..GroupAssignment::default() };
-        let heard = &self.discard_stale_health(group, heard);
-        if self.has_majority(group, heard, Some(lost)) {
-            return Ok(place);
+        let assignment = GroupAssignment { group: Some(group), ..GroupAssignment::default() };
+        let health = &self.discard_stale_health(group, health);
+        if self.has_majority(group, health, Some(lost)) {
+            return Ok(assignment);
         }
         let data = &self.require_worker(lost, "replace")?.data;
         let others = || self.members(group).filter(|index| *index != lost);
-        let survivor = heard.most_up_to_date(Some(lost));
+        let survivor = health.most_up_to_date(Some(lost));
         if survivor.is_some() || !request.accept_data_loss {
-            let then = match survivor {
-                Some(survivor) => format!("catstore promote {survivor}, and then --clone {survivor}"),
-                None => {
-                    "add --accept-data-loss: the group begins anew, and EMPTY, all its keys are lost".into()
-                }
+            let alternative = match survivor {
+                Some(survivor) => format!("run catstore promote {survivor}, then use --clone {survivor}"),
+                None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
             return reject(format!(
-                "without worker {lost} group {group} has no majority; start worker {lost} again on {data}, or first the others of its group ({}); or {then}",
+                "group {group} has no quorum without worker {lost}; restart worker {lost} with \
+                 --data {data}, start the other members ({}), or {alternative}",
                 format_ids(others())
             ));
         }
-        check_closed(heard)?;
-        let missed: Vec<u32> = others().filter(|index| !self.workers[index].dead).collect();
-        if !missed.is_empty() {
+        check_closed(health)?;
+        let may_return: Vec<u32> = others().filter(|index| !self.workers[index].dead).collect();
+        if !may_return.is_empty() {
             return reject(format!(
-                "group {group} would begin anew, and EMPTY, but its members {} may come back; start them; who is silent for {} s (--dead-after of the masters) counts as dead",
-                format_ids(missed),
+                "cannot reset group {group} and lose all of its keys while other members ({}) may return; \
+                 start them, or wait until they have been down for {} s (the masters' --dead-after)",
+                format_ids(may_return),
                 self.settings.dead_after_ms / 1000
             ));
         }
-        let note = format!("group {group} begins anew: its former keys are lost");
-        Ok(GroupAssignment { resets_group: true, note: Some(note), ..place })
+        let note = format!("group {group} was reset: all of its previous keys are lost");
+        Ok(GroupAssignment { resets_group: true, note: Some(note), ..assignment })
     }
 
-    /// Revives a group from the copy of worker `index`; all others are left behind. A repeat changes nothing.
-    pub(super) fn promote(&mut self, index: u32, heard: &GroupHealth) -> CommandResult {
+    /// Restarts a group from the replica of worker `index` and fences all other members. Idempotent.
+    pub(super) fn promote(&mut self, index: u32, health: &GroupHealth) -> CommandResult {
         let group = self.require_member_group(index, "promote")?;
-        let left_behind: Vec<u32> = self.members(group).filter(|member| *member != index).collect();
-        if self.group(group).promoted != Some(index) || !left_behind.is_empty() {
-            self.check_promotion(index, group, &self.discard_stale_health(group, heard))?;
-            let why = format!("left behind when worker {index} was promoted");
-            self.start_incarnation(group, index, true, &why);
+        let removed: Vec<u32> = self.members(group).filter(|member| *member != index).collect();
+        if self.group(group).promoted != Some(index) || !removed.is_empty() {
+            self.check_promotion(index, group, &self.discard_stale_health(group, health))?;
+            let reason = format!("fenced by the promotion of worker {index}");
+            self.start_incarnation(group, index, true, &reason);
         }
-        Ok(TopologyReply::Promoted {
-            group,
-            incarnation: self.group(group).incarnation,
-            removed: left_behind,
-        })
+        Ok(TopologyReply::Promoted { group, incarnation: self.group(group).incarnation, removed })
     }
 
-    /// Refuses to promote a worker while the group can serve without, or where another copy is the better one.
-    fn check_promotion(&self, index: u32, group: u32, heard: &GroupHealth) -> Result<(), TopologyReply> {
-        if !heard.available.contains(&index) {
+    /// Rejects a promotion that is unnecessary or that would lose more data than promoting another member.
+    fn check_promotion(&self, index: u32, group: u32, health: &GroupHealth) -> Result<(), TopologyReply> {
+        if !health.available.contains(&index) {
             let members = format_ids(self.members(group));
             return reject(format!(
-                "worker {index} is not alive; start it first; members of group {group}: {members}"
+                "worker {index} is not alive; start it first (members of group {group}: {members})"
             ));
         }
-        if self.has_majority(group, heard, None) {
-            let how = match heard.closed.first() {
-                Some(closed) => format!("catstore open {closed}"),
-                None => "the group serves by itself".into(),
+        if self.has_majority(group, health, None) {
+            let advice = match health.closed.first() {
+                Some(closed) => format!("run catstore open {closed}"),
+                None => "the group will recover on its own".into(),
             };
-            let able = format_ids(heard.available.iter().copied());
+            let available = format_ids(health.available.iter().copied());
             return reject(format!(
-                "a majority of group {group} is alive (workers {able}); nothing needs to be lost: {how}"
+                "group {group} still has a quorum (workers {available}); no promotion is needed: {advice}"
             ));
         }
-        check_closed(heard)?;
-        let Some(own) = heard.last_entries.get(&index) else {
-            let holders = format_ids(heard.last_entries.keys().copied());
+        check_closed(health)?;
+        let Some(last_entry) = health.last_entries.get(&index) else {
+            let holders = format_ids(health.last_entries.keys().copied());
             return reject(format!(
-                "worker {index} holds no copy of group {group} yet; promote another: those that hold one are {holders}"
+                "worker {index} has no replica of group {group} yet; promote a worker that has one \
+                 (candidates: {holders})"
             ));
         };
-        match heard.most_up_to_date(None).filter(|further| heard.last_entries[further] > *own) {
-            Some(further) => reject(format!(
-                "worker {further} holds more: its log ends at entry {}, worker {index}'s at entry {}; catstore promote {further} --accept-data-loss",
-                heard.last_entries[&further].1, own.1
+        match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {
+            Some(best) => reject(format!(
+                "worker {best} is more up to date: its log ends at entry {}, worker {index}'s at entry {}; \
+                 run catstore promote {best} --accept-data-loss",
+                health.last_entries[&best].1, last_entry.1
             )),
             None => Ok(()),
         }
     }
 
-    /// The group goes on with the worker `member` alone: from its copy if it is `promoted`, else empty. `why` is for the others, who
-    /// are removed. A migration in which it takes slots is called off: what came may not be there any more. One in which it gives goes on:
-    /// its target may own the slots already, and the source has to ask it.
-    pub(super) fn start_incarnation(&mut self, group: u32, member: u32, promoted: bool, why: &str) {
+    /// Starts a new incarnation with `member` as the only member, keeping its replica if `promoted` is set.
+    /// The other members are removed with the given `reason`.
+    ///
+    /// An incoming migration is cancelled because the data received so far may be lost. An outgoing migration
+    /// continues because the target may already own the slots, which the source must find out from the
+    /// target.
+    pub(super) fn start_incarnation(&mut self, group: u32, member: u32, promoted: bool, reason: &str) {
         for other in self.members(group).filter(|other| *other != member).collect::<Vec<_>>() {
-            self.remove_worker(other, why.to_owned());
+            self.remove_worker(other, reason.to_owned());
         }
         if let Some(worker) = self.workers.get_mut(&member) {
             worker.dead = false;
         }
-        // Masters with an old copy of the topology know nothing of this: their epoch must not catch up.
-        self.epoch += LEAP;
+        // Jump ahead so that the epoch of masters with a stale topology cannot catch up.
+        self.epoch += INCARNATION_EPOCH_GAP;
         let before = self.group(group);
         let incarnation = before.incarnation + 1;
-        let (promoted, founder) = if promoted { (Some(member), None) } else { (None, Some(member)) };
-        self.groups.insert(group, GroupEntry { incarnation, promoted, bootstrap_worker: founder, ..before });
+        let (promoted, bootstrap_worker) = if promoted { (Some(member), None) } else { (None, Some(member)) };
+        self.groups.insert(group, GroupEntry { incarnation, promoted, bootstrap_worker, ..before });
         self.cancel_migrations_to(group);
     }
 }
 
-/// A copy is chosen among those whose end is known: a closed member must be opened first.
-fn check_closed(heard: &GroupHealth) -> Result<(), TopologyReply> {
-    match heard.closed.first() {
+/// Rejects the command if a member is closed, since its log cannot be compared with the others.
+fn check_closed(health: &GroupHealth) -> Result<(), TopologyReply> {
+    match health.closed.first() {
         Some(closed) => reject(format!(
-            "worker {closed} is closed and may hold more than the others; catstore open {closed}"
+            "worker {closed} is closed and may have newer data than the others; run catstore open {closed}"
         )),
         None => Ok(()),
     }

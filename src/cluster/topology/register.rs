@@ -1,7 +1,7 @@
-//! Registration of workers and masters: who is known, who is new, and the place of a new one.
+//! Registration of workers and masters, and the assignment of new workers to groups.
 //!
-//! A lost master is replaced by one with an empty folder at the same address and path. That cannot cost the topology: a
-//! majority of the other masters agrees on it.
+//! A lost master is replaced by starting one with an empty data directory at the same address and path. This
+//! cannot lose the topology, because a quorum of the remaining masters must commit the replacement.
 
 use super::{
     CommandResult, GroupHealth, MASTER, NodeEntry, Topology, TopologyReply, WORKER, format_ids, reject,
@@ -10,33 +10,30 @@ use crate::cluster::slots::SlotTable;
 use crate::cluster::view::RegisterRequest;
 use std::collections::BTreeMap;
 
-/// The place of a new worker.
+/// The group that a new worker is assigned to.
 #[derive(Debug, Default)]
 pub(super) struct GroupAssignment {
-    /// The group to join; none: it founds one under its own index.
+    /// The group to join. With `None`, the worker creates a group whose ID is its own index.
     pub(super) group: Option<u32>,
-    /// True if the group lost every copy, and goes on empty.
+    /// Whether the group has lost all replicas and restarts empty.
     pub(super) resets_group: bool,
-    /// A remark for the person at the terminal.
+    /// An informational message for the operator.
     pub(super) note: Option<String>,
 }
 
-/// Enters a node by what it says of itself; true if others have to hear of it.
-fn enter(nodes: &mut BTreeMap<u32, NodeEntry>, index: u32, group: u32, request: &RegisterRequest) -> bool {
-    let RegisterRequest { uuid, address, data, start_count: starts, run_id: run, .. } = request.clone();
-    let entry = NodeEntry {
-        uuid,
-        group,
-        address,
-        data,
-        start_count: starts,
-        run_id: run,
-        removal_reason: None,
-        dead: false,
-    };
-    let shown = |entry: &NodeEntry| (entry.address.clone(), entry.data.clone(), entry.dead);
-    let now = shown(&entry);
-    nodes.insert(index, entry).is_none_or(|before| shown(&before) != now)
+/// Inserts or updates a node's entry. Returns whether the change is visible to other nodes.
+fn upsert_node(
+    nodes: &mut BTreeMap<u32, NodeEntry>,
+    index: u32,
+    group: u32,
+    request: &RegisterRequest,
+) -> bool {
+    let RegisterRequest { uuid, address, data, start_count, run_id, .. } = request.clone();
+    let entry =
+        NodeEntry { uuid, group, address, data, start_count, run_id, removal_reason: None, dead: false };
+    let visible_fields = |entry: &NodeEntry| (entry.address.clone(), entry.data.clone(), entry.dead);
+    let after = visible_fields(&entry);
+    nodes.insert(index, entry).is_none_or(|before| visible_fields(&before) != after)
 }
 
 impl Topology {
@@ -44,86 +41,86 @@ impl Topology {
         &mut self,
         request: &RegisterRequest,
         alive: &[u32],
-        heard: &GroupHealth,
+        health: &GroupHealth,
     ) -> CommandResult {
-        if let Some((index, group)) = self.known(WORKER, request, alive)? {
+        if let Some((index, group)) = self.find_registered(WORKER, request, alive)? {
             self.check_incarnation(index, group, request)?;
             let named = request.clone.or(request.replace);
-            let of_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
-            if let Some(other) = named.filter(|other| !of_group(*other)) {
+            let in_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
+            if let Some(other) = named.filter(|other| !in_group(*other)) {
                 return reject(format!(
-                    "worker {index} is a member of group {group}, where worker {other} is not; use another --data for a new worker"
+                    "worker {index} is in group {group} but worker {other} is not; use a different --data \
+                     to start a new worker"
                 ));
             }
-            self.epoch += u64::from(enter(&mut self.workers, index, group, request));
-            return Ok(self.registered(index, group, None));
+            self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));
+            return Ok(self.registration_reply(index, group, None));
         }
-        let resident = resident(&self.workers, request).filter(|(index, _)| request.replace != Some(*index));
-        if let Some((index, data)) = resident {
+        let occupant =
+            node_at_address(&self.workers, request).filter(|(index, _)| request.replace != Some(*index));
+        if let Some((index, data)) = occupant {
             return reject(format!(
-                "worker {index} lived here in {data}; use --data {data}, or --replace {index} if what was in it is lost"
+                "worker {index} is registered at this address with data directory {data}; use --data {data}, \
+                 or --replace {index} if its data is lost"
             ));
         }
-        let place = match (request.replace, request.clone) {
-            (Some(lost), _) => self.replacement_assignment(lost, request, alive, heard)?,
-            (None, Some(source)) => self.beside(source)?,
+        let assignment = match (request.replace, request.clone) {
+            (Some(lost), _) => self.replacement_assignment(lost, request, alive, health)?,
+            (None, Some(source)) => self.clone_assignment(source)?,
             (None, None) => {
-                let short = |group: &u32| self.members(*group).count() < self.settings.replicas as usize;
-                GroupAssignment { group: self.active_groups().find(short), ..GroupAssignment::default() }
+                let is_undersized =
+                    |group: &u32| self.members(*group).count() < self.settings.replicas as usize;
+                GroupAssignment {
+                    group: self.active_groups().find(is_undersized),
+                    ..GroupAssignment::default()
+                }
             }
         };
         let index = self.next_worker_index;
-        let group = place.group.unwrap_or(index);
+        let group = assignment.group.unwrap_or(index);
         self.next_worker_index += 1;
         self.epoch += 1;
-        enter(&mut self.workers, index, group, request);
+        upsert_node(&mut self.workers, index, group, request);
         if let Some(lost) = request.replace {
             self.remove_worker(lost, format!("replaced by worker {index}"));
         }
-        if place.resets_group {
-            let why = format!("group {group} began anew with worker {index}");
-            self.start_incarnation(group, index, false, &why);
+        if assignment.resets_group {
+            let reason = format!("group {group} was reset by worker {index}");
+            self.start_incarnation(group, index, false, &reason);
         }
         if self.slots.ranges().is_empty() {
             self.slots = SlotTable::with_single_owner(group);
         }
-        Ok(self.registered(index, group, place.note))
+        Ok(self.registration_reply(index, group, assignment.note))
     }
 
-    fn registered(&self, index: u32, group: u32, note: Option<String>) -> TopologyReply {
+    fn registration_reply(&self, index: u32, group: u32, note: Option<String>) -> TopologyReply {
         let entry = self.group(group);
-        let founds = entry.promoted.is_none() && entry.bootstrap_worker.unwrap_or(group) == index;
-        let ranges = self.slots.ranges().iter().filter(|range| founds && range.group == group);
+        let bootstrap = entry.promoted.is_none() && entry.bootstrap_worker.unwrap_or(group) == index;
+        let ranges = self.slots.ranges().iter().filter(|range| bootstrap && range.group == group);
         let slots = ranges.copied().collect();
-        TopologyReply::Registered {
-            index,
-            group,
-            note,
-            slots,
-            bootstrap: founds,
-            incarnation: entry.incarnation,
-        }
+        TopologyReply::Registered { index, group, note, slots, bootstrap, incarnation: entry.incarnation }
     }
 
     pub(super) fn register_master(&mut self, request: &RegisterRequest, alive: &[u32]) -> CommandResult {
-        let (index, lost) = match self.known(MASTER, request, alive)? {
+        let (index, lost) = match self.find_registered(MASTER, request, alive)? {
             Some((index, _)) => (index, None),
             None if !self.master_nodes.is_empty() => {
                 (self.next_master_index, self.lost_master(request, alive)?)
             }
             None if request.index == Some(0) && request.cluster.is_some() => (0, None),
             None => {
-                return reject("the first master has not said yet who it is; try again in a moment".into());
+                return reject("the first master has not registered yet; try again in a moment".into());
             }
         };
         if let Some(lost) = lost.and_then(|lost| self.master_nodes.get_mut(&lost)) {
             lost.removal_reason = Some(format!("replaced by master {index}"));
         }
-        self.epoch += u64::from(enter(&mut self.master_nodes, index, 0, request));
+        self.epoch += u64::from(upsert_node(&mut self.master_nodes, index, 0, request));
         self.next_master_index = self.next_master_index.max(index + 1);
-        let there = self.master_nodes.values().filter(|master| master.removal_reason.is_none());
-        self.masters = there.map(|master| master.address.clone()).collect();
-        let note = lost.map(|lost| format!("this one takes the place of master {lost}, which was lost"));
+        let current = self.master_nodes.values().filter(|master| master.removal_reason.is_none());
+        self.masters = current.map(|master| master.address.clone()).collect();
+        let note = lost.map(|lost| format!("this node replaces master {lost}, which was lost"));
         let incarnation = self.incarnation;
         Ok(TopologyReply::Registered {
             index,
@@ -135,7 +132,8 @@ impl Topology {
         })
     }
 
-    /// The lost master whose place a new one takes: the one that it names, or one that lived there.
+    /// Returns the lost master that a new one replaces: the one named by `--replace`, or else the one that
+    /// was registered at the same address.
     fn lost_master(&self, request: &RegisterRequest, alive: &[u32]) -> Result<Option<u32>, TopologyReply> {
         if let Some(lost) = request.replace {
             let master = self.master_nodes.get(&lost).filter(|master| master.removal_reason.is_none());
@@ -145,33 +143,38 @@ impl Topology {
                     master.address
                 )),
                 Some(_) => Ok(Some(lost)),
-                None => reject(format!("there is no master {lost}; catstore status lists them")),
+                None => reject(format!("there is no master {lost}; run catstore status to list the masters")),
             };
         }
-        match resident(&self.master_nodes, request) {
+        match node_at_address(&self.master_nodes, request) {
             Some((index, _)) if alive.contains(&index) => reject(format!(
-                "master {index} is alive at {}; use another port, or, if it was just stopped, try again in 5 seconds",
+                "master {index} is alive at {}; use another port, or try again in 5 seconds if it was \
+                 just stopped",
                 request.address
             )),
             Some((index, data)) if *data != request.data => reject(format!(
-                "master {index} lived here in {data}; use --data {data}, empty if what was in it is lost: then this one takes its place"
+                "master {index} is registered at this address with data directory {data}; use --data {data} \
+                 (if its data is lost, an empty directory at that path replaces the master)"
             )),
-            resident => Ok(resident.map(|(index, _)| index)),
+            occupant => Ok(occupant.map(|(index, _)| index)),
         }
     }
 
-    /// Index and group of a node that was registered before; none if it is new. Refuses a folder of another cluster, one that
-    /// was removed, an old copy of one, and a second process with it.
-    fn known(
+    /// Returns the index and group of a previously registered node, or `None` for a new node.
+    ///
+    /// Rejects a data directory that belongs to another cluster or to a removed node, is an old copy, or is
+    /// in use by another process.
+    fn find_registered(
         &self,
         role: &str,
         request: &RegisterRequest,
         alive: &[u32],
     ) -> Result<Option<(u32, u32)>, TopologyReply> {
-        let RegisterRequest { uuid, address, data, start_count: starts, .. } = request;
-        if let Some(theirs) = request.cluster.as_ref().filter(|cluster| **cluster != self.cluster) {
+        let RegisterRequest { uuid, address, data, start_count, .. } = request;
+        if let Some(node_cluster) = request.cluster.as_ref().filter(|cluster| **cluster != self.cluster) {
             return reject(format!(
-                "{data} belongs to cluster {theirs}, this master to cluster {}; start it with the masters of its own cluster, or with another --data",
+                "{data} belongs to cluster {node_cluster}, but this master belongs to cluster {}; connect \
+                 to the masters of that cluster, or use a different --data",
                 self.cluster
             ));
         }
@@ -179,100 +182,116 @@ impl Topology {
         let Some((index, node)) = nodes.iter().find(|(_, node)| node.uuid == *uuid) else {
             return match request.index {
                 Some(index) if role == WORKER || !nodes.is_empty() => reject(format!(
-                    "{data} says that it is {role} {index}, but the masters have never seen it; were they started on a new --data? Start them on their old folders"
+                    "{data} belongs to {role} {index}, which is unknown to the masters; if they were started \
+                     with a new --data, restart them with their original data directories"
                 )),
                 _ => Ok(None),
             };
         };
-        let NodeEntry { group, start_count: known, .. } = node;
-        if let Some(why) = &node.removal_reason {
-            let instead = match self.members(*group).next().filter(|_| role == WORKER) {
+        let NodeEntry { group, start_count: known_start_count, .. } = node;
+        if let Some(reason) = &node.removal_reason {
+            let advice = match self.members(*group).next().filter(|_| role == WORKER) {
                 Some(member) => {
-                    format!("to hold the keys of group {group} again use a new --data and --clone {member}")
+                    format!("rejoin group {group} with a new --data and --clone {member}")
                 }
                 None => format!("start a new {role} with a new --data"),
             };
             return reject(format!(
-                "{role} {index} was removed: {why}; its folder {data} may not come back, keep it if you miss something: {instead}"
+                "{role} {index} was removed: {reason}; {advice} ({data} cannot be reused, but keep it if \
+                 any data is missing)"
             ));
         }
-        if starts < known || (starts == known && request.run_id != node.run_id) {
+        if start_count < known_start_count
+            || (start_count == known_start_count && request.run_id != node.run_id)
+        {
             return reject(format!(
-                "{data} is an old copy of {role} {index}'s folder: it was opened {starts} times, the {role}'s own folder {known} times; start {role} {index} from its own folder, which was {}",
+                "{data} is an old copy of {role} {index}'s data directory (start count {start_count}, last \
+                 registered {known_start_count}); start {role} {index} from its current data directory, \
+                 last seen at {}",
                 node.data
             ));
         }
         if *address != node.address && alive.contains(index) {
             return reject(format!(
-                "{role} {index} is alive at {}, a second process with its folder's uuid is refused; stop that one first, or, if it was just stopped, try again in 5 seconds",
+                "{role} {index} is alive at {}, and a second process cannot use the same data directory \
+                 UUID; stop the other process, or try again in 5 seconds if it was just stopped",
                 node.address
             ));
         }
         Ok(Some((*index, *group)))
     }
 
-    /// Refuses a worker whose group went on in an incarnation of which this topology has never heard: the masters were
-    /// recovered while it was silent, and others may have served since then from a copy that it had left behind. Which of
-    /// both is to count, only a person can say.
+    /// Rejects a worker whose group incarnation is newer than the topology's.
+    ///
+    /// This happens if the masters were recovered while the worker was unreachable. Members that the worker
+    /// had fenced may have accepted writes since, so only the operator can decide which history to keep.
     fn check_incarnation(
         &self,
         index: u32,
         group: u32,
         request: &RegisterRequest,
     ) -> Result<(), TopologyReply> {
-        let (own, theirs) = (self.group(group).incarnation, request.group_incarnation);
-        if theirs <= own {
+        let (known, reported) = (self.group(group).incarnation, request.group_incarnation);
+        if reported <= known {
             return Ok(());
         }
         reject(format!(
-            "worker {index} holds incarnation {theirs} of group {group}, and the masters know of {own} only: they were recovered while it was silent; keep its folder {}. To go on from it, stop the masters, start it, and say --recover with it and the other members of group {group}, and an empty --data",
+            "worker {index} has incarnation {reported} of group {group}, but the masters only know \
+             incarnation {known} because they were recovered while it was unreachable; keep its data \
+             directory {}. To continue from its data, stop the masters, start the worker, and start a \
+             master with an empty --data and with --recover listing this worker and the other members of \
+             group {group}",
             request.data
         ))
     }
 
-    /// The place beside the worker `source`.
-    fn beside(&self, source: u32) -> Result<GroupAssignment, TopologyReply> {
+    /// Assigns a new worker to the group of worker `source`.
+    fn clone_assignment(&self, source: u32) -> Result<GroupAssignment, TopologyReply> {
         if source == 0 && self.workers.is_empty() {
-            let note = "there is no worker to clone yet: this one founds group 0 as worker 0";
+            let note = "there is no worker to clone yet: creating group 0 with this node as worker 0";
             return Ok(GroupAssignment { note: Some(note.into()), ..GroupAssignment::default() });
         }
         let group = self.require_member_group(source, "clone")?;
         if self.group(group).draining {
             return reject(format!(
-                "group {group} of worker {source} is draining: its keys go to other groups; clone a worker of another group, or catstore drain --group {group} --undo"
+                "group {group} of worker {source} is draining; clone a worker of another group, or run \
+                 catstore drain --group {group} --undo"
             ));
         }
         Ok(GroupAssignment { group: Some(group), ..GroupAssignment::default() })
     }
 
-    /// The worker `index`, also if it was removed. Refuses to do `what` to one that never was.
-    pub(super) fn require_worker(&self, index: u32, what: &str) -> Result<&NodeEntry, TopologyReply> {
+    /// Returns worker `index`, even if it was removed. `action` names the operation in the rejection.
+    pub(super) fn require_worker(&self, index: u32, action: &str) -> Result<&NodeEntry, TopologyReply> {
         if let Some(worker) = self.workers.get(&index) {
             return Ok(worker);
         }
         let known = self.workers.iter().filter(|(_, worker)| worker.removal_reason.is_none());
         let known = format_ids(known.map(|(index, _)| *index));
-        reject(format!("there is no worker {index} to {what}; workers of this cluster: {known}"))
+        reject(format!("there is no worker {index} to {action}; known workers: {known}"))
     }
 
-    /// The group of the worker `index`, which is a member of it still.
-    pub(super) fn require_member_group(&self, index: u32, what: &str) -> Result<u32, TopologyReply> {
-        let NodeEntry { group, removal_reason: removed, .. } = self.require_worker(index, what)?;
-        match removed {
+    /// Returns the group of worker `index`, which must still be a member.
+    pub(super) fn require_member_group(&self, index: u32, action: &str) -> Result<u32, TopologyReply> {
+        let NodeEntry { group, removal_reason, .. } = self.require_worker(index, action)?;
+        match removal_reason {
             None => Ok(*group),
-            Some(why) if self.group(*group).dissolved => {
-                reject(format!("worker {index} was removed: {why}; group {group} was dissolved"))
+            Some(reason) if self.group(*group).dissolved => {
+                reject(format!("worker {index} was removed: {reason}; group {group} was dissolved"))
             }
-            Some(why) => {
+            Some(reason) => {
                 let members = format_ids(self.members(*group));
-                reject(format!("worker {index} was removed: {why}; members of its group: {members}"))
+                reject(format!("worker {index} was removed: {reason}; members of its group: {members}"))
             }
         }
     }
 }
 
-/// Who is registered where a new node says that it serves, and its data folder.
-fn resident<'a>(nodes: &'a BTreeMap<u32, NodeEntry>, request: &RegisterRequest) -> Option<(u32, &'a String)> {
-    let here = |node: &NodeEntry| node.address == request.address && node.removal_reason.is_none();
-    nodes.iter().find(|(_, node)| here(node)).map(|(index, node)| (*index, &node.data))
+/// Returns the index and data directory of the node registered at the request's address.
+fn node_at_address<'a>(
+    nodes: &'a BTreeMap<u32, NodeEntry>,
+    request: &RegisterRequest,
+) -> Option<(u32, &'a String)> {
+    let at_address = |node: &NodeEntry| node.address == request.address && node.removal_reason.is_none();
+    nodes.iter().find(|(_, node)| at_address(node)).map(|(index, node)| (*index, &node.data))
 }

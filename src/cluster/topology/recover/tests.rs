@@ -1,4 +1,4 @@
-//! Recovery, rule by rule.
+//! Tests of topology recovery from worker reports.
 
 use super::*;
 use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask, SlotSet, SlotSpan};
@@ -14,7 +14,8 @@ fn entry(name: &str, group: u32) -> NodeEntry {
     NodeEntry { uuid, group, address, data, start_count: 3, run_id: 70, ..NodeEntry::default() }
 }
 
-/// Group 0 of the workers 0, 1 and 2, and group 3 of worker 3, which owns the second half of the slots.
+/// Returns a topology in which group 0 (workers 0 to 2) owns the lower half of the slots and group 3 (worker
+/// 3) owns the upper half.
 fn topology() -> Topology {
     let mut slots = SlotTable::with_single_owner(0);
     slots.assign(&span(8192, SLOT_COUNT - 1), 3);
@@ -36,10 +37,10 @@ fn topology() -> Topology {
     }
 }
 
-/// The answer of a worker that leads its group, if it is its first.
-fn answer(topology: &Topology, index: u32) -> RecoveryReport {
+/// Builds the report of worker `index`. The first worker of each group is its leader.
+fn reply_from(topology: &Topology, index: u32) -> RecoveryReport {
     let worker = &topology.workers[&index];
-    let facts = WorkerReport {
+    let report = WorkerReport {
         cluster: "c".into(),
         index,
         group: worker.group,
@@ -52,89 +53,93 @@ fn answer(topology: &Topology, index: u32) -> RecoveryReport {
         slots: topology.slots.slots_of(worker.group),
         ..WorkerReport::default()
     };
-    RecoveryReport { report: facts, run_id: u64::from(index), topology: topology.clone() }
+    RecoveryReport { report, run_id: u64::from(index), topology: topology.clone() }
 }
 
-fn refusal(told: &[RecoveryReport], part: &str) {
-    let error = recover(told, 1).expect_err("it should be refused").to_string();
-    assert!(error.contains(part), "{error}");
+fn assert_fails(replies: &[RecoveryReport], expected: &str) {
+    let error = recover(replies, 1).expect_err("recovery should fail").to_string();
+    assert!(error.contains(expected), "{error}");
 }
 
 #[test]
-fn the_newest_topology_is_gone_on_from() {
+fn recovery_starts_from_the_newest_topology() {
     let before = topology();
-    let mut old = answer(&before, 3);
+    let mut old = reply_from(&before, 3);
     (old.topology.epoch, old.topology.next_worker_index) = (3, 1);
-    let RecoveredTopology { topology, notes: remarks } = recover(&[answer(&before, 0), old], 7).unwrap();
+    let RecoveredTopology { topology, notes } = recover(&[reply_from(&before, 0), old], 7).unwrap();
     assert_eq!((topology.incarnation, topology.epoch, topology.next_worker_index), (8, 1040, 20));
-    assert_eq!((&topology.slots, topology.next_migration_id), (&before.slots, 1 + MIGRATIONS));
+    assert_eq!((&topology.slots, topology.next_migration_id), (&before.slots, 1 + MIGRATION_ID_GAP));
     assert!(topology.masters.is_empty() && topology.master_nodes[&0].removal_reason.is_some());
     assert_eq!(
         (topology.workers[&0].start_count, topology.workers[&1].start_count),
         (4, 3),
-        "old copies are refused"
+        "start counts are updated so that old copies are rejected"
     );
-    for line in
-        ["worker 0 of group 0 (0:1) has answered", "worker 1 of group 0 (1:1) is SILENT: it may come back"]
-    {
-        assert!(remarks.iter().any(|remark| remark == line), "{remarks:?}");
+    for line in [
+        "worker 0 of group 0 (0:1) responded",
+        "worker 1 of group 0 (1:1) DID NOT RESPOND and may rejoin later",
+    ] {
+        assert!(notes.iter().any(|note| note == line), "{notes:?}");
     }
-    refusal(&[], "no worker has answered");
+    assert_fails(&[], "no worker responded");
 }
 
 #[test]
-fn answers_of_strangers_and_copies_are_refused() {
+fn unknown_and_duplicate_workers_are_rejected() {
     let before = topology();
-    let mut stranger = answer(&before, 1);
-    stranger.report.uuid = "x".into();
-    refusal(&[answer(&before, 0), stranger], "1:1 (/1) is no worker of cluster c");
-    let copy = RecoveryReport { run_id: 9, ..answer(&before, 0) };
-    refusal(&[answer(&before, 0), copy], "there are two workers 0");
+    let mut unknown = reply_from(&before, 1);
+    unknown.report.uuid = "x".into();
+    assert_fails(&[reply_from(&before, 0), unknown], "1:1 (/1) is not a worker of cluster c");
+    let copy = RecoveryReport { run_id: 9, ..reply_from(&before, 0) };
+    assert_fails(&[reply_from(&before, 0), copy], "two processes claim to be worker 0");
 }
 
 #[test]
-fn leaders_know_their_slots_and_others_do_not() {
+fn only_current_leaders_are_checked_against_the_slot_table() {
     let before = topology();
-    let mut behind = answer(&before, 1);
-    behind.report.slots = SlotSet::all();
-    assert_eq!(recover(&[behind.clone()], 1).unwrap().topology.slots, before.slots);
-    behind.report.role = "leader".into();
-    refusal(&[behind.clone(), answer(&before, 3)], "group 0 and the topology differ about slot 8192");
-    behind.report.slots = span(0, 8190);
-    refusal(&[behind.clone()], "differ about slot 8191");
-    // A group that was promoted and has not heard which slots are its own, and members that it left behind.
-    behind.report.awaiting_slots = true;
-    assert_eq!(recover(&[behind.clone()], 1).unwrap().topology.slots, before.slots);
-    behind.report.awaiting_slots = false;
-    behind.topology.groups.insert(0, GroupEntry { incarnation: 2, ..GroupEntry::default() });
-    assert_eq!(recover(&[behind], 1).unwrap().topology.slots, before.slots);
+    let mut stale = reply_from(&before, 1);
+    stale.report.slots = SlotSet::all();
+    assert_eq!(recover(&[stale.clone()], 1).unwrap().topology.slots, before.slots);
+    stale.report.role = "leader".into();
+    assert_fails(
+        &[stale.clone(), reply_from(&before, 3)],
+        "group 0 disagrees with the topology about slot 8192",
+    );
+    stale.report.slots = span(0, 8190);
+    assert_fails(&[stale.clone()], "about slot 8191");
+    // Reports are ignored if the leader is awaiting its slots after a promotion, or has been fenced.
+    stale.report.awaiting_slots = true;
+    assert_eq!(recover(&[stale.clone()], 1).unwrap().topology.slots, before.slots);
+    stale.report.awaiting_slots = false;
+    stale.topology.groups.insert(0, GroupEntry { incarnation: 2, ..GroupEntry::default() });
+    assert_eq!(recover(&[stale], 1).unwrap().topology.slots, before.slots);
 }
 
 #[test]
-fn a_migration_goes_on_from_where_it_is() {
+fn recovery_preserves_migration_progress() {
     let (slots, mut before) = (span(0, 99), topology());
-    let order =
+    let task =
         MigrationTask { id: 4, slots: slots.clone(), from: 0, to: 3, cancelled: false, switched: false };
-    (before.migrations, before.next_migration_id) = (BTreeMap::from([(4, order)]), 5);
-    let (mut source, mut target) = (answer(&before, 0), answer(&before, 3));
-    let owner = |told: &[RecoveryReport]| {
-        let topology = recover(told, 1).unwrap().topology;
-        (topology.slots.owner(5), topology.migrations.get(&4).map(|order| order.switched))
+    (before.migrations, before.next_migration_id) = (BTreeMap::from([(4, task)]), 5);
+    let (mut source, mut target) = (reply_from(&before, 0), reply_from(&before, 3));
+    let owner = |replies: &[RecoveryReport]| {
+        let topology = recover(replies, 1).unwrap().topology;
+        (topology.slots.owner(5), topology.migrations.get(&4).map(|task| task.switched))
     };
     let both = |source: &RecoveryReport, target: &RecoveryReport| owner(&[source.clone(), target.clone()]);
     assert_eq!(both(&source, &target), (Some(0), Some(false)));
-    // The target has taken the slots, the source does not know.
+    // The target owns the slots, but the source does not know yet.
     target.report.slots = target.report.slots.union(&slots);
     target.report.last_incoming_migration = Some(4);
     assert_eq!(both(&source, &target), (Some(3), Some(true)));
     assert_eq!(owner(&[target.clone()]), (Some(3), Some(true)));
-    // The source has given them, to a target that is silent.
+    // The source has released the slots, and the target does not respond.
     source.report.slots = source.report.slots.difference(&slots);
-    let (phase, withdrawn) = (MigrationPhase::Cleanup, false);
+    let (phase, aborted) = (MigrationPhase::Cleanup, false);
     source.report.migration = Some(MigrationProgress {
         id: 4,
         phase,
-        aborted: withdrawn,
+        aborted,
         keys: 0,
         bytes: 0,
         total_bytes: 0,
@@ -142,7 +147,7 @@ fn a_migration_goes_on_from_where_it_is() {
         bytes_per_second: 0,
     });
     assert_eq!(owner(&[source.clone()]), (Some(3), Some(true)));
-    // It is done with.
+    // The migration has finished.
     (source.report.last_outgoing_migration, source.report.migration, target.report.last_incoming_migration) =
         (4, None, None);
     assert_eq!(both(&source, &target), (Some(3), None));

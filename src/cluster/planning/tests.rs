@@ -1,0 +1,299 @@
+//! Tests of the planner against a simulated cluster in which migrations complete instantly.
+
+mod balance;
+use super::*;
+use crate::cluster::slot_migration::SlotSpan;
+use crate::cluster::slots::SLOT_COUNT;
+use crate::cluster::topology::{GroupHealth, Settings, TopologyReply};
+use crate::cluster::view::RegisterRequest;
+use proptest::prelude::*;
+
+/// A topology and the report of each group's leader.
+struct TestCluster {
+    topology: Topology,
+    leaders: BTreeMap<u32, WorkerReport>,
+}
+
+impl TestCluster {
+    /// Creates a cluster of single-member groups.
+    fn new(groups: u32) -> TestCluster {
+        let mut cluster = TestCluster {
+            topology: Topology { cluster: "c".into(), ..Topology::default() },
+            leaders: BTreeMap::new(),
+        };
+        (0..groups).for_each(|_| cluster.add_group());
+        cluster
+    }
+
+    fn add_group(&mut self) {
+        let index = self.topology.next_worker_index;
+        let request = RegisterRequest {
+            uuid: format!("u{index}"),
+            run_id: 1,
+            start_count: 1,
+            address: format!("h:{index}"),
+            data: "/d".into(),
+            ..RegisterRequest::default()
+        };
+        self.apply(&TopologyCommand::RegisterWorker {
+            request,
+            alive: Vec::new(),
+            health: GroupHealth::default(),
+        });
+        let report = WorkerReport {
+            index,
+            group: index,
+            uuid: format!("u{index}"),
+            state: "open".into(),
+            role: "leader".into(),
+            voters: vec![index],
+            slots: self.topology.slots.slots_of(index),
+            ..WorkerReport::default()
+        };
+        self.leaders.insert(index, report);
+    }
+
+    fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
+        let reply = self.topology.apply(command);
+        assert_eq!(self.topology.validate(), Ok(()));
+        assert!(!matches!(reply, TopologyReply::Rejected { .. }), "{command:?}: {reply:?}");
+        reply
+    }
+
+    fn reports(&self) -> BTreeMap<u32, GroupReports> {
+        collect_reports(&self.topology, self.leaders.values().map(|report| (report, true)))
+    }
+
+    fn commands(&self) -> Vec<TopologyCommand> {
+        next_commands(&self.topology, &self.reports())
+    }
+
+    /// Runs the planner once and applies its commands. Returns the number of commands.
+    fn round(&mut self) -> usize {
+        let commands = self.commands();
+        commands.iter().for_each(|command| drop(self.apply(command)));
+        commands.len()
+    }
+
+    fn report_phase(&mut self, group: u32, id: u64, phase: MigrationPhase, aborted: bool) {
+        let progress = MigrationProgress {
+            id,
+            phase,
+            aborted,
+            keys: 0,
+            bytes: 0,
+            total_bytes: 0,
+            pending_changes: 0,
+            bytes_per_second: 0,
+        };
+        self.leaders.get_mut(&group).unwrap().migration = Some(progress);
+    }
+
+    /// Completes all active migrations on the workers.
+    fn complete_migrations(&mut self) {
+        let tasks: Vec<MigrationTask> = self.topology.migrations.values().cloned().collect();
+        for MigrationTask { id, slots, from, to, .. } in tasks {
+            let source = self.leaders.get_mut(&from).unwrap();
+            source.slots = source.slots.difference(&slots);
+            let target = self.leaders.get_mut(&to).unwrap();
+            target.slots = target.slots.union(&slots);
+            self.report_phase(from, id, MigrationPhase::Done, false);
+        }
+    }
+
+    /// Runs until the planner is idle. Returns the number of migrations started.
+    fn settle(&mut self) -> u64 {
+        let before = self.topology.next_migration_id.max(1);
+        for _ in 0..200 {
+            self.complete_migrations();
+            if self.round() == 0 {
+                let owned =
+                    |report: &WorkerReport| report.slots == self.topology.slots.slots_of(report.group);
+                assert!(self.leaders.values().all(owned));
+                return self.topology.next_migration_id.max(1) - before;
+            }
+        }
+        panic!("did not converge: {:?}", self.commands());
+    }
+
+    fn counts(&self) -> Vec<u16> {
+        self.topology.group_ids().into_iter().map(|group| self.topology.slots.count(group)).collect()
+    }
+}
+
+#[test]
+fn migration_is_started_switched_and_finished() {
+    let mut cluster = TestCluster::new(2);
+    let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: SLOT_COUNT - 1 }]);
+    assert_eq!(cluster.commands(), [TopologyCommand::StartMigration { from: 0, to: 1, slots }]);
+    cluster.round();
+    assert_eq!(cluster.round(), 0, "the migration is in progress");
+    assert_eq!(active_migrations(&cluster.topology, &cluster.reports())[0].progress, None);
+    cluster.report_phase(0, 1, MigrationPhase::CatchUp, false);
+    assert_eq!(cluster.round(), 0);
+    let progress = active_migrations(&cluster.topology, &cluster.reports())[0].progress.clone();
+    assert_eq!(progress.map(|progress| progress.phase), Some(MigrationPhase::CatchUp));
+    // Either the target or the source may report the switch first.
+    cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = Some(1);
+    assert_eq!(cluster.commands(), [TopologyCommand::MigrationSwitched { id: 1 }]);
+    cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = None;
+    cluster.report_phase(0, 1, MigrationPhase::Cleanup, false);
+    assert_eq!(cluster.commands(), [TopologyCommand::MigrationSwitched { id: 1 }]);
+    cluster.round();
+    assert_eq!(cluster.topology.slots.count(1), 8192);
+    assert_eq!(cluster.round(), 0);
+    cluster.report_phase(0, 1, MigrationPhase::Done, false);
+    assert_eq!(cluster.commands()[0], TopologyCommand::MigrationDone { id: 1, aborted: false });
+    // If the masters missed the final report, they infer the outcome from the source's slots.
+    let source = cluster.leaders.get_mut(&0).unwrap();
+    (source.migration, source.last_outgoing_migration) = (None, 1);
+    source.slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
+    assert_eq!(cluster.commands()[0], TopologyCommand::MigrationDone { id: 1, aborted: false });
+    cluster.round();
+    assert!(cluster.topology.migrations.is_empty());
+}
+
+#[test]
+fn aborted_migration_leaves_slots_with_the_source() {
+    let mut cluster = TestCluster::new(2);
+    cluster.round();
+    cluster.apply(&TopologyCommand::CancelMigration { id: 1 });
+    cluster.report_phase(0, 1, MigrationPhase::Abort, true);
+    assert_eq!(cluster.round(), 0);
+    cluster.report_phase(0, 1, MigrationPhase::Done, true);
+    let done = TopologyCommand::MigrationDone { id: 1, aborted: true };
+    assert_eq!(cluster.commands(), std::slice::from_ref(&done));
+    let source = cluster.leaders.get_mut(&0).unwrap();
+    (source.migration, source.last_outgoing_migration) = (None, 1);
+    assert_eq!(cluster.commands(), std::slice::from_ref(&done), "the source declined the migration");
+    // The target's claim to own the slots takes precedence.
+    cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = Some(1);
+    assert_eq!(cluster.commands(), [TopologyCommand::MigrationDone { id: 1, aborted: false }]);
+    cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = None;
+    cluster.round();
+    assert_eq!(cluster.topology.slots.count(0), SLOT_COUNT);
+}
+
+#[test]
+fn migration_requires_both_leaders() {
+    let mut cluster = TestCluster::new(2);
+    let report = cluster.leaders.remove(&1).unwrap();
+    assert_eq!(cluster.commands(), []);
+    assert_eq!(plan(&cluster.topology, &cluster.reports(), None).leaderless_groups, [1]);
+    let dead = collect_reports(&cluster.topology, [(&cluster.leaders[&0], true), (&report, false)]);
+    assert_eq!((&dead[&1].latest_config, &dead[&1].leader), (&Some(report.clone()), &None));
+    assert_eq!(next_commands(&cluster.topology, &dead), []);
+    let other_incarnation = WorkerReport { incarnation: 7, ..report.clone() };
+    assert_eq!(collect_reports(&cluster.topology, [(&other_incarnation, true)]), BTreeMap::new());
+    let wrong_uuid = WorkerReport { uuid: "x".into(), ..report.clone() };
+    assert_eq!(collect_reports(&cluster.topology, [(&wrong_uuid, true)]), BTreeMap::new());
+    // No migration starts if the source does not report owning the slots.
+    cluster.leaders.insert(1, report);
+    cluster.leaders.get_mut(&0).unwrap().slots = SlotSet::default();
+    assert_eq!(cluster.commands(), []);
+}
+
+#[test]
+fn manual_rebalance_runs_once_when_automatic_is_disabled() {
+    let mut cluster = TestCluster::new(2);
+    cluster.apply(&TopologyCommand::UpdateSettings(Settings { rebalance: false, ..Settings::default() }));
+    assert_eq!(cluster.settle(), 0);
+    let options = RebalanceOptions { accept_fewer_copies: false };
+    let plan = plan(&cluster.topology, &cluster.reports(), Some(options));
+    assert_eq!(
+        (plan.migrations.len(), plan.migrations[0].slots.count(), plan.target_slots[&1]),
+        (1, 8192, 8192)
+    );
+    cluster.apply(&TopologyCommand::Rebalance(Some(options)));
+    assert_eq!((cluster.settle(), cluster.counts()), (1, vec![8192, 8192]));
+    assert_eq!(cluster.topology.requested_rebalance, None, "the rebalance has finished");
+    cluster.add_group();
+    assert_eq!(cluster.settle(), 0);
+    cluster.apply(&TopologyCommand::DrainGroup { group: 0, undo: false });
+    cluster.settle();
+    assert_eq!(cluster.counts(), [0, 8192, 8192], "a drain runs even with rebalancing disabled");
+}
+
+#[test]
+fn reducing_replication_requires_accept_fewer_copies() {
+    let mut cluster = TestCluster::new(2);
+    cluster.leaders.get_mut(&0).unwrap().voters = vec![0, 5, 6];
+    let report = cluster.leaders.get_mut(&0).unwrap();
+    (report.keys, report.bytes) = (1000, 4000);
+    assert_eq!(cluster.settle(), 0);
+    let current = placement(&cluster.topology, &cluster.reports());
+    assert_eq!(current.waiting_groups[&1], "group 1 needs 2 more members before it receives slots");
+    let options = RebalanceOptions { accept_fewer_copies: true };
+    let plan = plan(&cluster.topology, &cluster.reports(), Some(options));
+    assert_eq!(
+        (plan.migrations[0].keys, plan.migrations[0].bytes, plan.waiting_groups.len()),
+        (500, 2000, 0)
+    );
+    cluster.apply(&TopologyCommand::Rebalance(Some(options)));
+    assert_eq!((cluster.settle(), cluster.counts()), (1, vec![8192, 8192]));
+}
+
+#[test]
+fn drained_group_is_dissolved() {
+    let mut cluster = TestCluster::new(3);
+    cluster.settle();
+    cluster.apply(&TopologyCommand::DrainGroup { group: 1, undo: false });
+    let plan = plan(&cluster.topology, &cluster.reports(), None);
+    assert_eq!(plan.migrations.iter().map(|planned| planned.slots.count()).sum::<u16>(), 5461);
+    cluster.settle();
+    assert_eq!(cluster.counts(), [8192, 0, 8192]);
+    assert!(cluster.topology.group(1).dissolved);
+    assert!(cluster.topology.workers[&1].removal_reason.is_some());
+    cluster.leaders.remove(&1);
+    cluster.add_group();
+    cluster.settle();
+    assert_eq!(cluster.counts(), [5462, 0, 5461, 5461]);
+}
+
+#[test]
+fn unreachable_drained_group_is_dissolved_once_dead() {
+    let mut cluster = TestCluster::new(2);
+    cluster.apply(&TopologyCommand::DrainGroup { group: 1, undo: false });
+    cluster.leaders.remove(&1);
+    assert_eq!(cluster.settle(), 0);
+    cluster.apply(&TopologyCommand::SetWorkerDead { index: 1, dead: true });
+    cluster.settle();
+    assert!(cluster.topology.group(1).dissolved);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+
+    #[test]
+    fn slots_balance_after_adds_and_drains(steps in prop::collection::vec((0..3u8, 0..8u32), 1..12)) {
+        let mut cluster = TestCluster::new(1);
+        for (action, group) in steps {
+            let group = group % cluster.topology.next_worker_index;
+            match action {
+                0 => cluster.add_group(),
+                1 => drop(cluster.topology.apply(&TopologyCommand::DrainGroup { group, undo: false })),
+                _ => {
+                    let id = cluster.topology.next_migration_id.max(1) - 1;
+                    cluster.topology.apply(&TopologyCommand::CancelMigration { id });
+                }
+            }
+            cluster.round();
+        }
+        cluster.settle();
+        let counts: Vec<u16> = cluster.topology.group_ids().into_iter()
+            .filter(|group| !cluster.topology.group(*group).dissolved)
+            .map(|group| cluster.topology.slots.count(group)).collect();
+        prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
+    }
+}
+
+#[test]
+fn planner_skips_groups_awaiting_their_slots() {
+    for group in [0, 1] {
+        let mut cluster = TestCluster::new(2);
+        cluster.leaders.get_mut(&group).unwrap().awaiting_slots = true;
+        assert_eq!(cluster.commands(), []);
+        cluster.leaders.get_mut(&group).unwrap().awaiting_slots = false;
+        assert_eq!(cluster.commands().len(), 1);
+    }
+}
