@@ -1,66 +1,80 @@
-//! What a node counts, and `GET /metrics`, which prints it for Prometheus.
+//! Node metrics and the `GET /metrics` endpoint.
+//!
+//! The request path only updates the plain counters in [`Metrics`]. Each scrape copies them, together with the
+//! replica's statistics, into a [`Snapshot`], which `prometheus-client` encodes in the Prometheus text format.
+//! The crate's own histogram is not used because it records one observation per call, whereas a Redis pipeline
+//! records all of its commands at once.
 
-use super::node::NodeRole;
+use super::node::{Node, NodeRole};
 use super::respond;
 use super::route::Call;
-use crate::error::Result;
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::handle::Numbers;
 use actix_web::HttpResponse;
 use actix_web::http::header::{CONTENT_TYPE, HeaderValue};
 use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The upper ends of the histograms' buckets, in microseconds and as Prometheus reads them, in seconds.
-const BUCKETS: [(u128, &str); 9] = [
-    (250, "0.00025"),
-    (1_000, "0.001"),
-    (5_000, "0.005"),
-    (25_000, "0.025"),
-    (100_000, "0.1"),
-    (500_000, "0.5"),
-    (2_500_000, "2.5"),
-    (10_000_000, "10"),
-    (u128::MAX, "+Inf"),
-];
+/// Inclusive upper bounds of the request duration buckets, in seconds.
+const DURATION_BUCKETS: [f64; 9] = [0.00025, 0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, f64::INFINITY];
 
-/// The requests of one route that were answered.
-#[derive(Default)]
-struct RouteCounters {
+/// Statistics of the completed requests of one route.
+#[derive(Debug, Clone, Default)]
+struct RouteStats {
+    /// Number of requests by HTTP status.
     statuses: BTreeMap<u16, u64>,
-    buckets: [u64; BUCKETS.len()],
-    seconds: f64,
+    /// Number of requests in each of [`DURATION_BUCKETS`]. The counts are not cumulative.
+    buckets: [u64; DURATION_BUCKETS.len()],
+    total_seconds: f64,
 }
 
-/// The counters of a node.
+/// The counters that a node updates while it serves requests.
 #[derive(Default)]
 pub struct Metrics {
-    routes: Mutex<BTreeMap<&'static str, RouteCounters>>,
-    /// Requests under way.
+    routes: Mutex<BTreeMap<&'static str, RouteStats>>,
+    /// HTTP requests in progress.
     pub in_flight: AtomicU64,
-    /// Connections that spoke the Redis protocol so far.
+    /// Redis connections accepted since the node started.
     pub sessions: AtomicU64,
-    /// Open connections that speak the Redis protocol.
+    /// Open Redis connections.
     pub redis_connections: AtomicU64,
-    /// Commands of the Redis protocol so far.
+    /// Redis commands processed since the node started.
     pub commands: AtomicU64,
-    /// Connections that are open.
+    /// Open connections of either protocol.
     pub connections: AtomicU64,
-    /// Requests forwarded so far.
+    /// Requests forwarded to other nodes since the node started.
     pub forwards: AtomicU64,
-    /// Bytes of bodies received.
+    /// Bytes of HTTP request bodies received since the node started.
     pub bytes_in: AtomicU64,
 }
 
-/// Counts something as under way until it is dropped, also when the client goes away.
+impl Metrics {
+    /// Records `count` completed requests of `route`, each of which took `duration`.
+    pub fn finish(&self, count: u64, route: &'static str, status: u16, duration: Duration) {
+        let seconds = duration.as_secs_f64();
+        let bucket = DURATION_BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or_default();
+        let mut routes = self.routes.lock();
+        let stats = routes.entry(route).or_default();
+        *stats.statuses.entry(status).or_default() += count;
+        stats.buckets[bucket] += count;
+        stats.total_seconds += seconds * count as f64;
+    }
+}
+
+/// A guard that keeps a gauge incremented until it is dropped, so that canceled requests are not left counted.
 pub struct UnderWay<'a>(&'a AtomicU64);
 
 impl<'a> UnderWay<'a> {
-    pub fn begin(counter: &'a AtomicU64) -> UnderWay<'a> {
-        counter.fetch_add(1, Relaxed);
-        UnderWay(counter)
+    pub fn begin(gauge: &'a AtomicU64) -> UnderWay<'a> {
+        gauge.fetch_add(1, Relaxed);
+        UnderWay(gauge)
     }
 }
 
@@ -70,101 +84,175 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-impl Metrics {
-    /// Counts so many answers of a route, which took as long.
-    pub fn finish(&self, many: u64, route: &'static str, status: u16, took: Duration) {
-        let bucket = BUCKETS.iter().position(|(end, _)| took.as_micros() <= *end).unwrap_or_default();
-        let mut routes = self.routes.lock();
-        let route = routes.entry(route).or_default();
-        *route.statuses.entry(status).or_default() += many;
-        route.buckets[bucket] += many;
-        route.seconds += took.as_secs_f64() * many as f64;
+/// Handles `GET /metrics`.
+pub async fn metrics(call: Call<'_>) -> Result<HttpResponse> {
+    let mut response = respond::text(Snapshot::take(call.context.node).into_text()?);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(prometheus_text::CONTENT_TYPE));
+    Ok(response)
+}
+
+/// The values of all metrics at the time of a scrape. A metric whose value is `None` is omitted.
+#[derive(Debug, Default)]
+struct Snapshot {
+    routes: BTreeMap<&'static str, RouteStats>,
+    requests_in_flight: u64,
+    open_connections: u64,
+    forwarded_requests: u64,
+    forwarded_requests_in_flight: u64,
+    request_body_bytes: u64,
+    body_bytes_held: u64,
+    resident_bytes: Option<u64>,
+    replication_lag: Option<Duration>,
+    /// `None` unless the node's store is open.
+    replica: Option<Numbers>,
+}
+
+impl Snapshot {
+    fn take(node: &Node) -> Snapshot {
+        let (replica, lag_ms) = match &node.member {
+            NodeRole::Worker(worker) => {
+                let replica = worker.store.replica().ok();
+                let lag_ms = replica.as_ref().and_then(|replica| replica.stale_reader().ok()?.1);
+                (replica.map(|replica| replica.numbers()), lag_ms)
+            }
+            NodeRole::Master(master) => (master.store.replica().ok().map(|replica| replica.numbers()), None),
+        };
+        let routes = node.metrics.routes.lock().clone();
+        Snapshot {
+            routes,
+            requests_in_flight: node.metrics.in_flight.load(Relaxed),
+            open_connections: node.metrics.connections.load(Relaxed),
+            forwarded_requests: node.metrics.forwards.load(Relaxed),
+            forwarded_requests_in_flight: node.forwarding.held() as u64,
+            request_body_bytes: node.metrics.bytes_in.load(Relaxed),
+            body_bytes_held: node.budget.held() as u64,
+            resident_bytes: resident(),
+            replication_lag: lag_ms.map(Duration::from_millis),
+            replica,
+        }
     }
 
-    /// The answers by route, as Prometheus text.
-    fn print_routes(&self, text: &mut String) -> std::fmt::Result {
-        let routes = self.routes.lock();
-        writeln!(text, "# TYPE catstore_requests_total counter")?;
-        for (name, route) in &*routes {
-            for (status, count) in &route.statuses {
-                writeln!(text, "catstore_requests_total{{route=\"{name}\",status=\"{status}\"}} {count}")?;
+    fn into_text(self) -> Result<String> {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry)
+            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the metrics").cause(error))?;
+        Ok(text)
+    }
+
+    fn encode_routes(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Completed requests by route and HTTP status. Redis commands have the route redis.";
+        let mut requests = encoder.encode_descriptor("catstore_requests", help, None, MetricType::Counter)?;
+        for (route, stats) in &self.routes {
+            for (status, count) in &stats.statuses {
+                let status = status.to_string();
+                let labels = [("route", *route), ("status", status.as_str())];
+                requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(count, None)?;
             }
         }
-        writeln!(text, "# TYPE catstore_request_seconds histogram")?;
-        for (name, route) in &*routes {
-            let mut count = 0;
-            for ((_, end), more) in BUCKETS.iter().zip(route.buckets) {
-                count += more;
-                writeln!(text, "catstore_request_seconds_bucket{{route=\"{name}\",le=\"{end}\"}} {count}")?;
-            }
-            writeln!(text, "catstore_request_seconds_sum{{route=\"{name}\"}} {}", route.seconds)?;
-            writeln!(text, "catstore_request_seconds_count{{route=\"{name}\"}} {count}")?;
+
+        let (name, help) = ("catstore_request_duration_seconds", "Time taken to handle a request, by route.");
+        let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (route, stats) in &self.routes {
+            let buckets: Vec<_> = DURATION_BUCKETS.into_iter().zip(stats.buckets).collect();
+            let (labels, count) = ([("route", *route)], stats.buckets.iter().sum());
+            let mut histogram = durations.encode_family(&labels)?;
+            histogram.encode_histogram::<NoLabelSet>(stats.total_seconds, count, &buckets, None)?;
         }
         Ok(())
     }
 }
 
-/// `GET /metrics`.
-pub async fn metrics(it: Call<'_>) -> Result<HttpResponse> {
-    let (node, mut text) = (it.context.node, String::new());
-    // Writing to a string does not fail.
-    let _ = node.metrics.print_routes(&mut text);
-    let (numbers, lag) = match &node.member {
-        NodeRole::Worker(worker) => {
-            let replica = worker.store.replica().ok();
-            let lag = replica.as_ref().and_then(|replica| replica.stale_reader().ok()?.1);
-            (replica.map(|replica| replica.numbers()), lag)
+impl Collector for Snapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let encoder = &mut encoder;
+        self.encode_routes(encoder)?;
+        let counters = [
+            ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
+            (
+                "catstore_request_body_bytes",
+                "Bytes received in HTTP request bodies.",
+                self.request_body_bytes,
+            ),
+        ];
+        let gauges = [
+            ("catstore_requests_in_flight", "HTTP requests in progress.", self.requests_in_flight),
+            ("catstore_open_connections", "Open HTTP and Redis connections.", self.open_connections),
+            (
+                "catstore_forwarded_requests_in_flight",
+                "Requests waiting for another node or for a leader.",
+                self.forwarded_requests_in_flight,
+            ),
+            ("catstore_body_bytes_held", "Memory reserved for requests and replies.", self.body_bytes_held),
+        ];
+        counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
+        gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+        if let Some(bytes) = self.resident_bytes {
+            gauge(encoder, "process_resident_memory_bytes", "Resident memory size in bytes.", bytes)?;
         }
-        NodeRole::Master(master) => (master.store.replica().ok().map(|replica| replica.numbers()), None),
-    };
-    let mut samples = vec![
-        ("catstore_requests_in_flight", "gauge", node.metrics.in_flight.load(Relaxed)),
-        ("catstore_connections", "gauge", node.metrics.connections.load(Relaxed)),
-        ("catstore_forwards_total", "counter", node.metrics.forwards.load(Relaxed)),
-        ("catstore_forwards_in_flight", "gauge", node.forwarding.held() as u64),
-        ("catstore_body_bytes_total", "counter", node.metrics.bytes_in.load(Relaxed)),
-        ("catstore_body_bytes_held", "gauge", node.budget.held() as u64),
+        if let Some(lag) = self.replication_lag {
+            let help = "How far stale reads from this replica may lag behind the leader.";
+            gauge(encoder, "catstore_replication_lag_seconds", help, lag.as_secs_f64())?;
+        }
+        self.replica.as_ref().map_or(Ok(()), |replica| encode_replica(encoder, replica))
+    }
+}
+
+fn encode_replica(encoder: &mut DescriptorEncoder<'_>, replica: &Numbers) -> fmt::Result {
+    let counters = [
+        ("catstore_raft_log_fsyncs", "Fsyncs of the Raft log.", replica.syncs),
+        ("catstore_raft_entries_applied", "Raft log entries applied.", replica.entries),
+        ("catstore_raft_commands_applied", "Commands applied. One entry can hold many.", replica.commands),
+        ("catstore_repaired_values", "Corrupt values repaired from other members.", replica.mended),
     ];
-    samples.extend(lag.map(|lag| ("catstore_applied_lag_milliseconds", "gauge", lag)));
-    samples.extend(resident().map(|bytes| ("process_resident_memory_bytes", "gauge", bytes)));
-    samples.extend(numbers.iter().flat_map(of_replica));
-    for (name, kind, value) in samples {
-        text += &format!("# TYPE {name} {kind}\n{name} {value}\n");
-    }
-    if let Some(Numbers { role, voters, learners, .. }) = numbers {
-        let (voters, learners) = (voters.len(), learners.len());
-        text += &format!("# TYPE catstore_role gauge\ncatstore_role{{role=\"{role}\"}} 1\n");
-        text += &format!("# TYPE catstore_members gauge\ncatstore_members{{kind=\"voter\"}} {voters}\n");
-        text += &format!("catstore_members{{kind=\"learner\"}} {learners}\n");
-    }
-    let mut response = respond::text(text);
-    let value = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, value);
-    Ok(response)
+    let is_leader = u64::from(replica.role == "leader");
+    let gauges = [
+        ("catstore_keys", "Keys stored in this replica.", replica.keys),
+        ("catstore_data_size_bytes", "Total size of the stored keys and values.", replica.bytes),
+        (
+            "catstore_unreferenced_chunk_bytes",
+            "Size of incomplete uploads and of replaced chunks that await removal.",
+            replica.loose_bytes,
+        ),
+        ("catstore_data_version", "Version assigned to the group's most recent write.", replica.version),
+        ("catstore_unrecoverable_values", "Corrupt values that could not be repaired.", replica.hurt),
+        ("catstore_leader", "1 if this node is the leader of its Raft group, otherwise 0.", is_leader),
+        ("catstore_term", "Current Raft term.", replica.term),
+        ("catstore_raft_applied_index", "Index of the last applied Raft log entry.", replica.applied),
+        ("catstore_raft_last_index", "Index of the last entry in the Raft log.", replica.last),
+        ("catstore_raft_log_size_bytes", "Size of the Raft log on disk.", replica.log_bytes),
+        ("catstore_raft_queued_requests", "Commands and reads queued for the replica thread.", replica.queue),
+    ];
+    counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
+    gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+
+    let help = "Raft role of this node, given by the role label. Always 1.";
+    let mut role = encoder.encode_descriptor("catstore_raft_role", help, None, MetricType::Gauge)?;
+    role.encode_family(&[("role", replica.role)])?.encode_gauge(&1_u64)?;
+
+    let help = "Members of this node's Raft group, by kind.";
+    let mut members = encoder.encode_descriptor("catstore_raft_members", help, None, MetricType::Gauge)?;
+    members.encode_family(&[("kind", "voter")])?.encode_gauge(&replica.voters.len())?;
+    members.encode_family(&[("kind", "learner")])?.encode_gauge(&replica.learners.len())
 }
 
-/// What a replica counts: name, type and value.
-fn of_replica(numbers: &Numbers) -> [(&'static str, &'static str, u64); 15] {
-    [
-        ("catstore_log_syncs_total", "counter", numbers.syncs),
-        ("catstore_entries_total", "counter", numbers.entries),
-        ("catstore_commands_total", "counter", numbers.commands),
-        ("catstore_keys", "gauge", numbers.keys),
-        ("catstore_bytes", "gauge", numbers.bytes),
-        ("catstore_loose_bytes", "gauge", numbers.loose_bytes),
-        ("catstore_version", "gauge", numbers.version),
-        ("catstore_applied_index", "gauge", numbers.applied),
-        ("catstore_last_index", "gauge", numbers.last),
-        ("catstore_term", "gauge", numbers.term),
-        ("catstore_leader", "gauge", u64::from(numbers.role == "leader")),
-        ("catstore_inbox_commands", "gauge", numbers.queue),
-        ("catstore_log_bytes", "gauge", numbers.log_bytes),
-        ("catstore_values_mended_total", "counter", numbers.mended),
-        ("catstore_values_hurt", "gauge", numbers.hurt),
-    ]
+/// Encodes a counter without labels. The encoder appends `_total` to `name`.
+fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    metric.encode_counter::<NoLabelSet, _, u64>(&value, None)
 }
 
-/// Resident memory of this process in bytes, where the system tells it.
+/// Encodes a gauge without labels.
+fn gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: impl EncodeGaugeValue,
+) -> fmt::Result {
+    encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+}
+
+/// The resident memory of this process in bytes, if the system reports it.
 pub fn resident() -> Option<u64> {
     memory_status("VmRSS:")
 }
@@ -185,24 +273,54 @@ fn memory_status(field: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
+    fn assert_has_lines(text: &str, expected: &[&str]) {
+        for line in expected {
+            assert!(text.lines().any(|actual| actual == *line), "missing `{line}` in:\n{text}");
+        }
+    }
+
     #[test]
-    fn counts_come_out_as_prometheus_text() {
-        let (metrics, mut text) = (Metrics::default(), String::new());
+    fn requests_are_counted_by_status_and_duration() {
+        let metrics = Metrics::default();
         metrics.finish(1, "get", 200, Duration::from_micros(900));
         metrics.finish(1, "get", 200, Duration::from_secs(60));
-        metrics.finish(1, "put", 418, Duration::from_micros(1));
-        metrics.print_routes(&mut text).unwrap();
-        for line in [
-            "catstore_requests_total{route=\"get\",status=\"200\"} 2\n",
-            "catstore_requests_total{route=\"put\",status=\"418\"} 1\n",
-            "catstore_request_seconds_bucket{route=\"get\",le=\"0.001\"} 1\n",
-            "catstore_request_seconds_bucket{route=\"get\",le=\"10\"} 1\n",
-            "catstore_request_seconds_bucket{route=\"get\",le=\"+Inf\"} 2\n",
-        ] {
-            assert!(text.contains(line), "{line} in {text}");
-        }
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
-            assert_eq!(line.split(' ').count(), 2, "{line}");
+        metrics.finish(3, "put", 418, Duration::from_micros(1));
+        let text =
+            Snapshot { routes: metrics.routes.into_inner(), ..Snapshot::default() }.into_text().unwrap();
+        assert_has_lines(
+            &text,
+            &[
+                r#"catstore_requests_total{route="get",status="200"} 2"#,
+                r#"catstore_requests_total{route="put",status="418"} 3"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="0.001"} 1"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="10"} 1"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="+Inf"} 2"#,
+                r#"catstore_request_duration_seconds_count{route="put"} 3"#,
+            ],
+        );
+    }
+
+    #[test]
+    fn every_metric_has_help_and_uses_base_units() {
+        let snapshot = Snapshot {
+            replication_lag: Some(Duration::from_millis(250)),
+            replica: Some(Numbers { role: "leader", voters: vec![0, 1], syncs: 7, ..Numbers::default() }),
+            ..Snapshot::default()
+        };
+        let text = snapshot.into_text().unwrap();
+        assert_has_lines(
+            &text,
+            &[
+                "catstore_replication_lag_seconds 0.25",
+                "catstore_raft_log_fsyncs_total 7",
+                r#"catstore_raft_role{role="leader"} 1"#,
+                r#"catstore_raft_members{kind="voter"} 2"#,
+            ],
+        );
+        for sample in text.lines().filter(|line| !line.starts_with('#')) {
+            assert_eq!(sample.split(' ').count(), 2, "{sample}");
+            let name = sample.split(['{', ' ']).next().unwrap();
+            assert!(text.contains(&format!("# HELP {name} ")), "{name} has no HELP line");
         }
     }
 }
