@@ -1,94 +1,126 @@
-//! The one error type of catstore. A [`Kind`] is a stable word that programs may match on; its [`Advice`] says
-//! what the caller does next. HTTP status codes live in `server/error.rs` and exit codes in `main.rs`; nothing
-//! else knows either.
+//! The error type shared by the server, the client library and the CLI.
+//!
+//! Every [`Error`] has an [`ErrorCode`], a stable identifier that programs can match on, and a message for
+//! people. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
+//!
+//! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/error.rs`, to
+//! Redis error prefixes in `server/redis/mod.rs`, and to process exit codes in `main.rs`.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Shorthand for results that carry an [`Error`].
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong, as a stable word. [`Kind::word`] is what travels in `application/problem+json`.
+/// The cause of an [`Error`].
+///
+/// Over HTTP, the [string form](ErrorCode::as_str) appears in the `Catstore-Error` header and in the `type`
+/// field of the problem document (RFC 9457).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorCode {
-    /// The key (or worker, or path) does not exist.
+    /// The key, worker or path does not exist.
     NotFound,
-    /// A condition (`If-Match`, `If-None-Match`, `check`) did not hold; nothing was written.
+    /// A precondition (`If-Match`, `If-None-Match`, or a batch `check`) did not hold. Nothing was written.
     ConditionFailed,
-    /// The request cannot be understood.
+    /// The request is malformed.
     BadRequest,
-    /// The path exists, the method does not fit it.
+    /// The path exists but does not support the HTTP method.
     MethodNotAllowed,
-    /// The key has no bytes.
+    /// The key is empty.
     KeyEmpty,
     /// The key is longer than 4096 bytes.
     KeyTooLong,
-    /// The value is longer than `--max-value`.
+    /// The value is larger than the worker's `--max-value`.
     ValueTooLarge,
-    /// A put has no body, not even an empty one.
+    /// A put request has no body. An empty value must be sent as an empty body.
     LengthRequired,
-    /// The request as a whole is larger than this node takes.
+    /// The request exceeds a size limit other than those for a key or a value.
     RequestTooLarge,
-    /// The keys of a batch lie in more than one slot.
+    /// The keys of a batch or transaction hash to different slots.
     CrossSlot,
-    /// The range that was asked for lies outside the value.
+    /// The requested byte range is outside the value.
     OutOfRange,
-    /// The request came too slowly and was cut off.
+    /// The client sent the request too slowly.
     RequestTimeout,
-    /// The token is missing or wrong.
+    /// The token is missing or invalid.
     Unauthorized,
-    /// The request is refused by a guard (another site, a foreign host, a path outside `--files`).
+    /// The request is not permitted: the token's role is insufficient, the origin or host is not allowed, or
+    /// the path is outside `--files`.
     Forbidden,
-    /// The request contradicts what this node or cluster is (another worker, a clone's index, a used folder).
+    /// The request conflicts with the current state of the node or cluster.
     Conflict,
-    /// No worker holds slots yet.
+    /// No worker owns any slots yet.
     NoWorkers,
-    /// The group has no leader that answers; nothing was written.
+    /// The Raft group has no reachable leader. Nothing was written.
     NoQuorum,
-    /// This node was closed by `/close`.
+    /// The deadline passed before the request was executed. Nothing was written.
+    DeadlineExceeded,
+    /// The node is still starting or joining the cluster.
+    Starting,
+    /// The node is running but cannot serve requests yet. `/readyz` reports every failure with this code.
+    NotReady,
+    /// The node's disk is not completing writes.
+    Stalled,
+    /// A request that takes several steps, such as an upload or a listing, was cut short and had no effect.
+    Interrupted,
+    /// The node was closed with `/close`, or is shutting down.
     Closed,
-    /// A queue or a limit is full; nothing was written.
+    /// A queue or quota is full. Nothing was written.
     Overloaded,
-    /// The disk has too little free space; nothing was written.
+    /// There is not enough free disk space. Nothing was written.
     DiskFull,
-    /// The write may or may not have happened.
+    /// The write may or may not have been applied.
     UnknownOutcome,
-    /// The slot belongs to another group than the one that was asked.
+    /// The slot or group is served by other nodes.
     Moved,
-    /// The slot is on its way to another group, or the group is in a migration: nothing was done, a little later it may be.
+    /// Only the leader can handle the request, and this node is not the leader. Nothing was written.
+    NotLeader,
+    /// The master's topology is, or may be, out of date.
+    StaleMaster,
+    /// The request is addressed to a different cluster than the one this node belongs to.
+    WrongCluster,
+    /// The slot is being migrated to another group. Nothing was written.
     Migrating,
-    /// This node's disk returned an error and it stopped serving.
+    /// The value, or the whole replica, is being restored from another member of the group.
+    Repairing,
+    /// The node has stopped serving, usually because of a disk error.
     StorageFailure,
-    /// Stored bytes fail their checksum or their format.
+    /// A thread panicked or an invariant was violated. This is a bug in catstore.
+    Internal,
+    /// Stored data failed a checksum or format check.
     Corrupt,
-    /// No member that answers has the value of a key whole.
+    /// No reachable member of the group has an intact copy of the value.
     ValueUnrecoverable,
-    /// A data folder belongs to another cluster, role or a newer format, or is in use.
+    /// The data directory was not created by catstore, belongs to another role, or has an unsupported format.
     IncompatibleDataDir,
-    /// No node of the cluster answered.
+    /// The data directory is locked by another process.
+    DataDirInUse,
+    /// A node tried to register with a master of a different cluster than its data directory belongs to.
+    ClusterMismatch,
+    /// The node, or every node that was tried, did not reply.
     Unreachable,
-    /// The command line or configuration is wrong.
+    /// The command line or configuration is invalid.
     Usage,
-    /// The operating system refused something outside the store (a port in use, a file that cannot be read).
+    /// An operating system call outside the store failed, for example because a port is in use.
     Io,
 }
 
-/// What a caller can do about an error.
+/// Whether and where a failed request can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryAdvice {
-    /// The same request will get the same answer.
+    /// Retrying the same request will not help.
     Never,
-    /// Nothing was written; the same request may succeed a little later.
+    /// Nothing was written, and the same request may succeed after a backoff.
     Later,
-    /// Nothing was written; another node may answer.
+    /// Nothing was written, and the same request may succeed on another node.
     OtherNode,
-    /// It may have been written; only a read or the same request id can tell.
+    /// The write may have been applied. Retry it with the same request ID, or read the key to find out.
     OutcomeUnknown,
 }
 
 impl ErrorCode {
-    /// Every kind, for tests and documentation.
-    pub const ALL: [ErrorCode; 30] = [
+    /// All error codes, in declaration order.
+    pub const ALL: [ErrorCode; 42] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -106,22 +138,34 @@ impl ErrorCode {
         ErrorCode::Conflict,
         ErrorCode::NoWorkers,
         ErrorCode::NoQuorum,
+        ErrorCode::DeadlineExceeded,
+        ErrorCode::Starting,
+        ErrorCode::NotReady,
+        ErrorCode::Stalled,
+        ErrorCode::Interrupted,
         ErrorCode::Closed,
         ErrorCode::Overloaded,
         ErrorCode::DiskFull,
         ErrorCode::UnknownOutcome,
         ErrorCode::Moved,
+        ErrorCode::NotLeader,
+        ErrorCode::StaleMaster,
+        ErrorCode::WrongCluster,
         ErrorCode::Migrating,
+        ErrorCode::Repairing,
         ErrorCode::StorageFailure,
+        ErrorCode::Internal,
         ErrorCode::Corrupt,
         ErrorCode::ValueUnrecoverable,
         ErrorCode::IncompatibleDataDir,
+        ErrorCode::DataDirInUse,
+        ErrorCode::ClusterMismatch,
         ErrorCode::Unreachable,
         ErrorCode::Usage,
         ErrorCode::Io,
     ];
 
-    /// The stable word, as it stands in the `type` of a problem document.
+    /// Returns the code as it appears on the wire, such as `"not_found"`.
     pub fn as_str(self) -> &'static str {
         match self {
             ErrorCode::NotFound => "not_found",
@@ -132,52 +176,111 @@ impl ErrorCode {
             ErrorCode::KeyTooLong => "key_too_long",
             ErrorCode::ValueTooLarge => "value_too_large",
             ErrorCode::LengthRequired => "length_required",
-            ErrorCode::RequestTooLarge => "too_large",
+            ErrorCode::RequestTooLarge => "request_too_large",
             ErrorCode::CrossSlot => "cross_slot",
             ErrorCode::OutOfRange => "out_of_range",
-            ErrorCode::RequestTimeout => "too_slow",
+            ErrorCode::RequestTimeout => "request_timeout",
             ErrorCode::Unauthorized => "unauthorized",
             ErrorCode::Forbidden => "forbidden",
             ErrorCode::Conflict => "conflict",
-            ErrorCode::NoWorkers => "no_worker",
-            ErrorCode::NoQuorum => "no_majority",
+            ErrorCode::NoWorkers => "no_workers",
+            ErrorCode::NoQuorum => "no_quorum",
+            ErrorCode::DeadlineExceeded => "deadline_exceeded",
+            ErrorCode::Starting => "starting",
+            ErrorCode::NotReady => "not_ready",
+            ErrorCode::Stalled => "stalled",
+            ErrorCode::Interrupted => "interrupted",
             ErrorCode::Closed => "closed",
             ErrorCode::Overloaded => "overloaded",
             ErrorCode::DiskFull => "disk_full",
             ErrorCode::UnknownOutcome => "unknown_outcome",
             ErrorCode::Moved => "moved",
-            ErrorCode::Migrating => "moving",
-            ErrorCode::StorageFailure => "failed",
-            ErrorCode::Corrupt => "damaged",
-            ErrorCode::ValueUnrecoverable => "value_hurt",
-            ErrorCode::IncompatibleDataDir => "foreign",
+            ErrorCode::NotLeader => "not_leader",
+            ErrorCode::StaleMaster => "stale_master",
+            ErrorCode::WrongCluster => "wrong_cluster",
+            ErrorCode::Migrating => "migrating",
+            ErrorCode::Repairing => "repairing",
+            ErrorCode::StorageFailure => "storage_failure",
+            ErrorCode::Internal => "internal",
+            ErrorCode::Corrupt => "corrupt",
+            ErrorCode::ValueUnrecoverable => "value_unrecoverable",
+            ErrorCode::IncompatibleDataDir => "incompatible_data_dir",
+            ErrorCode::DataDirInUse => "data_dir_in_use",
+            ErrorCode::ClusterMismatch => "cluster_mismatch",
             ErrorCode::Unreachable => "unreachable",
             ErrorCode::Usage => "usage",
-            ErrorCode::Io => "system",
+            ErrorCode::Io => "io",
         }
     }
 
-    /// The kind whose [`Kind::word`] is `word`.
-    pub fn parse(word: &str) -> Option<ErrorCode> {
-        ErrorCode::ALL.into_iter().find(|kind| kind.as_str() == word)
+    /// Parses the output of [`ErrorCode::as_str`]. Returns `None` for an unknown code.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use catstore::error::ErrorCode;
+    ///
+    /// assert_eq!(ErrorCode::parse("no_quorum"), Some(ErrorCode::NoQuorum));
+    /// assert_eq!(ErrorCode::parse("no_such_code"), None);
+    /// ```
+    pub fn parse(name: &str) -> Option<ErrorCode> {
+        ErrorCode::ALL.into_iter().find(|code| code.as_str() == name)
     }
 
-    /// What the caller can do next.
+    /// Returns whether and where a request that failed with this code can be retried.
     pub fn retry_advice(self) -> RetryAdvice {
         match self {
-            ErrorCode::NoWorkers | ErrorCode::NoQuorum | ErrorCode::Overloaded | ErrorCode::Migrating => {
-                RetryAdvice::Later
-            }
-            ErrorCode::Moved | ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Unreachable => {
-                RetryAdvice::OtherNode
-            }
+            ErrorCode::NoWorkers | ErrorCode::Overloaded => RetryAdvice::Later,
+            code if code.is_unavailable() || code.is_data_in_transit() => RetryAdvice::Later,
+            ErrorCode::Closed | ErrorCode::Unreachable => RetryAdvice::OtherNode,
+            code if code.is_misdirected() || code.is_node_failure() => RetryAdvice::OtherNode,
             ErrorCode::UnknownOutcome => RetryAdvice::OutcomeUnknown,
             _ => RetryAdvice::Never,
         }
     }
+
+    /// Returns `true` if the node replied, but it or its group was temporarily unable to serve the request.
+    pub fn is_unavailable(self) -> bool {
+        use ErrorCode::{DeadlineExceeded, Interrupted, NoQuorum, NotReady, Stalled, Starting};
+        matches!(self, NoQuorum | DeadlineExceeded | Starting | NotReady | Stalled | Interrupted)
+    }
+
+    /// Returns `true` if the request was sent to the wrong node, so the sender should refresh its routes.
+    pub fn is_misdirected(self) -> bool {
+        use ErrorCode::{Moved, NotLeader, StaleMaster, WrongCluster};
+        matches!(self, Moved | NotLeader | StaleMaster | WrongCluster)
+    }
+
+    /// Returns `true` if the data is being copied between nodes, by a migration or by a repair.
+    pub fn is_data_in_transit(self) -> bool {
+        matches!(self, ErrorCode::Migrating | ErrorCode::Repairing)
+    }
+
+    /// Returns `true` if the node itself has failed, because of its disk or a bug.
+    pub fn is_node_failure(self) -> bool {
+        matches!(self, ErrorCode::StorageFailure | ErrorCode::Internal)
+    }
+
+    /// Returns `true` if a node cannot use the data directory that it was given.
+    pub fn is_data_dir_rejected(self) -> bool {
+        matches!(self, ErrorCode::IncompatibleDataDir | ErrorCode::DataDirInUse | ErrorCode::ClusterMismatch)
+    }
 }
 
-/// An error: its kind, one sentence of what happened to what, a hint of what to do, and the cause.
+/// An error with a code, a description, and optionally a hint and an underlying cause.
+///
+/// It is displayed as `detail: cause; hint`. The text may change between releases, so programs should match on
+/// [`Error::code`] instead.
+///
+/// # Examples
+///
+/// ```
+/// use catstore::error::{Error, ErrorCode, RetryAdvice};
+///
+/// let error = Error::new(ErrorCode::Overloaded, "the write queue is full").hint("retry later");
+/// assert_eq!(error.code().retry_advice(), RetryAdvice::Later);
+/// assert_eq!(error.to_string(), "the write queue is full; retry later");
+/// ```
 #[derive(Debug, Clone)]
 pub struct Error {
     code: ErrorCode,
@@ -187,40 +290,40 @@ pub struct Error {
 }
 
 impl Error {
-    /// An error of `kind`; `detail` says what happened, and to what.
-    pub fn new(kind: ErrorCode, detail: impl Into<String>) -> Error {
-        Error { code: kind, detail: detail.into(), hint: None, cause: None }
+    /// Creates an error. `detail` describes what happened, in lower case and without a final period.
+    pub fn new(code: ErrorCode, detail: impl Into<String>) -> Error {
+        Error { code, detail: detail.into(), hint: None, cause: None }
     }
 
-    /// Adds what to do next.
+    /// Sets the hint, which tells the user what to do about the error.
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Keeps the error that led to this one.
+    /// Sets the underlying error, which [`std::error::Error::source`] returns.
     pub fn cause(mut self, cause: impl std::error::Error + Send + Sync + 'static) -> Error {
         self.cause = Some(Arc::new(cause));
         self
     }
 
-    /// The same, of `place`.
-    pub fn context(mut self, place: &str) -> Error {
-        self.detail = format!("{place}: {}", self.detail);
+    /// Prefixes the detail with `context`, such as a path or the address of a node.
+    pub fn context(mut self, context: &str) -> Error {
+        self.detail = format!("{context}: {}", self.detail);
         self
     }
 
-    /// What went wrong.
+    /// Returns the error code.
     pub fn code(&self) -> ErrorCode {
         self.code
     }
 
-    /// What happened, and to what.
+    /// Returns the description of what happened, without the cause or the hint.
     pub fn detail(&self) -> &str {
         &self.detail
     }
 
-    /// What to do next, if there is something to do.
+    /// Returns the hint, if there is one.
     pub fn hint_text(&self) -> Option<&str> {
         self.hint.as_deref()
     }
@@ -250,10 +353,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_distinct_and_come_back() {
-        for kind in ErrorCode::ALL {
-            assert_eq!(ErrorCode::parse(kind.as_str()), Some(kind));
+    fn codes_round_trip_through_their_string_form() {
+        for code in ErrorCode::ALL {
+            assert_eq!(ErrorCode::parse(code.as_str()), Some(code));
         }
-        assert_eq!(ErrorCode::parse("nonsense"), None);
+        assert_eq!(ErrorCode::parse("no_such_code"), None);
     }
 }

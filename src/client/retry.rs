@@ -116,7 +116,7 @@ impl Client {
         let timeout = if is_short { self.timeout / 3 } else { self.timeout };
         let start = Instant::now();
         let attempts =
-            Attempts { start, deadline: start + timeout, tried: Vec::new(), backoff_count: 0, unknown: None };
+            Attempts { start, deadline: start + timeout, tried: Vec::new(), backoff_count: 0, unknown: None, cause: None };
         let result = self.run_attempts(attempts, target, request, parse);
         if let Some(callback) = self.on_retry.as_ref().filter(|_| start.elapsed() > RETRY_REPORT_DELAY) {
             callback(None);
@@ -180,6 +180,9 @@ struct Attempts {
     backoff_count: u32,
     /// The error of the latest attempt that may have been applied.
     unknown: Option<Error>,
+    /// The most recent error other than `DeadlineExceeded`. The last attempt often has too little time left to
+    /// be served, and its error would hide why the earlier attempts failed.
+    cause: Option<Error>,
 }
 
 impl Attempts {
@@ -218,6 +221,9 @@ impl Attempts {
         } else if request.is_write && code == ErrorCode::UnknownOutcome {
             self.unknown = Some(failure.error.clone());
         }
+        if code != ErrorCode::DeadlineExceeded {
+            self.cause = Some(failure.error.clone());
+        }
         let has_untried =
             |addresses: &[String]| addresses.iter().any(|address| !self.tried.contains(address));
         let state = AttemptState {
@@ -251,6 +257,7 @@ impl Attempts {
 
     /// Returns the error to report. An unsettled earlier attempt takes precedence over the last error.
     fn final_error(&mut self, last: Error) -> Error {
+        let last = self.cause.take().unwrap_or(last);
         match self.unknown.take() {
             Some(unknown) if unknown.detail() != last.detail() => {
                 let hint = format!(

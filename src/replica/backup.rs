@@ -30,8 +30,8 @@ impl Replica<Keyspace> {
         let clock = self.clock()?;
         let mut held = self.shared.snapshots.lock();
         if held.len() >= MOST {
-            return Err(Error::new(ErrorCode::Overloaded, "too many backups are being made")
-                .hint("a backup that was broken off is forgotten after a minute"));
+            return Err(Error::new(ErrorCode::Overloaded, "too many backups are in progress")
+                .hint("retry later; an abandoned backup expires after one minute"));
         }
         held.insert(id, Offer { name, view, state: reader.state.clone(), bytes: counters.bytes });
         drop(held);

@@ -25,8 +25,8 @@ pub fn bootstrap_master(folder: &mut DataDir, address: &str, options: &Options) 
         return Ok(());
     }
     if folder.identity().incarnation > FIRST_INCARNATION {
-        let detail = format!("the recovery of the masters into {} was cut short", folder.path().display());
-        return Err(Error::new(ErrorCode::Conflict, detail).hint("say --recover again"));
+        let detail = format!("master recovery into {} was interrupted", folder.path().display());
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --recover again"));
     }
     if folder.identity().cluster.is_none() {
         let (cluster, index) = (Some(identity::random_id()?), Some(FIRST_MASTER));
@@ -54,7 +54,7 @@ pub fn recover_master(
     {
         let detail =
             format!("{} belongs to cluster {cluster}, not to {}", folder.path().display(), topology.cluster);
-        return Err(Error::new(ErrorCode::Conflict, detail).hint("name an empty folder with --data"));
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("use an empty directory for --data"));
     }
     let (cluster, incarnation) = (Some(topology.cluster.clone()), topology.incarnation);
     folder.save_identity(Identity {
@@ -83,9 +83,8 @@ pub fn bootstrap_worker(folder: &mut DataDir, reply: &RegisterReply, options: &O
         reply,
         Identity { group: Some(reply.group), promoted_incarnation: adopts, ..folder.identity().clone() },
     )?;
-    let slots = SlotTable::from_ranges(reply.slots.clone()).map_err(|why| {
-        Error::new(ErrorCode::BadRequest, format!("the master's answer is not usable: {why}"))
-    })?;
+    let slots = SlotTable::from_ranges(reply.slots.clone())
+        .map_err(|why| Error::new(ErrorCode::BadRequest, format!("invalid reply from the master: {why}")))?;
     let membership = if reply.bootstrap { lone_voter(reply.index) } else { ConfState::default() };
     folder.bootstrap(membership, &keyspace::initial_rows(&slots)?, options.cache)
 }
@@ -115,7 +114,9 @@ pub fn promote_worker(folder: &mut DataDir, incarnation: u64) -> Result<()> {
     if *noted >= incarnation && promoting.is_none() || !folder.is_bootstrapped() {
         return Ok(());
     }
-    let index = index.ok_or_else(|| Error::new(ErrorCode::StorageFailure, "this folder has no index yet"))?;
+    let index = index.ok_or_else(|| {
+        Error::new(ErrorCode::StorageFailure, "this data directory has not been assigned a node index yet")
+    })?;
     folder.promote(raft_id(index), incarnation)
 }
 
@@ -134,10 +135,10 @@ pub fn read_topology(path: &Path) -> Option<Topology> {
 /// data folder.
 pub fn save_topology(path: &Path, topology: &Topology) {
     let document = serde_json::to_string(topology)
-        .map_err(|error| Error::new(ErrorCode::StorageFailure, "the topology is no document").cause(error));
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the topology").cause(error));
     let written = document.and_then(|document| write_checksummed(path, ROUTES, &format!("{document}\n")));
     if let Err(error) = written {
-        log::warn!("the routes are not remembered in {}: {error}", path.display());
+        log::warn!("cannot cache the routing table in {}: {error}", path.display());
     }
 }
 

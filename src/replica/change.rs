@@ -30,18 +30,15 @@ pub(super) fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
 /// Decodes the change of membership that an entry carries, and the incarnation that it was proposed in.
 pub fn decode_change(entry: &Entry) -> Result<(ConfChangeV2, u64)> {
     if entry.get_entry_type() != raft::eraftpb::EntryType::EntryConfChangeV2 {
-        return Err(Error::new(
-            ErrorCode::IncompatibleDataDir,
-            "a membership entry of a kind that is not known to this version",
-        ));
+        return Err(Error::new(ErrorCode::IncompatibleDataDir, "unsupported type of membership entry"));
     }
     let mut change = ConfChangeV2::default();
     change
         .merge_from_bytes(&entry.data)
-        .map_err(|error| Error::new(ErrorCode::Corrupt, "a membership entry does not decode").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a membership entry").cause(error))?;
     let incarnation = entry.context[..]
         .try_into()
         .map(u64::from_be_bytes)
-        .map_err(|_| Error::new(ErrorCode::Corrupt, "a membership entry names no incarnation"))?;
+        .map_err(|_| Error::new(ErrorCode::Corrupt, "a membership entry has no incarnation"))?;
     Ok((change, incarnation))
 }

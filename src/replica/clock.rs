@@ -47,7 +47,7 @@ impl GroupClock {
         let jump = day - now - self.day.replace(day - now).unwrap_or(day - now);
         if jump.abs() > JUMP {
             log::warn!(
-                "the time of day jumped by {} s; times to live go on by the clock of the group",
+                "the wall clock jumped by {} s; TTLs follow the group's clock and are not affected",
                 jump / 1000
             );
         }
@@ -58,7 +58,8 @@ impl GroupClock {
         let mut clock = (now + self.ahead).max(applied);
         if !std::mem::replace(&mut self.known, true) && clock - applied > LONGEST_STOP {
             log::warn!(
-                "by the time of day this group stood still for {} days: that is taken for wrong, and times to live go on",
+                "the wall clock indicates that this group was down for {} days; assuming that the clock is \
+                 wrong and not counting that time against TTLs",
                 (clock - applied) / (24 * 3600 * 1000)
             );
             clock = applied;

@@ -143,9 +143,8 @@ impl<L: RaftLog> Core<L> {
         let storage = LogStorage::new(log, applied);
         let noted = storage.log.hard_state();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut node = RawNode::new(&config, storage, &logger).map_err(|error| {
-            Error::new(ErrorCode::StorageFailure, format!("Raft does not start: {error}"))
-        })?;
+        let mut node = RawNode::new(&config, storage, &logger)
+            .map_err(|error| Error::new(ErrorCode::Internal, format!("cannot start Raft: {error}")))?;
         // Followers learn what is committed with the next entries, or with the next heartbeat: a message of its own for
         // each commit would double all messages.
         node.skip_bcast_commit(true);
@@ -166,9 +165,9 @@ impl<L: RaftLog> Core<L> {
         core.draw_timeout();
         if core.alone() {
             // A lone voter promised nothing to anybody: it need not wait for an election timeout.
-            core.node
-                .campaign()
-                .map_err(|error| Error::new(ErrorCode::StorageFailure, format!("election: {error}")))?;
+            core.node.campaign().map_err(|error| {
+                Error::new(ErrorCode::Internal, format!("cannot start an election: {error}"))
+            })?;
         }
         Ok(core)
     }
@@ -208,7 +207,7 @@ impl<L: RaftLog> Core<L> {
         }
         // What raft-rs refuses here is late or foreign; the sender learns by its own timeouts.
         if let Err(error) = self.node.step(message) {
-            log::debug!("raft refused a message: {error}");
+            log::debug!("Raft rejected a message: {error}");
         }
         let leads =
             matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
@@ -224,12 +223,12 @@ impl<L: RaftLog> Core<L> {
         Error::new(
             ErrorCode::Corrupt,
             format!(
-                "this member has acknowledged entry {acknowledged} of its group, and its log ends at entry {}: \
-                 the folder is an old copy, or its log was cut off",
+                "this member acknowledged entry {acknowledged}, but its log ends at entry {}: the data \
+                 directory is an old copy, or its log was truncated",
                 self.last_index()
             ),
         )
-        .hint("start the newer folder, or a new worker with --replace in its place")
+        .hint("use the current data directory, or start a new worker with --replace")
     }
 
     /// Why this member must stop, if something that it was sent says so.
@@ -241,14 +240,17 @@ impl<L: RaftLog> Core<L> {
     /// hands over or too much waits for a majority: certainly not written.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
         if self.node.raft.state != StateRole::Leader {
-            return Err(Error::new(ErrorCode::Moved, "this member does not lead its group"));
+            return Err(Error::new(ErrorCode::NotLeader, "this member is not the leader of its group"));
         }
         if self.node.raft.lead_transferee.is_some() {
-            return Err(Error::new(ErrorCode::Moved, "this member hands over the lead of its group"));
+            return Err(Error::new(ErrorCode::NotLeader, "this member is transferring leadership"));
         }
         let before = self.node.raft.raft_log.last_index();
         self.node.propose(Vec::new(), data).map_err(|error| {
-            Error::new(ErrorCode::NoQuorum, format!("the group cannot take more writes now: {error}"))
+            Error::new(
+                ErrorCode::NoQuorum,
+                format!("the group cannot accept more writes at the moment: {error}"),
+            )
         })?;
         let index = self.node.raft.raft_log.last_index();
         debug_assert_eq!(index, before + 1);
@@ -341,7 +343,7 @@ impl<L: RaftLog> Core<L> {
             Ok(membership) => membership,
             Err(error) => {
                 // Every member decides so, for all have the same configuration here.
-                log::warn!("the membership change at entry {index} is void: {error}");
+                log::warn!("ignoring the invalid membership change at entry {index}: {error}");
                 return Ok(());
             }
         };
@@ -365,7 +367,7 @@ impl<L: RaftLog> Core<L> {
         {
             return;
         }
-        log::info!("this member leads and does not vote any more: it steps down");
+        log::info!("stepping down: this leader is no longer a voter");
         let term = raft.term;
         raft.become_follower(term, INVALID_ID);
         self.draw_timeout();
@@ -385,7 +387,7 @@ impl<L: RaftLog> Core<L> {
         let context = self.incarnation.to_be_bytes().to_vec();
         // Refused only while it hands over or too much waits; the next tick asks again.
         if let Err(error) = self.node.propose_conf_change(context, conf_change(change)) {
-            log::debug!("a membership change was refused: {error}");
+            log::debug!("a membership change was rejected: {error}");
         }
     }
 

@@ -88,7 +88,7 @@ where
     std::thread::Builder::new()
         .name("replica".into())
         .spawn(move || driver.live())
-        .map_err(|error| Error::new(ErrorCode::Io, "the replica thread does not start").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the replica thread").cause(error))?;
     Ok(inbox)
 }
 
@@ -156,7 +156,7 @@ where
                 self.inbox.shared.stop_reads();
                 self.end_waits(
                     &self.inbox.shared.closed_error(),
-                    "the node was closed before the group agreed",
+                    "the node was closed before the write was committed",
                 );
                 // A receiver that is gone gave up waiting; the stores are then simply dropped.
                 let _ = closed.send(self.member.into_stores());
@@ -170,7 +170,7 @@ where
             }),
         };
         self.inbox.shared.fail(failure.clone());
-        let close = self.end_waits(&as_refusal(&failure), "the disk failed while it was being written");
+        let close = self.end_waits(&as_refusal(&failure), "the disk failed during the write");
         // The stores go first: the thread that closes them may open them again at once.
         drop(self);
         drop(close);
@@ -258,7 +258,7 @@ where
             Job::Read(reply) => {
                 shared.waiting.fetch_sub(1, Ordering::Relaxed);
                 if self.readers.len() >= INBOX {
-                    let _ = reply.send(Err(overloaded("reads wait for a majority")));
+                    let _ = reply.send(Err(overloaded("reads are waiting for a quorum")));
                     return Ok(());
                 }
                 self.next_ticket += 1;
@@ -301,10 +301,10 @@ where
         let ticket = self.next_ticket;
         self.callers.insert(ticket, Caller { size, reply });
         let refusal = if deadline <= Instant::now() {
-            let detail = "the request waited longer than its deadline; nothing was written";
+            let detail = "the deadline passed while the request was queued; nothing was written";
             Some(Error::new(ErrorCode::DeadlineExceeded, detail))
         } else if self.queue.len() >= INBOX {
-            Some(overloaded("writes wait for a majority"))
+            Some(overloaded("writes are waiting for a quorum"))
         } else {
             self.space.admit(size, M::needs_space(&command)).err()
         };
@@ -343,8 +343,9 @@ where
         for (ticket, _) in std::mem::take(&mut self.queue) {
             self.reply(ticket, Err(refusal.clone()));
         }
-        let unknown = Error::new(ErrorCode::UnknownOutcome, format!("{why}: it may have been written"))
-            .hint("read the key to find out");
+        let unknown =
+            Error::new(ErrorCode::UnknownOutcome, format!("{why}; the write may have been applied"))
+                .hint("read the key to check whether the write was applied");
         // Callers that are gone need no answer.
         for (_, caller) in self.callers.drain() {
             let _ = caller.reply.send(Err(unknown.clone()));
@@ -483,7 +484,7 @@ where
             drop(released);
         }
         for offer in outputs.offers {
-            log::info!("snapshot {:016x} at entry {} is offered", offer.name.id, offer.name.index);
+            log::info!("offering snapshot {:016x} at entry {}", offer.name.id, offer.name.index);
             self.inbox.shared.snapshots.lock().insert(offer.name.id, offer);
         }
         if let Some(fetch) = outputs.fetch {

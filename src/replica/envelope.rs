@@ -63,7 +63,7 @@ pub fn question(sender: &Sender, to: u64, question: &[u8]) -> Vec<u8> {
 /// The question in an envelope, if `gate` lets its sender in. Errors as [`open`].
 pub fn open_question<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
     let (_, _, _, questions) = unpack(bytes, gate)?;
-    questions.first().map(|question| &question[..]).ok_or_else(|| bad("asks nothing"))
+    questions.first().map(|question| &question[..]).ok_or_else(|| bad("contains no request"))
 }
 
 /// Unpacks an envelope if `gate` lets its sender in.
@@ -74,9 +74,9 @@ pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
     let mut messages = Vec::with_capacity(encoded.len());
     for encoded in encoded {
         let mut message = Message::default();
-        message.merge_from_bytes(encoded).map_err(|_| bad("holds a message that is none"))?;
+        message.merge_from_bytes(encoded).map_err(|_| bad("contains a malformed Raft message"))?;
         if message.from != sender.id || message.to != to {
-            return Err(bad("holds a message of somebody else"));
+            return Err(bad("contains a message with the wrong sender or recipient"));
         }
         messages.push(message);
     }
@@ -87,12 +87,12 @@ pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
 type Unpacked<'a> = (Sender, u64, u64, Vec<&'a Bytes>);
 
 fn unpack<'a>(bytes: &'a [u8], gate: &Gate) -> Result<Unpacked<'a>> {
-    let body = unseal(bytes).ok_or_else(|| bad("does not match its checksum"))?;
+    let body = unseal(bytes).ok_or_else(|| bad("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
-        return Err(bad("has a version that is not known"));
+        return Err(bad("has an unsupported version"));
     };
     let unpacked: Unpacked<'_> =
-        postcard::from_bytes(body).map_err(|error| bad("is not readable").cause(error))?;
+        postcard::from_bytes(body).map_err(|error| bad("cannot be decoded").cause(error))?;
     gate.admit(&unpacked.0, unpacked.1)?;
     Ok(unpacked)
 }
@@ -111,7 +111,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn bad(what: &str) -> Error {
-    Error::new(ErrorCode::BadRequest, format!("an envelope {what}"))
+    Error::new(ErrorCode::BadRequest, format!("a message envelope {what}"))
 }
 
 /// Who is let in.
@@ -137,13 +137,17 @@ impl Gate {
             let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
                 format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
             };
-            return refuse(format!("this is {}, not {}", name(own, own.id), name(sender, to)));
+            return refuse(format!(
+                "wrong recipient: this is {}, not {}",
+                name(own, own.id),
+                name(sender, to)
+            ));
         }
         let mut seen = self.seen.lock();
         let last = seen.entry(sender.id).or_insert((sender.starts, sender.run));
         if sender.starts < last.0 || sender.starts == last.0 && sender.run != last.1 {
             return refuse(format!(
-                "member {} was started {} times: this is an old copy of its folder, started {} times",
+                "member {} has start count {}, but the sender has {}: its data directory is an old copy",
                 sender.id, last.0, sender.starts
             ));
         }

@@ -36,7 +36,7 @@ pub fn pull<B: GenerationBuilder>(
         let stop = || cancelled.load(Ordering::Relaxed) || over.load(Ordering::Relaxed);
         // Without it the leader names a snapshot again a little later.
         Builder::new().spawn_scoped(scope, move || read_chunks(from, name, wire, &sender, &stop)).map_err(
-            |cause| Error::new(ErrorCode::Io, "the thread that reads a snapshot does not start").cause(cause),
+            |cause| Error::new(ErrorCode::Io, "cannot start the snapshot reader thread").cause(cause),
         )?;
         let built = write_chunks(&receiver, &mut building, progress).and_then(|()| building.finish());
         over.store(true, Ordering::Relaxed);
@@ -92,11 +92,14 @@ fn read_chunk(
             Err(error) if error.code() == ErrorCode::NotFound || began.elapsed() > PATIENCE => {
                 return Err(error);
             }
-            Err(error) => log::warn!("a chunk of the snapshot did not arrive, asking again: {error}"),
+            Err(error) => log::warn!("cannot fetch a snapshot chunk, retrying: {error}"),
         }
         sleep(PAUSE);
     }
-    Err(Error::new(ErrorCode::Unreachable, "the disk is full, the node stops, or another snapshot is wanted"))
+    Err(Error::new(
+        ErrorCode::Unreachable,
+        "snapshot transfer canceled: the disk is full, the node is stopping, or the snapshot was superseded",
+    ))
 }
 
 fn write_chunks<B: GenerationBuilder>(
@@ -107,7 +110,7 @@ fn write_chunks<B: GenerationBuilder>(
     let mut copied = SnapshotProgress { bytes: 0, total_bytes: 0, rows: 0, done: false };
     loop {
         *progress.lock() = Some(copied);
-        let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot ended early");
+        let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot is truncated");
         let chunk = receiver.recv().map_err(lost)??;
         building.write(&chunk.rows)?;
         let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| row.len() + value.as_ref().map_or(0, Vec::len);

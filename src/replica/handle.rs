@@ -87,9 +87,9 @@ impl<M: Machine> Replica<M> {
         let path = folder.path().to_owned();
         if let Some(incarnation) = folder.identity().pending_promotion {
             let detail =
-                format!("the promotion of {} to incarnation {incarnation} was cut short", path.display());
+                format!("the promotion of {} to incarnation {incarnation} was interrupted", path.display());
             return Err(Error::new(ErrorCode::StorageFailure, detail)
-                .hint("start this worker again while a master is up"));
+                .hint("restart this worker while a master is running"));
         }
         let Stores { log, state } = folder.open_stores(options.cache)?;
         let own = sender(&folder, run)?;
@@ -130,8 +130,9 @@ impl<M: Machine> Replica<M> {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(Error::new(ErrorCode::NoQuorum, "the group has no leader yet")
-                    .hint("try again a little later"));
+                return Err(
+                    Error::new(ErrorCode::NoQuorum, "the group has no leader yet").hint("retry later")
+                );
             }
             std::thread::sleep(POLL);
         }
@@ -143,12 +144,13 @@ impl<M: Machine> Replica<M> {
             Ok(Ok(reply)) => reply,
             Ok(Err(_)) => Err(Error::new(
                 ErrorCode::UnknownOutcome,
-                "the replica ended before it answered: it may have been written",
+                "the replica stopped before replying; the write may have been applied",
             )),
-            Err(_) => {
-                Err(Error::new(ErrorCode::UnknownOutcome, "no answer in time: it may have been written")
-                    .hint("read the key to find out"))
-            }
+            Err(_) => Err(Error::new(
+                ErrorCode::UnknownOutcome,
+                "timed out waiting for the commit; the write may have been applied",
+            )
+            .hint("read the key to check whether the write was applied")),
         }
     }
 
@@ -189,7 +191,8 @@ impl<M: Machine> Replica<M> {
         self.inbox.post(Job::SnapshotUsed { id, peer });
         let Some(after) = after else { return Ok(Vec::new()) };
         let offer = self.shared.snapshots.lock().get(&id).cloned();
-        let missing = || Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not held here"));
+        let missing =
+            || Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"));
         let offer = offer.ok_or_else(missing)?;
         // A backup is no member, and in no hurry: short chunks hold nobody up.
         let bytes = if peer == 0 { 64 << 10 } else { super::snapshot::CHUNK_BYTES };
@@ -241,7 +244,7 @@ impl<M: Machine> Replica<M> {
         let folder = self.folder.lock().take().ok_or_else(|| self.shared.closed_error())?;
         match self.inbox.close(CLOSE_PATIENCE)? {
             Some((log, state)) => folder.close_stores(Stores { log, state })?,
-            None => log::warn!("closed as after a crash: {}", self.shared.closed_error()),
+            None => log::warn!("unclean shutdown of the store: {}", self.shared.closed_error()),
         }
         Ok(folder)
     }
@@ -294,8 +297,12 @@ impl<M: Machine> Drop for Replica<M> {
 /// Who the member of `folder` is to the others.
 fn sender(folder: &DataDir, run: u64) -> Result<Sender> {
     let identity = folder.identity();
-    let missing =
-        |what: &str| Error::new(ErrorCode::StorageFailure, format!("this folder has no {what} yet"));
+    let missing = |what: &str| {
+        Error::new(
+            ErrorCode::StorageFailure,
+            format!("this data directory has not been assigned its {what} yet"),
+        )
+    };
     let index = identity.index.ok_or_else(|| missing("index"))?;
     let group = match identity.role {
         Role::Master => MASTERS,
@@ -315,7 +322,7 @@ fn in_folder(error: Error, path: &std::path::Path) -> Error {
     if error.code() != ErrorCode::Corrupt {
         return error;
     }
-    let hint = error.hint_text().unwrap_or("restore the folder from a copy").to_owned();
+    let hint = error.hint_text().unwrap_or("restore the data directory from a backup").to_owned();
     Error::new(ErrorCode::Corrupt, format!("{}: {}", path.display(), error.detail())).hint(hint)
 }
 
@@ -328,7 +335,7 @@ impl Replica<Keyspace> {
         let found = self.applied()?.state.record_at(row)?;
         found
             .map(Record::into_row)
-            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member has no such row"))
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
     }
 
     /// Hands a command to the replica and waits for its reply.
@@ -386,8 +393,8 @@ impl Replica<Keyspace> {
     pub async fn reader_confirmed(&self, deadline: Instant) -> Result<Reader> {
         let receiver = self.inbox.confirm_read()?;
         let late = |_| {
-            Error::new(ErrorCode::NoQuorum, "no majority of the group answered in time")
-                .hint("try again a little later")
+            Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
+                .hint("run catstore status to see which members are down and how to restart them")
         };
         let right = tokio::time::timeout_at(deadline.into(), receiver).await.map_err(late)?;
         right.map_err(|_| self.shared.closed_error())??;

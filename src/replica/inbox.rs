@@ -95,7 +95,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
         deadline: Instant,
     ) -> Result<oneshot::Receiver<Result<M::Reply>>> {
         self.shared.check_open()?;
-        let (size, what) = (M::size(&command) as u64, "writes wait for the disk");
+        let (size, what) = (M::size(&command) as u64, "writes are waiting for the disk");
         reserve(&self.shared.command_bytes, size, scale_to_memory(COMMAND_BYTES), what)?;
         reserve(&self.shared.waiting, 1, INBOX, what).inspect_err(|_| {
             self.shared.command_bytes.fetch_sub(size, Ordering::Relaxed);
@@ -116,7 +116,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     /// Errors: `Overloaded`, `Closed`, `Failed`; at the receiver also `Moved`.
     pub fn confirm_read(&self) -> Result<oneshot::Receiver<Result<()>>> {
         self.shared.check_open()?;
-        reserve(&self.shared.waiting, 1, INBOX, "reads wait for a majority")?;
+        reserve(&self.shared.waiting, 1, INBOX, "reads are waiting for a quorum")?;
         let (reply, receiver) = oneshot::channel();
         self.jobs.send(Job::Read(reply)).map_err(|_| self.shared.closed_error())?;
         Ok(receiver)
@@ -128,7 +128,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
         self.shared.check_open()?;
         let bytes = bytes as u64;
         let waiting = &self.shared.message_bytes;
-        reserve(waiting, bytes, scale_to_memory(MESSAGE_BYTES), "messages of other members wait")?;
+        reserve(waiting, bytes, scale_to_memory(MESSAGE_BYTES), "messages from other members are queued")?;
         self.post(Job::Messages { from, commit, messages, bytes });
         Ok(())
     }
@@ -155,7 +155,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
             Ok(given) => Ok(Some(given)),
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => {
-                Err(Error::new(ErrorCode::StorageFailure, "the replica did not stop in time"))
+                Err(Error::new(ErrorCode::StorageFailure, "timed out waiting for the replica to stop"))
             }
         }
     }
@@ -173,5 +173,5 @@ fn reserve(waiting: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result
 
 /// Too many `what`.
 pub(super) fn overloaded(what: &str) -> Error {
-    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("try again a little later")
+    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("retry later")
 }

@@ -66,7 +66,7 @@ pub fn initial_rows(slots: &SlotTable) -> Result<Batch> {
 
 fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
     serde_json::to_vec(slots)
-        .map_err(|error| Error::new(ErrorCode::Internal, "slots do not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the slot table").cause(error))
 }
 
 /// What readers need of the machine.
@@ -102,17 +102,20 @@ impl Published {
 
 /// The error of a request for a slot that is on its way to another group.
 pub fn frozen(slot: u16) -> Error {
-    Error::new(ErrorCode::Migrating, format!("slot {slot} is on its way to another group; nothing was done"))
-        .hint("ask again in a moment")
+    Error::new(
+        ErrorCode::Migrating,
+        format!("slot {slot} is being migrated to another group; nothing was done"),
+    )
+    .hint("retry in a moment")
 }
 
 /// The error of a request to a group that goes on as another incarnation and does not know yet which slots are its own.
 pub fn awaiting() -> Error {
     Error::new(
         ErrorCode::Migrating,
-        "this group was promoted and does not know yet which slots are its own; nothing was done",
+        "this group is waiting for its slot assignment after a promotion; nothing was done",
     )
-    .hint("ask again in a moment; if it lasts, see whether a master runs")
+    .hint("retry in a moment; if the error persists, check that a master is running")
 }
 
 /// The workers' machine.
@@ -143,12 +146,12 @@ impl Machine for Keyspace {
     type Published = Published;
 
     fn load(state: &dyn State) -> Result<Keyspace> {
-        let missing = |what: &str| Error::new(ErrorCode::Corrupt, format!("the state has no row of {what}"));
+        let missing =
+            |what: &str| Error::new(ErrorCode::Corrupt, format!("the {what} row is missing from the store"));
         let counters = state.get(&keys::COUNTERS_ROW)?.ok_or_else(|| missing("counters"))?;
         let slots = state.get(&keys::SLOTS_ROW)?.ok_or_else(|| missing("slots"))?;
-        let slots: SlotTable = serde_json::from_slice(&slots).map_err(|error| {
-            Error::new(ErrorCode::Corrupt, "the row of slots is not readable").cause(error)
-        })?;
+        let slots: SlotTable = serde_json::from_slice(&slots)
+            .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
         slots.validate().map_err(|why| Error::new(ErrorCode::Corrupt, why))?;
         // A group that was in no migration has no such row.
         let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
@@ -213,7 +216,7 @@ impl Machine for Keyspace {
     fn encode(clock: u64, requests: &[Request]) -> Result<Vec<u8>> {
         let size = requests.iter().map(|request| Keyspace::size(request) + 64).sum();
         postcard::to_io(requests, begin_payload(PAYLOAD, clock, size))
-            .map_err(|error| Error::new(ErrorCode::Internal, "a command does not encode").cause(error))
+            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a command").cause(error))
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied<Reply>> {
@@ -224,7 +227,7 @@ impl Machine for Keyspace {
             let (clock, commands) = open_payload(&payload.bytes, PAYLOAD)?;
             let begin = payload.bytes.len() - commands.len();
             let requests: Vec<Request> = blob::decode(&payload.bytes, begin).map_err(|error| {
-                Error::new(ErrorCode::Corrupt, "an entry's commands do not decode").cause(error)
+                Error::new(ErrorCode::Corrupt, "cannot decode the commands of a log entry").cause(error)
             })?;
             // Where nothing goes by it, it may go back to the right time.
             self.counters.clock = if self.uses_clock() { self.counters.clock.max(clock) } else { clock };

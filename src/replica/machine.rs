@@ -144,15 +144,15 @@ pub trait Machine: Send + Sized + 'static {
 pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     let unknown = |what: String| {
         Error::new(ErrorCode::IncompatibleDataDir, what)
-            .hint("a newer catstore wrote it: run that version on this folder")
+            .hint("it was written by a newer catstore; use that version with this data directory")
     };
-    let (first, rest) = payload.split_first().ok_or_else(|| unknown("an entry without a kind".into()))?;
+    let (first, rest) = payload.split_first().ok_or_else(|| unknown("a log entry is empty".into()))?;
     if *first != format {
-        return Err(unknown(format!("an entry of kind {first} is not known to this version")));
+        return Err(unknown(format!("unsupported log entry format {first}")));
     }
     let (clock, rest) = rest
         .split_first_chunk::<8>()
-        .ok_or_else(|| Error::new(ErrorCode::Corrupt, "an entry ends before its clock"))?;
+        .ok_or_else(|| Error::new(ErrorCode::Corrupt, "a log entry is too short to contain its timestamp"))?;
     Ok((u64::from_le_bytes(*clock), rest))
 }
 

@@ -404,7 +404,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         };
         let wanted = self.wanted.clone().unwrap_or_else(everybody);
         if let Some(change) = next_change(&wanted, &current, self.leaving.is_some()) {
-            log::info!("membership: {change}");
+            log::info!("membership change: {change}");
             self.core.change(&change);
         }
     }
@@ -477,7 +477,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         let error = Error::new(
             ErrorCode::NotLeader,
-            "another leader took over before the group agreed; nothing was written",
+            "the leader changed before the write was committed; nothing was written",
         );
         self.waiting.retain(|(index, term), tickets| {
             let stays = !lost(*index, *term);

@@ -240,20 +240,22 @@ impl Migrations {
     /// Layout: one byte, 3, then the fields as postcard writes them.
     pub fn encode(&self) -> Result<Vec<u8>> {
         postcard::to_extend(self, vec![LAYOUT]).map_err(|error| {
-            Error::new(ErrorCode::StorageFailure, "the migrations do not encode").cause(error)
+            Error::new(ErrorCode::Internal, "cannot encode the migration state").cause(error)
         })
     }
 
     /// Errors: `Damaged`; `Foreign` for a layout of another version.
     pub fn decode(row: &[u8]) -> Result<Migrations> {
-        let damaged = || Error::new(ErrorCode::Corrupt, "the row of migrations is not readable");
+        let damaged = || Error::new(ErrorCode::Corrupt, "cannot decode the migration state");
         let (layout, rest) = row.split_first().ok_or_else(damaged)?;
         if *layout != LAYOUT {
             return Err(Error::new(
                 ErrorCode::IncompatibleDataDir,
-                format!("moves of layout {layout} are not known here"),
+                format!("unsupported migration state format {layout}"),
             )
-            .hint("another catstore wrote them: run that version on this folder"));
+            .hint(
+                "it was written by a different catstore version; use that version with this data directory",
+            ));
         }
         postcard::from_bytes(rest).map_err(|error| damaged().cause(error))
     }

@@ -129,11 +129,11 @@ pub use crate::store::inspect;
 pub use crate::store::keys::{DATABASE_COUNT, database_prefix};
 pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
 
-/// Compares what a test saw with `tests/golden/NAME.txt`; `GOLDEN=write cargo test --lib golden` writes the files anew.
+/// Compares what a test saw with `tests/golden/NAME.txt`; `UPDATE_GOLDEN=1 cargo test --lib golden` writes the files anew.
 #[cfg(test)]
 fn golden(name: &str, text: &str) {
     let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var("GOLDEN").is_ok_and(|what| what == "write") {
+    if std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
         std::fs::write(&path, text).unwrap();
     }
     assert!(std::fs::read_to_string(&path).unwrap() == text, "{path} would be:\n{text}");

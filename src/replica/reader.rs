@@ -70,7 +70,8 @@ impl ValueParts {
             return Ok(piece.into());
         }
         let part = self.read(number)?;
-        let short = || Error::new(ErrorCode::Corrupt, "a part is shorter than its value says");
+        let short =
+            || Error::new(ErrorCode::Corrupt, "a chunk is shorter than the value's metadata specifies");
         Ok(Bytes::copy_from_slice(part.get(range).ok_or_else(short)?))
     }
 
@@ -87,15 +88,18 @@ impl ValueParts {
                 Ok(None) => {
                     return Err(Error::new(
                         ErrorCode::Conflict,
-                        "the value was replaced or removed while it was read",
+                        "the value was replaced or deleted while it was being read",
                     ));
                 }
-                Err(error) if error.code() == ErrorCode::Migrating && began.elapsed() < PATIENCE => {
+                Err(error) if error.code().is_data_in_transit() && began.elapsed() < PATIENCE => {
                     drop(state);
                     std::thread::sleep(PAUSE);
                 }
                 Err(error) => {
-                    if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure) {
+                    if matches!(
+                        error.code(),
+                        ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal
+                    ) {
                         self.shared.suffer(&state, &error);
                     }
                     return Err(error);
@@ -174,8 +178,8 @@ impl Reader {
     fn check_unchanged(&self) -> Result<()> {
         match self.shared.shifts.load(Ordering::SeqCst) == self.published.shifts {
             true => Ok(()),
-            false => Err(Error::new(ErrorCode::Migrating, "slots changed hands while this was read")
-                .hint("ask again in a moment")),
+            false => Err(Error::new(ErrorCode::Migrating, "slot ownership changed during the read")
+                .hint("retry in a moment")),
         }
     }
 
@@ -204,11 +208,8 @@ impl Reader {
     fn check_settled(&self) -> Result<()> {
         self.check_adopted()?;
         if self.published.migrations.freezes_any() {
-            return Err(Error::new(
-                ErrorCode::Migrating,
-                "slots of this group are on their way to another one",
-            )
-            .hint("ask again in a moment"));
+            return Err(Error::new(ErrorCode::Migrating, "slots of this group are being migrated")
+                .hint("retry in a moment"));
         }
         Ok(())
     }
@@ -235,11 +236,12 @@ impl Reader {
     /// A store that cannot be read is not served any further: the next key may be damaged without showing it.
     fn stop_on_failure<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| {
-            let is_broken = matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure);
+            let is_broken =
+                matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal);
             if is_broken && !self.shared.suffer(&self.state, &error) {
                 let replaced = || {
-                    Error::new(ErrorCode::Migrating, "all rows were replaced while this was read")
-                        .hint("ask again in a moment")
+                    Error::new(ErrorCode::Repairing, "the replica was replaced by a snapshot during the read")
+                        .hint("retry in a moment")
                 };
                 return self.shared.check_open().err().unwrap_or_else(replaced);
             }
@@ -304,8 +306,8 @@ impl Reader {
 
     /// A row as a listed key; `None` if it is expired or its slot is not owned.
     fn listed(&self, row: &[u8], value: &[u8], values: bool) -> Result<Option<ListedKey>> {
-        let key = keys::record_key(row)
-            .ok_or_else(|| Error::new(ErrorCode::Corrupt, "a record's row has no key"))?;
+        let key =
+            keys::record_key(row).ok_or_else(|| Error::new(ErrorCode::Corrupt, "a record row has no key"))?;
         let (meta, offset) = record::decode_meta(value)?;
         if expired(&meta, self.published.counters.clock) || self.published.slots.owner(slot(key)).is_none() {
             return Ok(None);

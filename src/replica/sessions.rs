@@ -74,14 +74,13 @@ impl LastRequest {
     /// Layout: the fields as postcard writes them.
     pub fn encode(&self) -> Result<Vec<u8>> {
         postcard::to_allocvec(self)
-            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a reply does not encode").cause(error))
+            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a reply").cause(error))
     }
 
     /// Errors: `Damaged`.
     pub fn decode(row: &[u8]) -> Result<LastRequest> {
-        postcard::from_bytes(row).map_err(|error| {
-            Error::new(ErrorCode::Corrupt, "a remembered request is not readable").cause(error)
-        })
+        postcard::from_bytes(row)
+            .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a session record").cause(error))
     }
 }
 
@@ -123,7 +122,7 @@ pub fn fingerprint(command: &Command) -> Result<u32> {
         .map(|sum| sum ^ finish.checksum.unwrap_or_default());
     }
     let encoded = postcard::to_allocvec(command)
-        .map_err(|error| Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a command").cause(error))?;
     Ok(crc32fast::hash(&encoded))
 }
 

@@ -250,7 +250,7 @@ impl<M: Machine> Shared<M> {
     /// Stops serving because of `error`; the first one counts.
     pub(super) fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
-            log::error!("this node stops serving: {error}");
+            log::error!("this node has stopped serving: {error}");
             error
         });
         self.closing.store(true, Ordering::Release);
@@ -260,6 +260,6 @@ impl<M: Machine> Shared<M> {
 
 /// What a request is told after the node stopped: the failure is the node's, whatever its kind.
 pub(super) fn as_refusal(error: &Error) -> Error {
-    Error::new(ErrorCode::StorageFailure, format!("this node stopped serving: {}", error.detail()))
-        .hint("see its log; the disk or the data folder needs attention")
+    Error::new(ErrorCode::StorageFailure, format!("this node has stopped serving: {}", error.detail()))
+        .hint("check the node's log, disk and data directory")
 }

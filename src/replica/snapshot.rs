@@ -167,9 +167,8 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION]).map_err(|error| {
-        Error::new(ErrorCode::StorageFailure, "a chunk of a snapshot does not encode").cause(error)
-    })?;
+    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION])
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a snapshot chunk").cause(error))?;
     Ok(seal(chunk))
 }
 
@@ -181,16 +180,16 @@ fn mended(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>>
 
 /// Decodes a chunk. Errors: `Damaged` if it was changed on its way, or has another form.
 pub fn decode(chunk: &[u8]) -> Result<Chunk> {
-    let damaged = |what: &str| Error::new(ErrorCode::Corrupt, format!("a chunk of a snapshot {what}"));
-    let body = unseal(chunk).ok_or_else(|| damaged("does not match its checksum"))?;
+    let damaged = |what: &str| Error::new(ErrorCode::Corrupt, format!("a snapshot chunk {what}"));
+    let body = unseal(chunk).ok_or_else(|| damaged("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
-        return Err(damaged("has a version that is not known"));
+        return Err(damaged("has an unsupported version"));
     };
     let (last, bytes, rows): (bool, u64, Vec<(ByteBuf, ByteBuf)>) =
-        postcard::from_bytes(body).map_err(|error| damaged("is not readable").cause(error))?;
+        postcard::from_bytes(body).map_err(|error| damaged("cannot be decoded").cause(error))?;
     let end = rows.last().map(|(row, _)| row.to_vec());
     if end.is_none() && !last {
-        return Err(damaged("holds nothing and is not the last"));
+        return Err(damaged("is empty but is not the last chunk"));
     }
     let changes = rows.into_iter().map(|(row, value)| (row.into_vec(), Some(value.into_vec()))).collect();
     Ok(Chunk { rows: Batch { changes }, end, last, bytes })

@@ -51,11 +51,12 @@ impl Space {
             return Ok(());
         }
         let reserves = format!(
-            "free space, or lower --reserve: writes go on above {} MiB, deletes above {} MiB",
+            "free some disk space or lower --reserve; writes need more than {} MiB and deletes more than \
+             {} MiB",
             self.reserve >> 20,
             last_reserve >> 20
         );
-        let detail = format!("only {} MiB are free on the disk of this node", free >> 20);
+        let detail = format!("only {} MiB of disk space is free on this node", free >> 20);
         Err(Error::new(ErrorCode::DiskFull, detail).hint(reserves))
     }
 }

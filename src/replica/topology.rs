@@ -40,7 +40,7 @@ fn decode_counters(row: &[u8]) -> Option<(Position, u64)> {
 
 fn encode_topology(topology: &Topology) -> Result<Vec<u8>> {
     serde_json::to_vec(topology)
-        .map_err(|error| Error::new(ErrorCode::StorageFailure, "the topology does not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the topology").cause(error))
 }
 
 impl Machine for TopologyMachine {
@@ -49,9 +49,8 @@ impl Machine for TopologyMachine {
     type Published = Arc<Topology>;
 
     fn load(state: &dyn State) -> Result<TopologyMachine> {
-        let damaged = |what: &str| {
-            Error::new(ErrorCode::Corrupt, format!("the state's row of {what} is missing or not readable"))
-        };
+        let damaged =
+            |what: &str| Error::new(ErrorCode::Corrupt, format!("the row for {what} is missing or corrupt"));
         let counters = state.get(&keys::COUNTERS_ROW)?.ok_or_else(|| damaged("counters"))?;
         let (position, clock) = decode_counters(&counters).ok_or_else(|| damaged("counters"))?;
         let row = state.get(&keys::TOPOLOGY_ROW)?.ok_or_else(|| damaged("the topology"))?;
@@ -84,9 +83,8 @@ impl Machine for TopologyMachine {
 
     fn encode(clock: u64, commands: &[TopologyCommand]) -> Result<Vec<u8>> {
         let mut payload = begin_payload(PAYLOAD, clock, 0);
-        serde_json::to_writer(&mut payload, commands).map_err(|error| {
-            Error::new(ErrorCode::StorageFailure, "a command does not encode").cause(error)
-        })?;
+        serde_json::to_writer(&mut payload, commands)
+            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a command").cause(error))?;
         Ok(payload)
     }
 
@@ -102,7 +100,7 @@ impl Machine for TopologyMachine {
         if !payload.is_empty() {
             let (clock, commands) = open_payload(payload, PAYLOAD)?;
             let commands: Vec<TopologyCommand> = serde_json::from_slice(commands).map_err(|error| {
-                Error::new(ErrorCode::Corrupt, "an entry's commands do not decode").cause(error)
+                Error::new(ErrorCode::Corrupt, "cannot decode the commands of a log entry").cause(error)
             })?;
             self.clock = self.clock.max(clock);
             let topology = Arc::make_mut(&mut self.topology);

@@ -80,7 +80,7 @@ impl Transport {
     pub fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             if let Err(error) = self.queue(&message) {
-                log::debug!("a message to member {} is dropped: {error}", message.to);
+                log::debug!("dropped a message to member {}: {error}", message.to);
                 (self.connection.lost)(message.to);
             }
         }
@@ -99,7 +99,7 @@ impl Transport {
         let Peer { queue, waiting } = peer;
         let before = waiting.load(Ordering::Relaxed);
         if before > 0 && before + bytes.len() > scale_to_memory(QUEUE_BYTES) {
-            return Err("its queue is full".to_owned());
+            return Err("the send queue is full".to_owned());
         }
         waiting.fetch_add(bytes.len(), Ordering::Relaxed);
         queue.send(bytes).map_err(|error| error.to_string())
@@ -132,7 +132,7 @@ impl Connection {
             let envelope = envelope::encode(&self.own, to, self.commit.load(Ordering::Relaxed), &messages);
             let Err(error) = self.wire.deliver(to, &envelope) else {
                 if trouble.take().is_some() {
-                    log::info!("member {} answers again", index_of(to).unwrap_or_default());
+                    log::info!("member {} is reachable again", index_of(to).unwrap_or_default());
                 }
                 pause = FIRST_PAUSE;
                 continue;

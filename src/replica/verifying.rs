@@ -4,7 +4,7 @@
 use super::handle::Replica;
 use super::keyspace::Keyspace;
 use crate::cluster::verification::VerificationStats;
-use crate::error::{ErrorCode, Result};
+use crate::error::Result;
 use crate::store::record::Record;
 use crate::store::{inspect, keys};
 use crate::system::lower_thread_priority;
@@ -40,7 +40,7 @@ impl Replica<Keyspace> {
         let (began, mut waited) = (Instant::now(), false);
         loop {
             let read = self.applied()?.state.record_at(row);
-            if !read.as_ref().is_err_and(|error| error.code() == ErrorCode::Migrating)
+            if !read.as_ref().is_err_and(|error| error.code().is_data_in_transit())
                 || began.elapsed() > PATIENCE
             {
                 findings.lock().repaired += u64::from(waited && matches!(read, Ok(Some(_))));

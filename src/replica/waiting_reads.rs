@@ -64,7 +64,7 @@ impl WaitingReads {
 
     /// Reads that may go on now that the state has applied `index`. If this member does not lead everybody must ask elsewhere.
     pub fn take_answered(&mut self, leads: bool, index: u64) -> Vec<(Ticket, Result<()>)> {
-        let moved = || Error::new(ErrorCode::Moved, "this member does not lead its group");
+        let moved = || Error::new(ErrorCode::NotLeader, "this member is not the leader of its group");
         let is_over = |read: &Waiting| !leads || read.index.is_some_and(|needed| needed <= index);
         let (over, left) = std::mem::take(&mut self.reads).into_iter().partition::<Vec<_>, _>(is_over);
         self.reads = left;

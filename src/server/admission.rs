@@ -282,7 +282,7 @@ impl Connection {
         };
         table.warn(&detail);
         Err(Error::new(ErrorCode::Overloaded, detail)
-            .hint("close idle connections, or raise the node's limit of open files"))
+            .hint("close idle connections, or raise the node's open file limit"))
     }
 
     /// Makes an admitted connection pending again because it is no longer authenticated.

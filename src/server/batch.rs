@@ -26,7 +26,7 @@ fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
     match values::conditions(it.context)? {
         (Condition::Any, id) => Ok(id),
         _ => {
-            let detail = "If-Match and If-None-Match say nothing about this request";
+            let detail = "If-Match and If-None-Match are not supported for this request";
             Err(Error::new(ErrorCode::BadRequest, detail).hint(hint))
         }
     }
@@ -34,7 +34,7 @@ fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
 
 /// Several operations at once, within one slot.
 pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
-    let id = unconditional(&it, "put a check into the batch")?;
+    let id = unconditional(&it, "use a check operation in the batch instead")?;
     let body::Body { bytes, mut lease } = body::read(it.context, BYTES).await?;
     let parser = it.context.node.batch_parsers.acquire_for(it.context.tenant);
     let permit = timeout_at(it.context.deadline()?.into(), parser).await.map_err(|_| {
@@ -57,8 +57,11 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
             let which = op.map_or_else(|| "an operation".to_owned(), |op| format!("operation {op}"));
             let found =
                 current.map_or("the key does not exist".into(), |v| format!("the key has version {v}"));
-            Err(Error::new(ErrorCode::ConditionFailed, format!("{which} of the batch did not hold: {found}"))
-                .hint("nothing was written"))
+            Err(Error::new(
+                ErrorCode::ConditionFailed,
+                format!("the condition of {which} in the batch failed: {found}"),
+            )
+            .hint("nothing was written"))
         }
         reply => Err(values::unexpected(&reply)),
     }
@@ -68,7 +71,7 @@ pub(crate) async fn batch(it: Call<'_>) -> Result<HttpResponse> {
 pub(crate) async fn clear(it: Call<'_>) -> Result<HttpResponse> {
     it.context.grant.check_key(b"")?;
     let index = it.index()?;
-    let id = unconditional(&it, "a group is cleared as it is; leave them out")?;
+    let id = unconditional(&it, "remove the headers; clearing a group is unconditional")?;
     check_group(it.context.node, index)?;
     match values::write(it.context, Target::Group(index), id, Command::Clear).await? {
         Reply::Cleared { keys } => {
@@ -87,11 +90,12 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
     Err(match view.worker(index) {
         _ if view.groups.is_empty() => node.no_worker(),
         Some((GroupView { group, .. }, _)) => {
-            let of = format!("worker {index} holds the same keys as worker {group}");
-            Error::new(ErrorCode::Conflict, format!("{of}; /clear/{group} clears all copies"))
+            let detail = format!("worker {index} is a replica in group {group}, and there is no group {index}");
+            Error::new(ErrorCode::Conflict, detail)
+                .hint(format!("to clear all replicas of that group, run catstore clear {group}"))
         }
-        None => Error::new(ErrorCode::NotFound, format!("there is no group {index}"))
-            .hint("catstore status shows the groups"),
+        None => Error::new(ErrorCode::NotFound, format!("group {index} does not exist"))
+            .hint("run catstore status to list the groups"),
     })
 }
 
@@ -102,7 +106,7 @@ pub fn parse(body: &[u8]) -> Result<Vec<BatchCommand>> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.
         let error = respond::shown(error.to_string().as_bytes());
-        Error::new(ErrorCode::BadRequest, format!("the body is not a batch: {error}"))
+        Error::new(ErrorCode::BadRequest, format!("invalid batch: {error}"))
             .hint("send {\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"happy\"}]}")
     })?;
     if body.ops.is_empty() {
@@ -139,7 +143,7 @@ fn command(op: BatchOp) -> Result<BatchCommand> {
         // A batch stores each value as one row, and readers rely on no row being larger than a chunk.
         BatchOp::Put { value, .. } if value.0.len() > CHUNK_SIZE => {
             let detail =
-                format!("the value has {} bytes; the limit in a batch is {CHUNK_SIZE}", value.0.len());
+                format!("the value is {} bytes long; the limit in a batch is {CHUNK_SIZE}", value.0.len());
             return Err(Error::new(ErrorCode::ValueTooLarge, detail).hint("store it with PUT /kv/KEY"));
         }
         BatchOp::Put { key, value, content_type, ttl } => BatchCommand::Put(Put {

@@ -113,14 +113,14 @@ impl BudgetShare {
         // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
         self.grow_unchecked(more);
         let detail = if self.budget.held() > scale_to_memory(TOTAL) {
-            "too many bytes are under way to or from this node"
+            "this node has too much request and reply data in flight"
         } else if self.budget.has_quota && !self.budget.has_room(0, TOKEN_RATIO) {
             "this token has used up its share of the node's memory for requests and unread replies"
         } else {
             return Ok(());
         };
         self.shrink(more);
-        Err(Error::new(ErrorCode::Overloaded, detail).hint("send fewer or smaller requests at once"))
+        Err(Error::new(ErrorCode::Overloaded, detail).hint("send fewer or smaller requests concurrently"))
     }
 
     /// Takes `more` bytes regardless of the limits, for memory that cannot be refused.
@@ -190,7 +190,7 @@ impl<'a> Intake<'a> {
                 }
                 None if self.announced.is_none_or(|length| length == self.got) => self.ended = true,
                 _ => {
-                    let detail = format!("the body broke off after {} bytes", self.got);
+                    let detail = format!("the request body was truncated after {} bytes", self.got);
                     return Err(Error::new(ErrorCode::BadRequest, detail));
                 }
             }
@@ -204,7 +204,7 @@ impl<'a> Intake<'a> {
         }
         let too_slow = Error::new(
             ErrorCode::RequestTimeout,
-            format!("the body came too slowly: {} bytes so far", self.got),
+            format!("timed out reading the request body after {} bytes", self.got),
         );
         let elapsed = self.began.elapsed();
         if elapsed > PATIENCE && self.got < PACE * elapsed.as_secs() {
@@ -215,7 +215,7 @@ impl<'a> Intake<'a> {
             chunk = self.payload.next() => Ok(chunk),
             () = tokio::time::sleep(SILENCE) => Err(too_slow),
             () = last_call(&mut stopping) => {
-                Err(Error::new(ErrorCode::Closed, "this node is stopping, and the body had not arrived"))
+                Err(Error::new(ErrorCode::Closed, "this node is stopping; the request body was not read"))
             }
         }
     }
@@ -238,9 +238,9 @@ pub async fn read_within(context: &Context<'_>, limit: usize, budget: &Arc<Budge
         if announced.max(length as u64) > limit as u64 {
             return Err(Error::new(
                 ErrorCode::RequestTooLarge,
-                format!("the body has more than {limit} bytes"),
+                format!("the request body exceeds {limit} bytes"),
             )
-            .hint("send it in smaller pieces"));
+            .hint("split it into smaller requests"));
         }
         lease.grow_to(length)?;
         bytes.extend_from_slice(&std::mem::take(&mut intake.rest));

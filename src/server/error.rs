@@ -60,7 +60,7 @@ pub fn stated(word: Option<&HeaderValue>, body: &[u8]) -> Option<Error> {
     let problem = serde_json::from_slice::<Problem>(body).ok();
     let word = word.and_then(|word| word.to_str().ok());
     let kind = ErrorCode::parse(word.or(problem.as_ref().map(|problem| problem.kind.as_str()))?)?;
-    let Some(problem) = problem else { return Some(Error::new(kind, "the answer does not say more")) };
+    let Some(problem) = problem else { return Some(Error::new(kind, "the reply contains no details")) };
     let error = Error::new(kind, problem.detail);
     Some(if let Some(hint) = problem.hint { error.hint(hint) } else { error })
 }
@@ -81,7 +81,7 @@ pub fn respond(error: &Error) -> HttpResponse {
         // Browsers ask for a password then, which is the token.
         response.append_header((WWW_AUTHENTICATE, "Basic realm=\"catstore\", charset=\"UTF-8\""));
     }
-    if error.code().retry_advice() == RetryAdvice::Later || error.code() == ErrorCode::Moved {
+    if error.code().retry_advice() == RetryAdvice::Later || error.code().is_misdirected() {
         response.insert_header((RETRY_AFTER, "1"));
     }
     response.body(serde_json::to_vec(&problem(error)).unwrap_or_default())
@@ -106,7 +106,7 @@ mod tests {
             .cause(std::io::Error::other("the reason"))
             .hint("do this");
         let problem = problem(&error);
-        assert_eq!(problem.kind, "system");
+        assert_eq!(problem.kind, "io");
         assert_eq!(problem.detail, "cannot do it: the reason");
         assert_eq!(problem.hint.as_deref(), Some("do this"));
         let response = respond(&Error::new(ErrorCode::Unauthorized, "no"));

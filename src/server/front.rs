@@ -113,7 +113,7 @@ pub fn service(
                         () = connection.aborted() => {}
                         served = converse(&*http, &handler, &connections, &connection, socket, limits) => {
                             if let Err(error) = served {
-                                log::debug!("a connection ended: {error}");
+                                log::debug!("connection closed: {error}");
                             }
                         }
                     }
@@ -195,8 +195,8 @@ async fn open(
             let speaks_http = is_http(stream.fill_buf().await?);
             return Ok((Box::pin(stream), speaks_http));
         }
-        (Some(_), false) => "this node speaks only TLS; use --ca FILE, https:// or redis-cli --tls",
-        (None, true) => "this node does not speak TLS",
+        (Some(_), false) => "this node requires TLS; use --ca FILE, https:// or redis-cli --tls",
+        (None, true) => "TLS is not enabled on this node",
     };
     let answer = match is_http(&first[..count]) {
         true => error::raw(&Error::new(ErrorCode::Forbidden, why)),

@@ -50,8 +50,8 @@ impl Guard {
             return Ok(Grant::all());
         }
         let Some(header) = authorization else {
-            return Err(Error::new(ErrorCode::Unauthorized, "this node asks for a token")
-                .hint("send Authorization: Bearer TOKEN, or give --token-file FILE"));
+            return Err(Error::new(ErrorCode::Unauthorized, "this node requires a token")
+                .hint("send Authorization: Bearer TOKEN, or pass --token-file FILE"));
         };
         let scheme = |name: &[u8]| {
             let (scheme, given) = header.split_at_checked(name.len())?;
@@ -62,8 +62,8 @@ impl Guard {
         let password = || basic()?.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec);
         let given = scheme(b"Bearer ").map(<[u8]>::to_vec).or_else(password).unwrap_or_default();
         self.grant(&given).ok_or_else(|| {
-            Error::new(ErrorCode::Unauthorized, "the token is not one of this cluster")
-                .hint("use one of the token file that the node has")
+            Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
+                .hint("use a token from the node's token file")
         })
     }
 
@@ -75,16 +75,18 @@ impl Guard {
 
     fn check_host<'a>(&self, host: Option<&'a [u8]>) -> Result<Option<&'a str>> {
         let Some(host) = host else { return Ok(None) };
-        let host = std::str::from_utf8(host).map_err(|_| forbidden("the Host header is not a name"))?;
+        let host =
+            std::str::from_utf8(host).map_err(|_| forbidden("the Host header is not a valid host name"))?;
         if self.is_ours(host) {
             return Ok(Some(host));
         }
         let shown: String = host.chars().take(100).collect();
         let hint = match host_of(host).parse::<IpAddr>() {
-            Ok(_) => "ask by localhost, or by the address that the node says at its start",
-            Err(_) => "start the node with --allow-host NAME if it is",
+            Ok(_) => "connect to localhost, or to the address that the node prints at startup",
+            Err(_) => "to allow it, start the node with --allow-host NAME",
         };
-        Err(forbidden(&format!("`{}` is not a name of this node", shown.escape_debug())).hint(hint))
+        Err(forbidden(&format!("`{}` is not an allowed host name for this node", shown.escape_debug()))
+            .hint(hint))
     }
 
     /// Rejects a request whose headers show that it is a prefetch or comes from another site; [`check_browser`] handles
@@ -94,15 +96,15 @@ impl Guard {
         let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let purpose = PURPOSES.into_iter().find_map(header).unwrap_or_default().to_ascii_lowercase();
         if purpose.windows(8).any(|word| word == b"prefetch") {
-            return Err(forbidden("a prefetch changes nothing"));
+            return Err(forbidden("prefetch requests may not modify data"));
         }
         if header(FETCH_SITE).is_some_and(|site| !matches!(site, b"same-origin" | b"none")) {
-            return Err(forbidden("the request comes from another web site"));
+            return Err(forbidden("cross-site requests are not allowed"));
         }
         let host = self.check_host(host)?;
         match header(ORIGIN) {
             Some(origin) if !same_origin(origin, host) => {
-                Err(forbidden("the request comes from a page of another origin"))
+                Err(forbidden("cross-origin requests are not allowed"))
             }
             _ => Ok(()),
         }
@@ -141,9 +143,10 @@ pub fn check_browser(method: &Method, headers: &HeaderMap, host: Option<&[u8]>) 
     if allowed {
         return Ok(());
     }
-    Err(forbidden("a browser may send this request only from the node's own page; nothing was changed").hint(
-        "use the page at /, curl or the catstore command; a program must not send a browser's User-Agent",
-    ))
+    Err(forbidden("browsers may send this request only from the node's own web page; nothing was changed")
+        .hint(
+            "use the web page at /, curl or the catstore CLI; programs must not send a browser's User-Agent",
+        ))
 }
 
 /// Recognizes a browser by headers that a page cannot remove or change without a CORS preflight. `Sec-Fetch-Mode` and

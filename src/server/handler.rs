@@ -98,11 +98,11 @@ impl<'a> Context<'a> {
         let now = Instant::now();
         let Some(left) = self.request.headers().get(DEADLINE) else { return Ok(now + LIMIT) };
         match left.to_str().ok().and_then(|text| text.parse::<u64>().ok()) {
-            Some(0) => Err(Error::new(ErrorCode::NoQuorum, "the request's deadline has passed")
-                .hint("try again a little later")),
+            Some(0) => Err(Error::new(ErrorCode::DeadlineExceeded, "the request's deadline has passed")
+                .hint("retry later")),
             Some(left) => Ok(now + LIMIT.min(Duration::from_millis(left))),
             None => {
-                Err(Error::new(ErrorCode::BadRequest, "Catstore-Deadline is not a number of milliseconds"))
+                Err(Error::new(ErrorCode::BadRequest, "Catstore-Deadline must be a number of milliseconds"))
             }
         }
     }
@@ -217,8 +217,9 @@ impl Handler {
             if own != given {
                 let [own, given] = [&own, given].map(|id| respond::shown(id.as_bytes()));
                 let detail = format!("this node belongs to cluster {own}, not {given}; nothing was done");
-                return Err(Error::new(ErrorCode::Moved, detail)
-                    .hint("ask a node of your cluster for its routes: catstore status"));
+                return Err(Error::new(ErrorCode::WrongCluster, detail).hint(
+                    "refresh your routes from a node of your cluster, for example with catstore status",
+                ));
             }
         }
         let uri = request.uri();
@@ -259,7 +260,10 @@ impl Handler {
         let replica = self.node.as_worker()?.store.replica().ok()?;
         let record = replica.reader().ok()??.get(&key).ok()?;
         let whole = record.as_ref().is_none_or(|record| record.meta.chunks.is_none());
-        whole.then(|| respond::found(record, &key, request, endpoint.style()))
+        let expires = record.as_ref().and_then(|record| record.meta.expires);
+        let mut response = whole.then(|| respond::found(record, &key, request, endpoint.style()))?;
+        respond::ttl(&mut response, expires, || replica.clock().ok());
+        Some(response)
     }
 }
 

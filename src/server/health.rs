@@ -40,7 +40,7 @@ pub fn check(node: &Node) -> Result<()> {
     if let Some(worker) = node.as_worker() {
         let replica = worker.store.replica()?;
         if replica.is_catching_up() || replica.awaits()? {
-            return Err(Error::new(ErrorCode::NoQuorum, "this worker is still catching up with its group")
+            return Err(Error::new(ErrorCode::NotReady, "this worker is still catching up with its group")
                 .hint("use another node; catstore status shows the progress"));
         }
     }
@@ -58,7 +58,7 @@ pub async fn live() -> Result<HttpResponse> {
 
 /// `GET /readyz`: [`check`] without the reason, because the caller may have no token.
 pub async fn ready(call: Call<'_>) -> Result<HttpResponse> {
-    check(call.context.node).map_err(|_| Error::new(ErrorCode::NoQuorum, "not ready"))?;
+    check(call.context.node).map_err(|_| Error::new(ErrorCode::NotReady, "not ready"))?;
     live().await
 }
 

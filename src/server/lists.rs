@@ -76,8 +76,8 @@ pub async fn list_all(
     let (deadline, mut again) = (listing.deadline, false);
     let is_late = || Instant::now() + PAUSE + MARGIN >= deadline;
     let changed = || {
-        Error::new(ErrorCode::Migrating, "slots changed hands while their keys were listed")
-            .hint("ask again in a moment")
+        Error::new(ErrorCode::Migrating, "slot ownership changed during the listing")
+            .hint("retry in a moment")
     };
     loop {
         let mut groups = node.groups_with_slots()?;
@@ -128,8 +128,8 @@ impl<'a> Listing<'a> {
     ) -> Result<Listing<'a>> {
         let deadline = context.deadline()?;
         let permit = timeout_at(deadline.into(), places.acquire_for(context.tenant)).await.map_err(|_| {
-            Error::new(ErrorCode::Overloaded, "too many lists are being read here")
-                .hint("ask again in a moment")
+            Error::new(ErrorCode::Overloaded, "too many list requests are in progress on this node")
+                .hint("retry in a moment")
         })?;
         Ok(Listing { context, query, deadline, stale, permit })
     }
@@ -171,7 +171,7 @@ impl<'a> Listing<'a> {
         // A leader's page has no lag.
         let lag = answer.headers().get(respond::LAG).map_or(Some(0), |lag| lag.to_str().ok()?.parse().ok());
         let body = body_of(answer, LARGEST).await.map_err(broken)?;
-        let unreadable = |_| Error::new(ErrorCode::UnknownOutcome, "it is not readable");
+        let unreadable = |_| Error::new(ErrorCode::UnknownOutcome, "cannot decode the list page");
         let page = blocking(move || serde_json::from_slice(&body).map_err(unreadable));
         Ok((page.await.map_err(broken)?, lag))
     }
@@ -197,7 +197,7 @@ impl<'a> Listing<'a> {
 fn broken(error: Error) -> Error {
     match error.code() {
         ErrorCode::UnknownOutcome => {
-            Error::new(ErrorCode::Interrupted, "a group's page of the list broke off").hint("try again")
+            Error::new(ErrorCode::Interrupted, "a group's list page was truncated").hint("retry the request")
         }
         _ => error,
     }
@@ -250,7 +250,7 @@ impl Merger {
         let slots = slots.unwrap_or_else(SlotSet::all);
         let sorted = keys.windows(2).all(|pair| pair[0].key.0 < pair[1].key.0);
         if !sorted || slots.validate().is_err() {
-            return Err(Error::new(ErrorCode::Unreachable, "a group's page of the list is not readable"));
+            return Err(Error::new(ErrorCode::Unreachable, "cannot decode a group's list page"));
         }
         self.overlaps |= self.covered.overlaps(&slots);
         self.covered = self.covered.union(&slots);

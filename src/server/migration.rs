@@ -80,7 +80,7 @@ fn run(node: &Node, runtime: &Runtime) {
                 if let Err(error) = &outcome {
                     migrator.failed(&driver.sight());
                     if !fails {
-                        log::warn!("the migration of slots does not go on: {error}");
+                        log::warn!("slot migration is not making progress: {error}");
                     }
                 }
                 // One that rests may do so because it failed.
@@ -201,7 +201,7 @@ impl<'a> MigrationDriver<'a> {
         match self.runtime.block_on(self.replica.submit(request, Instant::now() + CALL))? {
             Reply::MigrationNoted | Reply::MigrationTarget(_) if adopts => self.worker.follow(self.node),
             Reply::MigrationNoted | Reply::MigrationTarget(_) => {}
-            reply => return Err(unfit(ErrorCode::StorageFailure, &reply)),
+            reply => return Err(unfit(ErrorCode::Internal, &reply)),
         }
         Ok(())
     }
@@ -211,16 +211,18 @@ impl<'a> MigrationDriver<'a> {
         let Registered { cluster, group, .. } = self.worker.registered().ok_or_else(starting)?;
         let incarnation = self.view.group(to).map_or(1, |group| group.incarnation);
         let (cluster, from) = (cluster.clone(), (*group, self.replica.incarnation()));
-        let body = postcard::to_allocvec(&Question { cluster, from, to: (to, incarnation), step })
-            .map_err(|error| Error::new(ErrorCode::StorageFailure, "a step does not encode").cause(error))?;
+        let body = postcard::to_allocvec(&Question { cluster, from, to: (to, incarnation), step }).map_err(
+            |error| Error::new(ErrorCode::Internal, "cannot encode a migration step").cause(error),
+        )?;
         let mut tried = Vec::new();
-        let mut why = Error::new(ErrorCode::Unreachable, format!("no member of group {to} is known"));
+        let mut why = Error::new(ErrorCode::Unreachable, format!("group {to} has no known members"));
         while let Some(peer) = self.node.next_member(to, &tried) {
             tried.push(peer.index);
             match self.node.wire.post_bytes(&peer.address, "/internal/migrate", &body, CALL) {
                 Ok(answer) => {
                     return serde_json::from_slice(&answer).map_err(|error| {
-                        Error::new(ErrorCode::Unreachable, "the target's word is not readable").cause(error)
+                        Error::new(ErrorCode::Unreachable, "cannot decode the reply of the migration target")
+                            .cause(error)
                     });
                 }
                 Err(error) => {
@@ -228,7 +230,7 @@ impl<'a> MigrationDriver<'a> {
                         self.node.avoid(peer.index);
                     }
                     // What the one that leads refuses says more than that the others do not lead.
-                    if matches!(why.code(), ErrorCode::Moved | ErrorCode::Unreachable) {
+                    if why.code().is_misdirected() || why.code() == ErrorCode::Unreachable {
                         why = error;
                     }
                 }
@@ -239,7 +241,7 @@ impl<'a> MigrationDriver<'a> {
 }
 
 fn unfit(kind: ErrorCode, reply: &Reply) -> Error {
-    Error::new(kind, format!("a step of a migration was answered with {reply:?}"))
+    Error::new(kind, format!("unexpected reply to a migration step: {reply:?}"))
 }
 
 /// `POST /internal/move`, at the member that leads the target.
@@ -247,18 +249,23 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
     let node = it.context.node;
     let worker = node.worker()?;
     let body = body::read(it.context, envelope::LARGEST).await?;
-    let Question { cluster, from, to, step } = postcard::from_bytes(&body.bytes)
-        .map_err(|error| Error::new(ErrorCode::BadRequest, "this is no step of a migration").cause(error))?;
+    let Question { cluster, from, to, step } = postcard::from_bytes(&body.bytes).map_err(|error| {
+        Error::new(ErrorCode::BadRequest, "the request body is not a migration step").cause(error)
+    })?;
     let replica = worker.store.replica()?;
     let registered = worker.registered().ok_or_else(starting)?;
     let own = (registered.group, replica.incarnation());
     let known = node.view().group(from.0).map_or(0, |group| group.incarnation);
     if cluster != registered.cluster || to != own || from.1 < known {
-        let detail = format!("this is group {} in incarnation {}; the step is for another one", own.0, own.1);
+        let detail =
+            format!("the migration step is not addressed to group {} in incarnation {}", own.0, own.1);
         return Err(Error::new(ErrorCode::Conflict, detail));
     }
     if !step.is_of_target() {
-        return Err(Error::new(ErrorCode::BadRequest, "this step of a migration is none of its target"));
+        return Err(Error::new(
+            ErrorCode::BadRequest,
+            "this migration step cannot be executed by the target group",
+        ));
     }
     if replica.lead() != Lead::Here {
         return Err(does_not_lead());

@@ -128,7 +128,7 @@ fn blocking<T: Send + 'static>(
 
 /// Begins a thread.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
-    let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the thread {name}")).cause(error);
+    let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
     Builder::new().name(name.to_owned()).spawn(work).map_err(failed)
 }
 
@@ -140,6 +140,8 @@ fn runtime() -> Result<Runtime> {
 
 /// A random number.
 fn random() -> Result<u64> {
-    let failed = |error| Error::new(ErrorCode::Io, format!("the system gives no random numbers: {error}"));
+    let failed = |error| {
+        Error::new(ErrorCode::Io, format!("cannot get random numbers from the operating system: {error}"))
+    };
     getrandom::u64().map_err(failed)
 }

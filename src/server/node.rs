@@ -65,6 +65,7 @@ pub struct NodeInfo {
     /// The uuid of that folder, which a copy of it has too.
     pub uuid: String,
     /// A random number of this process.
+    #[serde(rename = "instance_id")]
     pub process: u64,
 }
 
@@ -227,7 +228,9 @@ impl Node {
     /// Errors: why others would refuse this node's certificate at `address`, so many `days` from now.
     pub fn check_certificate(&self, address: &str, days: u64) -> Result<()> {
         let checked = self.tls.as_ref().map_or(Ok(()), |tls| tls.check(host_of(address), days));
-        checked.map_err(|error| error.context(&format!("others would refuse this node at {address}")))
+        checked.map_err(|error| {
+            error.context(&format!("peers would reject this node's certificate for {address}"))
+        })
     }
 
     /// The data folder of this node; empty before it is known.
@@ -277,7 +280,7 @@ impl Node {
             NodeRole::Master(_) => self.address(),
             NodeRole::Worker(worker) => worker.masters.first().map_or("", |master| master),
         };
-        Error::new(ErrorCode::NoWorkers, "no worker stores keys yet")
+        Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet")
             .hint(format!("start one: catstore worker 3001 --master {master}"))
     }
 
@@ -337,11 +340,11 @@ pub trait Lifecycle {
 impl<M: Machine> Store<M> {
     /// One that has not started.
     pub fn new(role: &'static str, options: Options) -> Store<M> {
-        let starting = Error::new(ErrorCode::NoQuorum, format!("this {role} is starting"));
+        let starting = Error::new(ErrorCode::Starting, format!("this {role} is starting"));
         Store {
             role,
             options,
-            replica: RwLock::new(Err(starting.hint("ask again in a moment"))),
+            replica: RwLock::new(Err(starting.hint("retry in a moment"))),
             folder: Mutex::new(None),
             starts: AtomicU64::new(0),
             run: AtomicU64::new(0),
@@ -368,11 +371,14 @@ impl<M: Machine> Store<M> {
     pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
         let mut folder = self.folder.lock();
         self.close_folder(&mut folder)?;
+        folder.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
         folder.as_mut().map_or(Ok(()), change)?;
         self.open_folder(&mut folder).map(drop)
     }
 
     fn open_folder(&self, folder: &mut Option<DataDir>) -> Result<bool> {
+        // If a verification holds the lock, the store stays closed and can be opened later.
+        folder.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
         let Some(own) = folder.take() else { return self.replica().map(|_| false) };
         let opened = Replica::open(own, &self.options, self.run.load(Ordering::Relaxed))
             .and_then(|replica| replica.wait_ready(Instant::now() + READY).map(|()| replica));
@@ -389,7 +395,7 @@ impl<M: Machine> Store<M> {
         }
         let replica = self.replica()?;
         self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role))
-            .hint("open it: catstore open IDX, or catstore open --master ADDR")));
+            .hint("reopen it with catstore open IDX or catstore open --master ADDR")));
         *folder = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
         Ok(())
     }
@@ -401,7 +407,7 @@ impl<M: Machine> Lifecycle for Store<M> {
             Ok(replica) if replica.failure().is_some() => "failed",
             Ok(replica) if replica.is_stalled() => "stalled",
             Ok(_) => "open",
-            Err(ErrorCode::NoQuorum) => "starting",
+            Err(code) if code.is_unavailable() => "starting",
             Err(ErrorCode::Closed) => "closed",
             Err(_) => "failed",
         }
@@ -410,13 +416,16 @@ impl<M: Machine> Lifecycle for Store<M> {
     fn open(&self) -> Result<bool> {
         let busy = || {
             let detail = format!("this {} is being closed or opened", self.role);
-            Error::new(ErrorCode::Overloaded, detail).hint("ask again in a moment")
+            Error::new(ErrorCode::Overloaded, detail).hint("retry in a moment")
         };
         self.open_folder(&mut *self.folder.try_lock().ok_or_else(busy)?)
     }
 
     fn close(&self) -> Result<()> {
-        self.close_folder(&mut self.folder.lock())
+        let mut folder = self.folder.lock();
+        self.close_folder(&mut folder)?;
+        folder.iter_mut().for_each(DataDir::unlock_stores);
+        Ok(())
     }
 
     fn leave(&self, patience: Duration) -> bool {
@@ -436,14 +445,14 @@ impl<M: Machine> Lifecycle for Store<M> {
         match replica.failure() {
             Some(failure) => Err(failure),
             None if replica.is_stalled() => {
-                let detail = format!("this {} is stalled: its disk does not complete writes", self.role);
-                Err(Error::new(ErrorCode::NoQuorum, detail)
+                let detail = format!("this {} is stalled: its disk is not completing writes", self.role);
+                Err(Error::new(ErrorCode::Stalled, detail)
                     .hint("use another node, and check this node's disk"))
             }
             None if replica.lead() == Lead::Nobody => {
-                let detail = format!("this {} knows nobody who leads its group", self.role);
+                let detail = format!("this {} knows of no leader for its group", self.role);
                 Err(Error::new(ErrorCode::NoQuorum, detail)
-                    .hint("see catstore status for who is down and how to start it"))
+                    .hint("catstore status shows which nodes are down and how to restart them"))
             }
             None => Ok(()),
         }

@@ -27,10 +27,11 @@ pub enum Shape {
 }
 
 pub async fn document() -> Result<HttpResponse> {
-    let mut document: Value = serde_json::from_str(include_str!("openapi.json")).expect("a file of ours");
+    let mut document: Value =
+        serde_json::from_str(include_str!("openapi.json")).expect("openapi.json is valid JSON");
     document["info"]["version"] = SOFTWARE.into();
     document["components"]["schemas"]["Problem"]["properties"]["type"]["enum"] =
-        json!(ErrorCode::ALL.map(ErrorCode::as_str));
+        ErrorCode::ALL.into_iter().map(ErrorCode::as_str).collect();
     for endpoint in ENDPOINTS.iter().filter(|endpoint| !endpoint.summary.is_empty()) {
         let path = if endpoint.template.is_empty() { "/" } else { endpoint.template };
         for method in endpoint.methods.split(' ') {

@@ -285,7 +285,8 @@ fn mark_partial(results: &mut [Result<Outcome>], writes: &[bool]) {
                 "partially applied: other groups may have written their keys, but one failed ({})",
                 error.detail()
             );
-            *error = Error::new(ErrorCode::UnknownOutcome, detail).hint("read the keys to find out");
+            *error = Error::new(ErrorCode::UnknownOutcome, detail)
+                .hint("read the keys to check which writes were applied");
         }
     }
 }
@@ -358,7 +359,7 @@ pub async fn ask(
         ProxyAnswer::Here(reply) => Ok(reply),
         ProxyAnswer::There(answer) => {
             let body = body_of(answer, LONGEST_BODY).await?;
-            let broken = |_| Error::new(ErrorCode::UnknownOutcome, "another node's answer is not readable");
+            let broken = |_| Error::new(ErrorCode::UnknownOutcome, "cannot decode the reply of another node");
             postcard::from_bytes(&body).map_err(broken)
         }
     }
@@ -411,7 +412,7 @@ pub async fn take(it: Call<'_>) -> Result<HttpResponse> {
         (_, group) => Target::Group(number(group)?),
     };
     let Body { bytes, lease: _lease } = body::read(it.context, LONGEST_BODY).await?;
-    let unreadable = |error| Error::new(ErrorCode::BadRequest, "this is no request of a node").cause(error);
+    let unreadable = |error| Error::new(ErrorCode::BadRequest, "malformed internal request").cause(error);
     let request: GroupRequest = blob::decode(&bytes.into(), 0).map_err(unreadable)?;
     let reply = ask(it.context, target, &request, it.context.deadline()?).await?;
     let bytes = postcard::to_stdvec(&reply).map_err(|_| unexpected(&reply))?;
@@ -467,7 +468,7 @@ async fn here(
                     Ok((Progress::NeedsLog, _)) => {}
                     Ok((Progress::WatchFailed, _)) => return Ok(Reply::Operated(None)),
                     Ok((_, outcomes)) => return Ok(Reply::Operated(Some(by_day(outcomes, ahead)))),
-                    Err(error) if error.code() == ErrorCode::Moved => {
+                    Err(error) if error.code().is_misdirected() => {
                         let slots = replica.applied()?.published.slots;
                         let watched = operations.watched.iter().map(|(key, _)| slot(key));
                         let mut all = watched.chain(operations.list.iter().map(|it| slot(&it.key)));

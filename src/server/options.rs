@@ -90,9 +90,12 @@ impl NodeOptions {
         }
         Err(Error::new(
             ErrorCode::Usage,
-            format!("--host {} lets other machines in, and there is no token", self.host),
+            format!(
+                "--host {} accepts connections from other machines, but no token is configured",
+                self.host
+            ),
         )
-        .hint("add --token-file FILE (`catstore token` makes one), or --insecure"))
+        .hint("add --token-file FILE (create one with `catstore token`), or --insecure"))
     }
 
     /// The names in `Host` headers that are this node's own, beside localhost and IP literals.
@@ -153,7 +156,7 @@ pub fn check_pair(advertised: &str, master: &str) -> Result<()> {
         return Ok(());
     }
     let (far, near) = if worker_is_local { (master, advertised) } else { (advertised, master) };
-    let detail = format!("{far} is on the network, but {near} can be reached from its own machine only");
+    let detail = format!("{far} is a network address, but {near} is reachable only from its own machine");
     Err(Error::new(ErrorCode::Conflict, detail)
         .hint("start both with --host 127.0.0.1, or both with --host 0.0.0.0 --token-file FILE"))
 }

@@ -3,6 +3,9 @@
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::command::Condition;
+use mime_guess::mime;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+use std::borrow::Cow;
 use std::path::Path;
 
 /// What is answered for a record that has no content type.
@@ -13,6 +16,9 @@ pub const TEXT: &str = "text/plain; charset=utf-8";
 const LONGEST_TYPE: usize = 255;
 /// The longest time to live: 100 years of 365 days, in milliseconds.
 pub const LONGEST_TTL: u64 = 100 * 365 * 24 * 3600 * 1000;
+
+/// The bytes that [`encode`] escapes: all but the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 fn bad(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::BadRequest, detail)
@@ -27,39 +33,22 @@ fn shown(text: &[u8]) -> String {
 pub fn check_content_type(text: &str) -> Result<String> {
     let text = text.trim();
     if text.len() > LONGEST_TYPE || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-        return Err(bad("the content type is not one that can be sent back")
-            .hint(format!("use at most {LONGEST_TYPE} visible ASCII characters")));
+        return Err(bad("invalid content type")
+            .hint(format!("use at most {LONGEST_TYPE} printable ASCII characters")));
     }
     if text.to_ascii_lowercase().starts_with("multipart/form-data") {
-        return Err(bad("the body is a form, not a value").hint("send the file alone: curl -T FILE URL"));
+        return Err(bad("multipart form data is not supported")
+            .hint("send the file as the request body: curl -T FILE URL"));
     }
     Ok(text.to_owned())
 }
 
 /// The content type that the extension of `path` suggests; [`UNKNOWN`] if it suggests none.
-pub fn content_type_of_path(path: &Path) -> &'static str {
-    let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-    match extension.to_ascii_lowercase().as_str() {
-        "jpg" | "jpeg" => "image/jpeg",
-        "png" => "image/png",
-        "gif" => "image/gif",
-        "webp" => "image/webp",
-        "svg" => "image/svg+xml",
-        "txt" | "md" | "log" => TEXT,
-        "html" | "htm" => "text/html; charset=utf-8",
-        "css" => "text/css; charset=utf-8",
-        "csv" => "text/csv; charset=utf-8",
-        "js" => "text/javascript; charset=utf-8",
-        "json" => "application/json",
-        "xml" => "application/xml",
-        "pdf" => "application/pdf",
-        "zip" => "application/zip",
-        "gz" => "application/gzip",
-        "mp3" => "audio/mpeg",
-        "wav" => "audio/wav",
-        "mp4" => "video/mp4",
-        "webm" => "video/webm",
-        _ => UNKNOWN,
+pub fn content_type_of_path(path: &Path) -> String {
+    match mime_guess::from_path(path).first() {
+        Some(guess) if guess.type_() == mime::TEXT => format!("{guess}; charset=utf-8"),
+        Some(guess) => guess.to_string(),
+        None => UNKNOWN.to_owned(),
     }
 }
 
@@ -78,43 +67,29 @@ pub fn parse_ttl(text: &str) -> Result<u64> {
     };
     let milliseconds = factor.and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor));
     milliseconds.filter(|it| (1..=LONGEST_TTL).contains(it)).ok_or_else(|| {
-        bad(format!("`{}` is not a time to live", shown(text.as_bytes())))
-            .hint("write 500ms, 60s, 5m, 2h or 1d; at least 1ms and at most 36500d")
+        bad(format!("invalid TTL `{}`", shown(text.as_bytes())))
+            .hint("use a duration from 1ms to 36500d, such as 500ms, 60s, 5m, 2h or 1d")
     })
 }
 
 /// Decodes `%XX` escapes (RFC 3986, section 2.1); every other byte stands for itself. Errors: [`Kind::BadRequest`] for `%` without
 /// two hexadecimal digits behind it.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(position) = rest.iter().position(|byte| *byte == b'%') {
-        bytes.extend_from_slice(&rest[..position]);
-        let digit = |at: usize| char::from(*rest.get(position + at)?).to_digit(16);
-        let (Some(high), Some(low)) = (digit(1), digit(2)) else {
-            let escape = shown(&rest[position..rest.len().min(position + 3)]);
-            return Err(bad(format!("`{escape}` is not a percent-escape of two hexadecimal digits"))
-                .hint("write a percent sign as %25"));
-        };
-        bytes.push((high << 4 | low) as u8);
-        rest = &rest[position + 3..];
+    // `percent_decode` passes malformed escapes through unchanged, so they have to be rejected first.
+    for position in (0..text.len()).filter(|position| text[*position] == b'%') {
+        let escape = &text[position..text.len().min(position + 3)];
+        if !matches!(escape, [_, high, low] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit()) {
+            let detail =
+                format!("invalid percent-escape `{}`: expected two hexadecimal digits", shown(escape));
+            return Err(bad(detail).hint("encode a percent sign as %25"));
+        }
     }
-    bytes.extend_from_slice(rest);
-    Ok(bytes)
+    Ok(Cow::from(percent_decode(text)).into_owned())
 }
 
 /// Encodes `bytes` for one path segment: everything but unreserved characters becomes an escape.
 pub fn encode(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for byte in bytes {
-        match byte {
-            b'-' | b'.' | b'_' | b'~' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => {
-                text.push(char::from(*byte))
-            }
-            _ => text += &format!("%{byte:02X}"),
-        }
-    }
-    text
+    percent_encode(bytes, ESCAPED).to_string()
 }
 
 /// The condition of a write, from its `If-Match` and `If-None-Match` headers (RFC 9110, section 13.1): one strong tag, as a command
@@ -125,13 +100,13 @@ pub fn condition_of_write(if_match: Option<&[u8]>, if_none_match: Option<&[u8]>)
         (Some(b"*"), None) => Ok(Condition::Exists),
         (None, Some(b"*")) => Ok(Condition::Absent),
         (Some(tag), None) => version(tag).map(Condition::Version).ok_or_else(|| {
-            bad(format!("If-Match: {} is not understood", shown(tag)))
-                .hint("send one version in quotes, as in If-Match: \"7\", or *")
+            bad(format!("invalid If-Match header: {}", shown(tag)))
+                .hint("send one quoted version, as in If-Match: \"7\", or *")
         }),
-        (None, Some(tag)) => Err(bad(format!("If-None-Match: {} is not understood", shown(tag)))
-            .hint("a write takes If-None-Match: * (the key must not exist)")),
+        (None, Some(tag)) => Err(bad(format!("invalid If-None-Match header: {}", shown(tag)))
+            .hint("writes support only If-None-Match: * (the key must not exist)")),
         (Some(_), Some(_)) => {
-            Err(bad("If-Match and If-None-Match contradict each other").hint("send one of them"))
+            Err(bad("If-Match and If-None-Match cannot be combined").hint("send only one of them"))
         }
     }
 }
@@ -164,8 +139,8 @@ impl Query {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let problem = match name {
                 _ if name.len() == part.len() => "has no value",
-                _ if !allowed.contains(&name) => "is not known here",
-                _ if pairs.iter().any(|(known, _)| known == name) => "stands twice",
+                _ if !allowed.contains(&name) => "is not supported",
+                _ if pairs.iter().any(|(known, _)| known == name) => "is given more than once",
                 _ => {
                     pairs.push((name.to_owned(), decode(value.as_bytes())?));
                     continue;
@@ -173,8 +148,8 @@ impl Query {
             };
             let error = bad(format!("the parameter `{}` {problem}", shown(name.as_bytes())));
             return Err(match allowed {
-                [] => error.hint("this path takes no parameters; write a ? of a key or value as %3F"),
-                allowed => error.hint(format!("this path takes: {}", allowed.join(", "))),
+                [] => error.hint("this path takes no parameters; encode a ? in a key or value as %3F"),
+                allowed => error.hint(format!("supported parameters: {}", allowed.join(", "))),
             });
         }
         Ok(Query(pairs))
@@ -189,7 +164,7 @@ impl Query {
     /// The text of a parameter. Errors with [`Kind::BadRequest`] if it is not UTF-8.
     pub fn text(&mut self, name: &str) -> Result<Option<String>> {
         let text = self.bytes(name).map(String::from_utf8).transpose();
-        text.map_err(|_| bad(format!("the parameter `{name}` is not UTF-8")))
+        text.map_err(|_| bad(format!("the parameter `{name}` is not valid UTF-8")))
     }
 
     /// The number of a parameter. Errors with [`Kind::BadRequest`] if it is none.
@@ -206,8 +181,8 @@ impl Query {
     pub fn is_second(&mut self, name: &str, words: [&str; 2]) -> Result<bool> {
         match self.text(name)? {
             Some(text) if text == words[1] => Ok(true),
-            Some(text) if text != words[0] => Err(bad(format!("`{name}` has an unknown value"))
-                .hint(format!("{name} is one of: {}", words.join(", ")))),
+            Some(text) if text != words[0] => Err(bad(format!("invalid value for `{name}`"))
+                .hint(format!("{name} must be one of: {}", words.join(", ")))),
             _ => Ok(false),
         }
     }
@@ -215,7 +190,7 @@ impl Query {
 
 /// A number in a path or parameter. Errors with [`Kind::BadRequest`].
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T> {
-    text.parse().map_err(|_| bad(format!("`{}` is not a number that fits here", shown(text.as_bytes()))))
+    text.parse().map_err(|_| bad(format!("`{}` is not a number in the valid range", shown(text.as_bytes()))))
 }
 
 #[cfg(test)]
@@ -231,6 +206,8 @@ mod tests {
             assert_eq!(check_content_type(bad).unwrap_err().code(), ErrorCode::BadRequest);
         }
         assert_eq!(content_type_of_path(Path::new("a/cat.JPG")), "image/jpeg");
+        assert_eq!(content_type_of_path(Path::new("cat.txt")), TEXT);
+        assert_eq!(content_type_of_path(Path::new("cat.html")), "text/html; charset=utf-8");
         assert_eq!(content_type_of_path(Path::new("cat")), UNKNOWN);
     }
 

@@ -7,7 +7,7 @@
 use super::handler::Context;
 use super::node::NodeRole;
 use super::options::NodeOptions;
-use super::params::number;
+use super::params::{self, number};
 use super::proxy::{Proxy, ProxyAnswer, Target};
 use super::route::Call;
 use super::status::SOFTWARE;
@@ -64,10 +64,8 @@ pub fn check_protocol(theirs: &[u8]) -> Result<()> {
         return Ok(());
     }
     let theirs = respond::shown(theirs);
-    let detail =
-        format!("catstore {SOFTWARE} speaks protocol {PROTOCOL_VERSION} with other nodes, not {theirs}");
-    Err(Error::new(ErrorCode::Conflict, detail)
-        .hint("the changelog says how to get from one release to the other"))
+    let detail = format!("catstore {SOFTWARE} uses node protocol {PROTOCOL_VERSION}, not {theirs}");
+    Err(Error::new(ErrorCode::Conflict, detail).hint("see the changelog for upgrade instructions"))
 }
 
 /// How this node reaches others.
@@ -120,7 +118,7 @@ impl HttpWire {
         timeout: Duration,
     ) -> Result<R> {
         let body = serde_json::to_vec(document)
-            .map_err(|error| Error::new(ErrorCode::Io, "cannot write the request as JSON").cause(error))?;
+            .map_err(|error| Error::new(ErrorCode::Io, "cannot encode the request as JSON").cause(error))?;
         decode(&self.post_bytes(address, path, &body, timeout)?, address)
     }
 
@@ -149,7 +147,7 @@ impl HttpWire {
     ) -> Result<Vec<u8>> {
         let unreachable = |error: ureq::Error| match error {
             ureq::Error::Other(why) => Error::new(ErrorCode::Unreachable, format!("{address}: {why}")),
-            error => Error::new(ErrorCode::Unreachable, format!("{address} does not answer")).cause(error),
+            error => Error::new(ErrorCode::Unreachable, format!("{address} is unreachable")).cause(error),
         };
         let mut request = Request::builder().method(method).uri(format!("http://{address}{path}"));
         request = request.header(PROTOCOL.as_str(), PROTOCOL_VERSION);
@@ -166,7 +164,7 @@ impl HttpWire {
         let body = answer.body_mut().with_config().limit(LARGEST).read_to_vec().map_err(unreachable)?;
         match error::stated(None, &body) {
             _ if answer.status().is_success() => Ok(body),
-            Some(error) => Err(error.context(&format!("{address} says"))),
+            Some(error) => Err(error.context(&format!("error from {address}"))),
             None => Err(stranger(address)),
         }
     }
@@ -212,14 +210,14 @@ impl HttpWire {
         let places = self.places.lock();
         places.found.get(&member).or_else(|| places.addresses.get(&member)).cloned().ok_or_else(|| {
             let index = index_of(member).unwrap_or_default();
-            Error::new(ErrorCode::Unreachable, format!("the address of member {index} is not known"))
+            Error::new(ErrorCode::Unreachable, format!("the address of member {index} is unknown"))
         })
     }
 }
 
 /// Not a refusal: nothing of this cluster has spoken.
 fn stranger(address: &str) -> Error {
-    Error::new(ErrorCode::Unreachable, format!("what answers at {address} is not a catstore node"))
+    Error::new(ErrorCode::Unreachable, format!("the server at {address} is not a catstore node"))
 }
 
 fn decode<R: DeserializeOwned>(body: &[u8], address: &str) -> Result<R> {
@@ -267,7 +265,7 @@ impl Wire for HttpWire {
         let mut path = format!("/internal/snapshot/{}/{own}", name.id);
         if let Some(after) = after {
             path.push_str("?after=");
-            path.extend(after.iter().map(|byte| format!("%{byte:02X}")));
+            path.push_str(&params::encode(after));
         }
         self.get_bytes(&self.address(from)?, &path, CHUNK)
     }
@@ -284,9 +282,8 @@ impl Wire for HttpWire {
 /// Reads a body that is a document between nodes.
 pub async fn document<T: DeserializeOwned>(context: &Context<'_>) -> Result<T> {
     let body = body::read(context, DOCUMENT).await?;
-    serde_json::from_slice(&body.bytes).map_err(|error| {
-        Error::new(ErrorCode::BadRequest, format!("the body is not what nodes send here: {error}"))
-    })
+    serde_json::from_slice(&body.bytes)
+        .map_err(|error| Error::new(ErrorCode::BadRequest, format!("malformed internal request: {error}")))
 }
 
 /// `POST /internal/raft`.
@@ -372,7 +369,8 @@ pub async fn order_digest(it: Call<'_>) -> Result<HttpResponse> {
 /// `GET /internal/digest/ID`: 404 until it is taken.
 pub async fn digest(it: Call<'_>) -> Result<HttpResponse> {
     let digest = it.context.node.worker()?.store.replica()?.digest(number(it.rest)?);
-    let digest =
-        digest.ok_or_else(|| Error::new(ErrorCode::NotFound, "this digest is not taken here (yet)"))?;
+    let digest = digest.ok_or_else(|| {
+        Error::new(ErrorCode::NotFound, "the requested digest is not available on this member yet")
+    })?;
     Ok(respond::json(&digest, false))
 }

@@ -78,7 +78,7 @@ const NODE: HeaderName = HeaderName::from_static("catstore-node");
 /// Maximum length of each header in [`PASSED_ON`].
 const MAX_HEADER_BYTES: usize = 8 << 10;
 const PASSED_ON: [HeaderName; 4] = [IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE];
-const PASSED_BACK: [HeaderName; 10] = [
+const PASSED_BACK: [HeaderName; 11] = [
     CONTENT_TYPE,
     CONTENT_ENCODING,
     ETAG,
@@ -88,6 +88,7 @@ const PASSED_BACK: [HeaderName; 10] = [
     RETRY_AFTER,
     respond::CHECKSUM,
     respond::LAG,
+    respond::TTL,
     ERROR,
 ];
 
@@ -181,21 +182,29 @@ impl RetryState {
     /// `error`, or that the outcome is unknown, if it is.
     fn last_word(&self, error: Error) -> Error {
         if self.unknown && error.code() != ErrorCode::UnknownOutcome {
-            let detail = format!("a member was sent the write and did not answer; then: {}", error.detail());
+            let detail = format!(
+                "the write was sent to a member that did not reply, and the retry failed: {}",
+                error.detail()
+            );
             return Error::new(ErrorCode::UnknownOutcome, detail).hint(
-                "send it again with the same Catstore-Request-Id, or read the key to see whether it was written",
+                "retry with the same Catstore-Request-Id, or read the key to check whether the write was \
+                 applied",
             );
         }
         // Clients are told of the group, not of one node.
         let is_silent = error.code() == ErrorCode::Unreachable;
-        if is_silent { Error::new(ErrorCode::NoQuorum, error.detail()).hint(WAY_OUT) } else { error }
+        if !is_silent {
+            return error;
+        }
+        let detail = format!("group {} has no quorum: {}", self.group.unwrap_or_default(), error.detail());
+        Error::new(ErrorCode::NoQuorum, detail).hint(WAY_OUT)
     }
 
     /// The answer of another node. After an attempt of unknown outcome only a reply counts.
     fn pass(&self, answer: HttpResponse) -> Result<HttpResponse> {
         let status = answer.status();
         if self.unknown && !status.is_success() {
-            return Err(Error::new(ErrorCode::NoQuorum, format!("a later attempt got {status}")));
+            return Err(Error::new(ErrorCode::NoQuorum, format!("a later attempt returned {status}")));
         }
         Ok(answer)
     }
@@ -350,6 +359,9 @@ impl<'a> Proxy<'a> {
                 return Ok(is_behind || given_to.is_some() && !state.redirects.is_multiple_of(4));
             }
             (code, ..) if code.is_misdirected() => state.last = Some(no_leader(group)),
+            // An earlier error explains why the time ran out, so it is the more useful one to report.
+            (ErrorCode::DeadlineExceeded, ..) if state.last.is_some() => {}
+            (ErrorCode::DeadlineExceeded, ..) if state.pauses > 0 => state.last = Some(no_leader(group)),
             _ => state.last = Some(error),
         }
         // A member knows one leader at most; any other node has the other members to ask, and so has a stale read.
@@ -392,8 +404,13 @@ impl<'a> Proxy<'a> {
         let _waiting = wait(self.context)?;
         if Instant::now() + MARGIN >= self.deadline {
             // That says nothing of the node.
-            let late = || Error::new(ErrorCode::NoQuorum, "no time was left to forward the request");
-            return Err(state.last.take().unwrap_or_else(|| late().hint(WAY_OUT)));
+            return Err(state.last.take().unwrap_or_else(|| match state.pauses {
+                0 => {
+                    let detail = "the deadline passed before the request could be forwarded";
+                    Error::new(ErrorCode::DeadlineExceeded, detail).hint("retry with a longer deadline")
+                }
+                _ => no_leader(state.group.unwrap_or_default()),
+            }));
         }
         state.tried.push(peer.index);
         let (node, view) = (self.context.node, self.context.node.view());
@@ -453,12 +470,12 @@ impl<'a> Proxy<'a> {
         let answer = match tokio::time::timeout(left.min(patience), sending).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => return Err(self.failed(peer, &error.to_string(), !never_sent(&error))),
-            Err(_) => return Err(self.failed(peer, "it did not answer in time", true)),
+            Err(_) => return Err(self.failed(peer, "timed out waiting for a reply", true)),
         };
         if !is_of(&cluster, &answer) {
             // It says nothing about our keys; but what took a write may have passed it on, unless it says that it did not.
             let status = answer.status().as_u16();
-            let why = format!("what answers there ({status}) is no node of this cluster");
+            let why = format!("the server that replied ({status}) is not a node of this cluster");
             return Err(self.failed(peer, &why, !matches!(status, 300..=499)));
         }
         self.take(peer, is_head, answer).await
@@ -468,10 +485,13 @@ impl<'a> Proxy<'a> {
     fn failed(&self, peer: &PeerAddress, why: &str, sent: bool) -> Refused {
         let PeerAddress { index, address } = peer;
         let error = if sent && self.writes() {
-            let detail = format!("worker {index} at {address} was sent the write, and then: {why}");
-            Error::new(ErrorCode::UnknownOutcome, detail).hint("read the key to see whether it was written")
+            let detail = format!(
+                "the write was sent to worker {index} at {address}, but its outcome is unknown: {why}"
+            );
+            Error::new(ErrorCode::UnknownOutcome, detail)
+                .hint("read the key to check whether the write was applied")
         } else {
-            Error::new(ErrorCode::Unreachable, format!("worker {index} at {address} does not answer: {why}"))
+            Error::new(ErrorCode::Unreachable, format!("worker {index} at {address} is unreachable: {why}"))
         };
         Refused { error, given_to: None }
     }
@@ -508,7 +528,7 @@ impl<'a> Proxy<'a> {
                     Ok(Ok(body)) if length.is_none_or(|length| length == body.len() as u64) => body,
                     // The status of a write has arrived, and with it the outcome.
                     _ if self.writes() => Bytes::new(),
-                    _ => return Err(self.failed(peer, "its answer broke off", true)),
+                    _ => return Err(self.failed(peer, "the reply was truncated", true)),
                 }
             }
         };
@@ -537,7 +557,9 @@ fn refusal(status: StatusCode, word: Option<&HeaderValue>, body: &[u8]) -> Optio
 fn is_dead(error: &Error) -> bool {
     use ErrorCode::{Closed, Corrupt, Io, Unreachable};
     let code = error.code();
-    matches!(code, Closed | Corrupt | Io | Unreachable) || code.is_node_failure() || code.is_data_dir_rejected()
+    matches!(code, Closed | Corrupt | Io | Unreachable)
+        || code.is_node_failure()
+        || code.is_data_dir_rejected()
 }
 
 /// A long answer as it comes, judged by its progress.
@@ -602,7 +624,7 @@ pub fn wait(context: &Context<'_>) -> Result<QuotaShare> {
     context.node.forwarding.try_take(context.tenant, 1).ok_or_else(|| {
         Error::new(
             ErrorCode::Overloaded,
-            format!("{MAX_PENDING_FORWARDS} requests already wait for other nodes"),
+            format!("{MAX_PENDING_FORWARDS} requests are already waiting for other nodes"),
         )
     })
 }
@@ -610,14 +632,14 @@ pub fn wait(context: &Context<'_>) -> Result<QuotaShare> {
 /// The body of a good answer; the error that any other states.
 pub async fn body_of(answer: HttpResponse, limit: usize) -> Result<Bytes> {
     let status = answer.status();
-    let broken = || Error::new(ErrorCode::UnknownOutcome, "an answer broke off, or is too long");
+    let broken = || Error::new(ErrorCode::UnknownOutcome, "the reply was truncated or too long");
     let word = answer.headers().get(ERROR).cloned();
     let body = to_bytes_limited(answer.into_body(), limit).await;
     let body = body.ok().and_then(Result::ok).ok_or_else(broken)?;
     if status.is_success() {
         return Ok(body);
     }
-    let detail = format!("another node answered {} without a reason", status.as_u16());
+    let detail = format!("another node replied with status {} and no error code", status.as_u16());
     Err(error::stated(word.as_ref(), &body).unwrap_or_else(|| Error::new(ErrorCode::UnknownOutcome, detail)))
 }
 
@@ -642,8 +664,8 @@ pub fn client(node: &Node) -> awc::Client {
 
 /// The error of a node that was asked for a cluster before it knows its own.
 pub fn starting() -> Error {
-    Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster yet")
-        .hint("ask again in a moment")
+    Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster ID yet")
+        .hint("retry in a moment")
 }
 
 /// The address of the node that a request is about, if that is another one ([`NODE`]). Clients name it that cannot reach it
@@ -698,22 +720,25 @@ pub async fn get(
 }
 
 /// What to do about workers that do not answer.
-pub const WAY_OUT: &str = "catstore status says who is down and how to start it; if a majority is lost for good: catstore promote IDX";
+pub const WAY_OUT: &str = "run catstore status to see which workers are down and how to restart them; \
+    if a majority is permanently lost, run catstore promote IDX";
 
 /// The error of a group that nobody leads.
 pub fn no_leader(group: u32) -> Error {
-    Error::new(ErrorCode::NoQuorum, format!("nobody leads group {group} at the moment")).hint(WAY_OUT)
+    Error::new(ErrorCode::NoQuorum, format!("group {group} has no quorum: no leader is reachable"))
+        .hint(WAY_OUT)
 }
 
 /// The error of a request for a key of a group that this node is not in, or whose slots it does not own.
 pub fn moved() -> Error {
-    Error::new(ErrorCode::Moved, "the key belongs to another worker than the one that was asked")
-        .hint("ask /cluster for the routes")
+    Error::new(ErrorCode::Moved, "the key is served by a different worker")
+        .hint("refresh your routes from /cluster")
 }
 
 /// The error of a member that was asked for something that only its leader can do: certainly not done.
 pub fn does_not_lead() -> Error {
-    Error::new(ErrorCode::NotLeader, "this member does not lead its group").hint("ask /cluster for the routes")
+    Error::new(ErrorCode::NotLeader, "this member is not the leader of its group")
+        .hint("refresh your routes from /cluster")
 }
 
 #[cfg(test)]

@@ -38,6 +38,8 @@ use std::time::{Duration, SystemTime};
 pub const CHECKSUM: HeaderName = HeaderName::from_static("catstore-checksum");
 /// `Catstore-Applied-Lag`: how many milliseconds a stale read may lag behind, or `unknown`.
 pub const LAG: HeaderName = HeaderName::from_static("catstore-applied-lag");
+/// `Catstore-TTL-Ms`: the remaining time to live of a key, in milliseconds.
+pub const TTL: HeaderName = HeaderName::from_static("catstore-ttl-ms");
 /// Answers of up to so many bytes are sent whatever else is under way.
 const SHORT: usize = 64 << 10;
 /// Longer ones are given away in pieces of this length: each connection holds a copy of one, or of two.
@@ -93,6 +95,13 @@ pub fn lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
     set(response, LAG, &milliseconds.map_or("unknown".to_owned(), |lag| lag.to_string()));
 }
 
+/// Adds the remaining time to live of a key that expires. `clock` returns the current time of the key's group.
+pub fn ttl(response: &mut HttpResponse, expires: Option<u64>, clock: impl FnOnce() -> Option<u64>) {
+    if let Some(remaining) = expires.and_then(|expires| Some(expires.saturating_sub(clock()?))) {
+        set(response, TTL, &remaining.to_string());
+    }
+}
+
 /// A key as a line of text shows it: control characters escaped, and not more than a line of it.
 pub fn shown(key: &[u8]) -> String {
     let mut text = String::new();
@@ -122,7 +131,7 @@ pub fn found(record: Option<Record>, key: &[u8], request: &HttpRequest, style: S
 
 /// The error of a key that does not exist.
 pub fn absent(key: &[u8]) -> Error {
-    Error::new(ErrorCode::NotFound, format!("there is no key {}", shown(key)))
+    Error::new(ErrorCode::NotFound, format!("key {} not found", shown(key)))
 }
 
 /// What a value answers to a read, wherever its bytes are: `body` is called for the range that the answer
@@ -149,7 +158,7 @@ pub fn value(
         }
         None => HttpResponse::Ok().body(body(0..size)),
         Some(range) if range.is_empty() => {
-            let detail = format!("the value has {size} bytes; the range lies outside");
+            let detail = format!("the range is outside the value, which is {size} bytes long");
             let mut response = error::respond(&Error::new(ErrorCode::OutOfRange, detail));
             set(&mut response, CONTENT_RANGE, &format!("bytes */{size}"));
             response
@@ -275,7 +284,7 @@ pub async fn in_parts(
     let first = stream::iter(download.next().await?.map(Ok::<_, io::Error>));
     let rest = stream::try_unfold(download, |mut download| async move {
         let piece = download.next().await.map_err(|error| {
-            log::error!("an answer breaks off: {error}");
+            log::error!("aborting a reply: {error}");
             io::Error::other(error.to_string())
         });
         Ok(piece?.map(|piece| (piece, download)))
@@ -314,7 +323,12 @@ impl ValueStream {
             }
         }
         let piece = self.part.as_ref().filter(|(_, part, _)| part.len() >= range.end);
-        let short = || self.named(&Error::new(ErrorCode::Corrupt, "a part is shorter than its value says"));
+        let short = || {
+            self.named(&Error::new(
+                ErrorCode::Corrupt,
+                "a chunk is shorter than the value's metadata specifies",
+            ))
+        };
         piece.map(|(_, part, _)| Some(part.slice(range))).ok_or_else(short)
     }
 
@@ -327,13 +341,14 @@ impl ValueStream {
 
     /// The error of a read, with the key.
     fn named(&self, error: &Error) -> Error {
-        let detail = format!("the value of {} cannot be read: {}", self.key, error.detail());
-        let hint = error.hint_text().unwrap_or("try again a little later").to_owned();
+        let detail = format!("cannot read the value of {}: {}", self.key, error.detail());
+        let hint = error.hint_text().unwrap_or("retry later").to_owned();
         // It is about the value, not about this node: nobody else has a better answer.
         let kind = match error.code() {
-            kind @ (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Overloaded) => kind,
+            kind @ (ErrorCode::Closed | ErrorCode::Overloaded) => kind,
+            kind if kind.is_node_failure() => kind,
             // It was replaced meanwhile: the next answer is of the new one.
-            ErrorCode::Conflict => ErrorCode::NoQuorum,
+            ErrorCode::Conflict => ErrorCode::Interrupted,
             _ => ErrorCode::ValueUnrecoverable,
         };
         Error::new(kind, detail).hint(hint)

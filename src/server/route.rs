@@ -97,113 +97,121 @@ const INTERNAL: &[&str] = &["prefix", "after", "limit", "values", "consistency",
 pub static ENDPOINTS: &[Endpoint] = &[
     // With a slash, as each path may have one behind it.
     on("GET HEAD", "", &[], Look, "page", |it| Box::pin(status::front(it))).does(
-        "The page for browsers; /cluster for others",
+        "Get the web page (for browsers) or the routing table (for other clients)",
         &[200],
         (Empty, Any),
     ),
     on("GET HEAD", "/kv/{key}", &["consistency", "upload"], Read, "get", |it| Box::pin(values::get(it)))
-        .does("Reads a value, or which part of an upload comes next", FOUND, (Empty, Any)),
+        .does("Get a value, or the number of the next chunk of an upload", FOUND, (Empty, Any)),
     on("PUT", "/kv/{key}", &["ttl", "upload", "part"], Write, "put", |it| Box::pin(values::put(it))).does(
-        "Stores a value, or a part of an upload",
+        "Store a value, or one chunk of an upload",
         &[200, 201, 204, 404, 411, 412],
         (Any, Empty),
     ),
     on("DELETE", "/kv/{key}", &["upload"], Write, "delete", |it| Box::pin(values::delete(it))).does(
-        "Removes a key, or gives an upload up",
+        "Delete a key, or abort an upload",
         &[204, 404, 412],
         (Empty, Empty),
     ),
     on("POST", "/kv/{key}", FINISH, Write, "put", |it| Box::pin(upload::finish(it))).does(
-        "Makes the parts of an upload the value",
+        "Complete an upload",
         &[200, 201, 404, 405, 412],
         (Empty, Empty),
     ),
     on("GET HEAD", "/kv", LIST, Read, "list", |it| Box::pin(list(it))).does(
-        "Lists keys in byte order, in pages",
+        "List keys in byte order, one page at a time",
         &[200],
         (Empty, Json("ListPage")),
     ),
     on("POST", "/batch", &[], Write, "batch", |it| Box::pin(batch::batch(it))).does(
-        "Changes keys of one slot, all or none",
+        "Apply several operations on keys of one slot atomically",
         &[200, 412],
         (Json("Batch"), Json("BatchReply")),
     ),
     on("GET HEAD", "/get/{key}", &["consistency"], Read, "get", |it| Box::pin(values::get(it))).does(
-        "Reads a value",
+        "Get a value",
         FOUND,
         (Empty, Any),
     ),
     on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", |it| Box::pin(values::put_typed(it)))
-        .does("Stores the rest of the path", &[200, 412], TEXT),
+        .does("Store the rest of the path as the value", &[200, 412], TEXT),
     // The files of a worker are not those of everybody who may write: its tokens may be among them.
     on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", |it| Box::pin(upload::put_file(it)))
-        .does("Stores a file of the worker's own disk", &[200, 404, 412], TEXT)
+        .does("Store a file from the worker's disk", &[200, 404, 412], TEXT)
         .needs(TokenRole::Admin),
     on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", |it| Box::pin(values::delete(it))).does(
-        "Removes a key",
+        "Delete a key",
         &[200, 404, 412],
         TEXT,
     ),
     on("GET DELETE POST", "/clear/{index}", &[], Write, "clear", |it| Box::pin(batch::clear(it))).does(
-        "Removes every key of a group",
+        "Delete all keys of a group",
         &[200, 404],
         OBJECT,
     ),
     on("GET POST", "/close", &[], Control, "close", |it| Box::pin(status::close(it))).does(
-        "Closes the store of this master",
+        "Close this master's store",
         &[200],
         TEXT,
     ),
     on("GET POST", "/close/{index}", &[], Control, "close", |it| Box::pin(status::close(it))).does(
-        "Closes the store of this worker",
+        "Close this worker's store",
         &[200],
         TEXT,
     ),
     on("GET POST", "/worker", &[], Control, "open", |it| Box::pin(status::worker(it)))
-        .does("Describes this worker; for an admin it opens if it was closed", &[200, 404], OBJECT)
+        .does(
+            "Get this worker's status; reopens a closed worker if the caller is an admin",
+            &[200, 404],
+            OBJECT,
+        )
         .needs(TokenRole::Read),
     on("GET POST", "/worker/{index}", &[], Control, "open", |it| Box::pin(status::worker(it)))
-        .does("As /worker, if this is that worker", &[200, 404], OBJECT)
+        .does("Same as /worker, but fails unless this worker has the given index", &[200, 404], OBJECT)
         .needs(TokenRole::Read),
     on("GET POST", "/master", &[], Control, "open", |it| Box::pin(status::master(it)))
-        .does("Describes the cluster; for an admin this master opens if it was closed", &[200, 404], OBJECT)
+        .does(
+            "Get the cluster status; reopens a closed master if the caller is an admin",
+            &[200, 404],
+            OBJECT,
+        )
         .needs(TokenRole::Read),
     on("POST", "/verify/{index}", &[], Control, "other", |it| Box::pin(verify::verify(it))).does(
-        "Begins to read and mend all that this worker holds",
+        "Start verifying and repairing this worker's data",
         &[200],
         OBJECT,
     ),
     // It names keys.
     on("GET", "/verify/{index}", &[], Look, "other", |it| Box::pin(verify::verification(it)))
-        .does("Says how far the verification is", &[200, 404], OBJECT)
+        .does("Get the progress of the verification", &[200, 404], OBJECT)
         .needs(TokenRole::Admin),
     on("GET HEAD", "/cluster", &[], Look, "cluster", |it| Box::pin(status::cluster(it))).does(
-        "Masters, groups, leaders and slots",
+        "Get the routing table: masters, groups, leaders and slots",
         &[200],
         OBJECT,
     ),
     on("GET HEAD", "/health", &[], Look, "health", |it| Box::pin(status::health(it))).does(
-        "Whether this node can serve",
+        "Check whether this node can serve requests, with details",
         &[200],
         OBJECT,
     ),
     on("GET HEAD", "/livez", &[], Look, PROBE, |_| Box::pin(health::live())).does(
-        "Whether the process responds; needs no token",
+        "Liveness probe: check that the process responds; needs no token",
         &[200],
         TEXT,
     ),
     on("GET HEAD", "/readyz", &[], Look, PROBE, |it| Box::pin(health::ready(it))).does(
-        "Whether a request to this node can succeed now; needs no token",
+        "Readiness probe: check that a request to this node can succeed now; needs no token",
         &[200],
         TEXT,
     ),
     on("GET HEAD", "/metrics", &[], Look, "metrics", |it| Box::pin(metrics::metrics(it))).does(
-        "Counters for Prometheus",
+        "Get metrics in the Prometheus text format",
         &[200],
         TEXT,
     ),
     on("GET HEAD", "/openapi.json", &[], Look, "other", |_| Box::pin(openapi::document())).does(
-        "This document",
+        "Get this OpenAPI document",
         &[200],
         OBJECT,
     ),
@@ -287,8 +295,8 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
     let public = ENDPOINTS.iter().filter(|endpoint| endpoint.label != "internal");
     let mut paths: Vec<&str> = public.map(|it| if it.path.is_empty() { "/" } else { it.path }).collect();
     paths.dedup();
-    Err(Error::new(ErrorCode::NotFound, format!("there is no path {}", shown.escape_debug()))
-        .hint(format!("the paths are {}", paths.join(" "))))
+    Err(Error::new(ErrorCode::NotFound, format!("unknown path {}", shown.escape_debug()))
+        .hint(format!("available paths: {}", paths.join(" "))))
 }
 
 /// The endpoint of a request that needs no token, if it is one.
@@ -336,8 +344,8 @@ impl Endpoint {
     /// The parameters of a request. Errors: `BadRequest`.
     pub fn query(&self, raw: Option<&str>) -> Result<Query> {
         if raw == Some("") && self.access == Write {
-            return Err(Error::new(ErrorCode::BadRequest, "the key or value ends with a bare ?")
-                .hint("write a ? as %3F"));
+            return Err(Error::new(ErrorCode::BadRequest, "the key or value ends with an unescaped ?")
+                .hint("encode a ? as %3F"));
         }
         Query::parse(raw, self.parameters)
     }
@@ -353,7 +361,7 @@ pub async fn other_methods(it: Call<'_>) -> Result<HttpResponse> {
     let mut response = if *it.context.request.method() == Method::OPTIONS {
         HttpResponse::NoContent().finish()
     } else {
-        let error = Error::new(ErrorCode::MethodNotAllowed, "the method does not fit this path");
+        let error = Error::new(ErrorCode::MethodNotAllowed, "this path does not support the method");
         error::respond(&error.hint(format!("use one of: {allow}")))
     };
     if let Ok(allow) = HeaderValue::try_from(allow) {
@@ -366,7 +374,7 @@ pub async fn other_methods(it: Call<'_>) -> Result<HttpResponse> {
 async fn list(mut it: Call<'_>) -> Result<HttpResponse> {
     let limit = it.query.number("limit")?.unwrap_or(1000);
     if !(1..=LONGEST_PAGE).contains(&limit) {
-        return Err(Error::new(ErrorCode::BadRequest, format!("limit is 1 to {LONGEST_PAGE}")));
+        return Err(Error::new(ErrorCode::BadRequest, format!("limit must be between 1 and {LONGEST_PAGE}")));
     }
     let values = it.query.is_second("values", ["false", "true"])?;
     let prefix = it.context.grant.narrow(&it.query.bytes("prefix").unwrap_or_default())?.to_vec();
@@ -386,7 +394,7 @@ impl<'a> Call<'a> {
     /// The number of a worker or a group that ends the path.
     pub fn index(&self) -> Result<u32> {
         number(self.rest.strip_suffix('/').unwrap_or(self.rest))
-            .map_err(|error| error.hint("an index is a number such as 0; /cluster lists them"))
+            .map_err(|error| error.hint("an index must be a number such as 0; /cluster lists the indexes"))
     }
 
     /// The same, if the path has one.
@@ -409,7 +417,7 @@ impl<'a> Call<'a> {
     pub fn upload(&mut self, key: &[u8]) -> Result<Option<UploadRequest<'a>>> {
         match self.query.text("upload")? {
             Some(name) if !(1..=LONGEST_NAME).contains(&name.len()) => {
-                let detail = format!("the name of an upload has 1 to {LONGEST_NAME} bytes");
+                let detail = format!("an upload ID must be 1 to {LONGEST_NAME} bytes long");
                 Err(Error::new(ErrorCode::BadRequest, detail))
             }
             name => Ok(name.map(|name| UploadRequest::new(self.context, self.context.tenant, key, &name))),
@@ -422,8 +430,8 @@ impl<'a> Call<'a> {
         let key = key(first, self.style)?;
         self.context.grant.check_key(&key)?;
         if first.len() == self.rest.len() {
-            return Err(Error::new(ErrorCode::BadRequest, "something is missing behind the key")
-                .hint(format!("the form is {form}; to send a body use PUT /kv/KEY")));
+            return Err(Error::new(ErrorCode::BadRequest, "a path segment is missing after the key")
+                .hint(format!("use {form}, or send the value as the body of PUT /kv/KEY")));
         }
         Ok((key, decode(rest.as_bytes())?))
     }
@@ -433,8 +441,8 @@ impl<'a> Call<'a> {
 pub fn key(text: &str, style: Style) -> Result<Vec<u8>> {
     let text = if style == Style::Classic { text.strip_suffix('/').unwrap_or(text) } else { text };
     if style == Style::Classic && text.contains('/') {
-        return Err(Error::new(ErrorCode::BadRequest, "the key is more than one path segment")
-            .hint("write a slash in a key as %2F, or use /kv/KEY"));
+        return Err(Error::new(ErrorCode::BadRequest, "the key must be a single path segment")
+            .hint("encode a slash in a key as %2F, or use /kv/KEY"));
     }
     let key = decode(text.as_bytes())?;
     check_key(&key)?;
@@ -448,7 +456,8 @@ pub fn check_key(key: &[u8]) -> Result<()> {
         1..=LONGEST_KEY => return Ok(()),
         _ => ErrorCode::KeyTooLong,
     };
-    Err(Error::new(kind, format!("the key has {} bytes", key.len())).hint("a key has 1 to 4096 bytes"))
+    Err(Error::new(kind, format!("the key is {} bytes long", key.len()))
+        .hint("keys must be 1 to 4096 bytes long"))
 }
 
 #[cfg(test)]

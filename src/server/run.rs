@@ -72,7 +72,7 @@ pub fn run(
 ) -> Result<()> {
     raise_open_files();
     stderr::init_non_blocking()
-        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the thread log").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
     listen_for_signals(&node)?;
     let serving = serve(options, &node, Limits::default())?;
     health::start_probes(&node)?;
@@ -103,7 +103,7 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
                 return Ok(());
             }
             Ok(Event::ServerEnded) | Err(RecvTimeoutError::Disconnected) => {
-                return Err(Error::new(ErrorCode::Io, "the HTTP server ended by itself"));
+                return Err(Error::new(ErrorCode::Io, "the HTTP server stopped unexpectedly"));
             }
             Err(RecvTimeoutError::Timeout) => {}
         }
@@ -117,12 +117,12 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
         if Instant::now() > next_warning && !node.address().is_empty() {
             next_warning += Duration::from_secs(3600);
             if let Err(error) = node.check_certificate(node.address(), 30) {
-                log::warn!("30 days from now {error}");
+                log::warn!("in 30 days, {error}");
             }
         }
         let stalled = node.store().state() == "stalled";
         match (std::mem::replace(&mut was_stalled, stalled), stalled) {
-            (false, true) => log::warn!("the store is stalled: its disk does not complete writes"),
+            (false, true) => log::warn!("the store is stalled: its disk is not completing writes"),
             (true, false) => log::info!("the store is no longer stalled"),
             _ => {}
         }
@@ -159,11 +159,11 @@ fn stop(node: &Arc<Node>, serving: Serving) {
         let node = Arc::clone(node);
         move || match node.store().close() {
             Ok(()) => log::info!("closed"),
-            Err(error) => log::debug!("close: {error}"),
+            Err(error) => log::debug!("cannot close the store: {error}"),
         }
     });
     if !wait(deadline, || closing.as_ref().map_or(true, JoinHandle::is_finished)) {
-        log::warn!("the store did not close in time; the next start reads its log");
+        log::warn!("timed out closing the store; the next start will replay its log");
     }
 }
 
@@ -174,11 +174,11 @@ fn turn_away(listeners: &[TcpListener]) -> Vec<TcpStream> {
         // All of them first, answers later: who is answered might come back at once.
         late.extend(std::iter::from_fn(|| listener.accept().ok()).map(|(stream, _)| stream));
         if let Err(error) = shutdown(listener, rustix::net::Shutdown::Read) {
-            log::debug!("a socket still listens: {error}");
+            log::debug!("cannot stop listening on a socket: {error}");
         }
     }
     let stopping =
-        Error::new(ErrorCode::Closed, "this node is stopping; nothing was done").hint("ask another node");
+        Error::new(ErrorCode::Closed, "this node is stopping; nothing was done").hint("use another node");
     let answer = error::raw(&stopping);
     for stream in &mut late {
         // A new socket has room for it; a client that went away needs no answer.
@@ -204,7 +204,7 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     let failed = |error: io::Error| {
         Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
             .cause(error)
-            .hint("choose another port or --host, or stop what uses it")
+            .hint("choose another port or --host, or stop the process that is using it")
     };
     let listeners = bind(host, *port).map_err(failed)?;
     let port = listeners.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
@@ -229,7 +229,7 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
         let system = System::new();
         system.runtime().spawn(admission.enforce());
         if let Err(error) = system.block_on(server) {
-            log::error!("the HTTP server: {error}");
+            log::error!("HTTP server error: {error}");
         }
         let _ = node.events.send(Event::ServerEnded);
     })?;
@@ -257,7 +257,7 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
 /// nothing.
 fn listen_for_signals(node: &Node) -> Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])
-        .map_err(|error| Error::new(ErrorCode::Io, "signals cannot be heard").cause(error))?;
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot install the signal handlers").cause(error))?;
     let events = node.events.clone();
     let listen = move || {
         for (round, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
@@ -286,7 +286,7 @@ pub fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        log::debug!("the limit of open files stays at {:?}: {error}", limit.current);
+        log::debug!("cannot raise the open file limit from {:?}: {error}", limit.current);
     }
 }
 

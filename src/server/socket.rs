@@ -59,8 +59,9 @@ impl NodeTls {
     /// Verifies `chain` as another node would after `delay`.
     fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
         let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
-        let name =
-            host.try_into().map_err(|_| Error::new(ErrorCode::Usage, "no certificate has such a name"))?;
+        let name = host
+            .try_into()
+            .map_err(|_| Error::new(ErrorCode::Usage, "the host is not a valid name for a certificate"))?;
         // rustls took the chain, so it is not empty.
         let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
         verified.map(drop).map_err(|error| handshake_error(&error))

@@ -40,7 +40,7 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
     let own = Arc::clone(node);
     match blocking(move || own.store().open()).await {
         Ok(true) => {
-            log::info!("this node is open again");
+            log::info!("this node was reopened");
             match &node.member {
                 NodeRole::Worker(worker) => worker.heartbeat.wake(),
                 NodeRole::Master(master) => {
@@ -51,7 +51,7 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
         }
         Ok(false) => {}
         Err(error) if error.code() == ErrorCode::Closed => return Err(error),
-        Err(error) => log::debug!("it does not open: {error}"),
+        Err(error) => log::debug!("cannot reopen the store: {error}"),
     }
     Ok(())
 }
@@ -61,6 +61,7 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
 struct Described<'a> {
     #[serde(flatten)]
     facts: WorkerReport,
+    #[serde(rename = "error")]
     failure: Option<String>,
     masters: &'a [String],
     heartbeat: serde_json::Value,
@@ -96,7 +97,7 @@ pub async fn master(it: Call<'_>) -> Result<HttpResponse> {
     let master = requests::this_master(node)?;
     open(it.context).await?;
     if let Err(starting) = master.store.replica()
-        && starting.code() == ErrorCode::NoQuorum
+        && starting.code().is_unavailable()
     {
         return Err(starting);
     }
@@ -108,11 +109,11 @@ pub async fn close(it: Call<'_>) -> Result<HttpResponse> {
     let node = Arc::clone(it.context.node);
     let line = if let Some(index) = it.optional_index()? {
         this_worker(&node, Some(index))?;
-        format!("worker {index} is closed; /worker/{index} opens it again")
+        format!("worker {index} is closed; request /worker/{index} to reopen it")
     } else if node.as_worker().is_none() {
-        "the master is closed; /master opens it again".to_owned()
+        "the master is closed; request /master to reopen it".to_owned()
     } else {
-        let detail = "/close without an index closes a master, and this is a worker";
+        let detail = "/close without an index closes a master, but this node is a worker";
         return Err(Error::new(ErrorCode::BadRequest, detail).hint("close a worker with /close/IDX"));
     };
     let closing = Arc::clone(&node);
@@ -178,9 +179,10 @@ pub fn check_copy(node: &Node, address: &str) -> Result<()> {
     if !node.place.get().is_some_and(|place| is_served(node, &place.uuid, address, WHO)) {
         return Ok(());
     }
-    let detail = format!("{} is a copy: the node at {address} serves the original", node.data());
+    let detail = format!("{} is a copy of the data directory of the running node at {address}", node.data());
     Err(Error::new(ErrorCode::Conflict, detail).hint(
-        "stop that node if this one is to take its place; to try a backup, start it in a network of its own: unshare --net",
+        "stop that node if this one should replace it; to test a backup, run it in an isolated network, \
+         for example with unshare --net",
     ))
 }
 
@@ -191,7 +193,7 @@ pub async fn health(it: Call<'_>) -> Result<HttpResponse> {
     let role = if node.as_worker().is_some() { "worker" } else { "master" };
     let (state, address) = (node.store().state(), node.address());
     let document = serde_json::json!({
-        "ok": true, "role": role, "state": state, "address": address, "software": SOFTWARE,
+        "ok": true, "role": role, "state": state, "address": address, "software_version": SOFTWARE,
     });
     Ok(respond::json(&document, false))
 }
@@ -251,14 +253,17 @@ pub fn this_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
         },
         (None, Some(_)) => "this is a master".to_owned(),
         (None, None) => {
-            return Err(Error::new(ErrorCode::NotFound, "this is a master; /worker is a path of workers")
-                .hint("ask /master for the workers"));
+            return Err(Error::new(
+                ErrorCode::NotFound,
+                "this node is a master, but /worker is served only by workers",
+            )
+            .hint("/master lists the workers"));
         }
     };
     let index = index.unwrap_or_default();
     let error = Error::new(ErrorCode::Conflict, format!("{who}, not worker {index}"));
     Err(match node.view().worker(index) {
         Some((_, member)) => error.hint(format!("worker {index} is at {}", node.url(&member.address))),
-        None => error.hint(format!("no worker {index} is known; /cluster lists those that are")),
+        None => error.hint(format!("worker {index} is unknown; /cluster lists the workers")),
     })
 }

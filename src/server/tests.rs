@@ -224,9 +224,9 @@ fn errors_are_problems_with_their_own_word() {
         ("GET", "/get/%zz", "", 400, "bad_request"),
         ("GET", "/get/", "", 400, "key_empty"),
         ("GET", &long_key, "", 400, "key_too_long"),
-        ("GET", "/get/A", "", 503, "no_worker"),
-        ("GET", "/kv?prefix=a", "", 503, "no_worker"),
-        ("GET", "/put/A/happy", "", 503, "no_worker"),
+        ("GET", "/get/A", "", 503, "no_workers"),
+        ("GET", "/kv?prefix=a", "", 503, "no_workers"),
+        ("GET", "/put/A/happy", "", 503, "no_workers"),
         ("GET", "/put/A/happy", "Sec-Fetch-Site: cross-site\r\n", 403, "forbidden"),
         ("GET", "/put/A/happy", "Origin: http://evil.example\r\n", 403, "forbidden"),
         ("GET", "/put/A/happy", "Sec-Purpose: prefetch\r\n", 403, "forbidden"),
@@ -236,8 +236,8 @@ fn errors_are_problems_with_their_own_word() {
         ("GET", "/worker", "", 404, "not_found"),
         ("GET", "/worker/0", "", 409, "conflict"),
         ("GET", "/close/0", "", 409, "conflict"),
-        ("GET", "/clear/0", "", 503, "no_worker"),
-        ("GET", "/health", "", 503, "no_majority"),
+        ("GET", "/clear/0", "", 503, "no_workers"),
+        ("GET", "/health", "", 503, "starting"),
         ("POST", "/internal/register", "", 400, "bad_request"),
     ];
     for (method, target, headers, status, word) in table {
@@ -323,7 +323,7 @@ fn a_write_is_sent_once_and_its_outcome_is_told() {
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     master.route_to(gone.to_string());
     let answer = master.ask(put);
-    assert_eq!((answer.status, answer.word().as_str()), (503, "no_majority"), "{}", answer.body);
+    assert_eq!((answer.status, answer.word().as_str()), (503, "no_quorum"), "{}", answer.body);
     assert!(answer.head.contains("retry-after: "));
 
     let master = self::master(None);
@@ -332,7 +332,7 @@ fn a_write_is_sent_once_and_its_outcome_is_told() {
     let answer = master.ask(put);
     assert_eq!((answer.status, answer.word().as_str()), (504, "unknown_outcome"), "{}", answer.body);
     let read = master.get("/get/A", "");
-    assert_eq!((read.status, read.word().as_str()), (503, "no_majority"), "{}", read.body);
+    assert_eq!((read.status, read.word().as_str()), (503, "no_quorum"), "{}", read.body);
     assert_eq!(seen.lock().len(), 2);
 
     let master = self::master(None);
@@ -383,7 +383,7 @@ fn a_silent_owner_costs_its_own_waiters_only() {
     }
     for (number, stream) in waiters.into_iter().enumerate() {
         let answer = Answer::read(stream);
-        let expected = if number % 2 == 0 { (503, "no_majority") } else { (504, "unknown_outcome") };
+        let expected = if number % 2 == 0 { (503, "no_quorum") } else { (504, "unknown_outcome") };
         assert_eq!((answer.status, answer.word().as_str()), expected, "{}", answer.body);
     }
 }
@@ -396,7 +396,7 @@ fn limits_have_answers() {
     let large = master.line("PUT", "/kv/A", "Content-Length: 999999999999999\r\n");
     assert_eq!((large.status, large.word().as_str()), (413, "value_too_large"));
     let batch = master.line("POST", "/batch", "Content-Length: 8388609\r\n");
-    assert_eq!((batch.status, batch.word().as_str()), (413, "too_large"));
+    assert_eq!((batch.status, batch.word().as_str()), (413, "request_too_large"));
     let headers = format!("X: {}\r\n", "x".repeat(1 << 20));
     assert_eq!(master.line("PUT", "/kv/A", &headers).status, 431);
     assert!(seen.lock().is_empty());
@@ -439,7 +439,7 @@ fn a_node_that_stops_answers_what_it_accepted() {
 fn a_node_of_another_cluster_does_nothing() {
     let master = master(None);
     let starting = master.get("/get/A", "Catstore-Cluster: c\r\n");
-    assert_eq!((starting.status, starting.word().as_str()), (503, "no_majority"), "{}", starting.body);
+    assert_eq!((starting.status, starting.word().as_str()), (503, "starting"), "{}", starting.body);
     assert!(!starting.head.contains("catstore-cluster"), "{}", starting.head);
     let (address, seen) = owner(Owner::Answers("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
     master.route_to(address);
@@ -447,12 +447,12 @@ fn a_node_of_another_cluster_does_nothing() {
         [("PUT", "/kv/A"), ("GET", "/kv/A"), ("GET", "/put/A/x"), ("POST", "/close"), ("GET", "/health")];
     for (method, target) in table {
         let answer = master.line(method, target, "Catstore-Cluster: d\r\n");
-        assert_eq!((answer.status, answer.word().as_str()), (503, "moved"), "{method} {target}");
+        assert_eq!((answer.status, answer.word().as_str()), (503, "wrong_cluster"), "{method} {target}");
         assert!(answer.head.contains("catstore-cluster: c\r\n"), "{}", answer.head);
         assert!(answer.body.contains("belongs to cluster c, not d; nothing was done"), "{}", answer.body);
     }
     let twice = master.get("/kv/A", "Catstore-Cluster: c\r\nCatstore-Cluster: d\r\n");
-    assert_eq!(twice.word(), "moved");
+    assert_eq!(twice.word(), "wrong_cluster");
     assert!(seen.lock().is_empty());
     let ours = master.get("/get/A", "Catstore-Cluster: c\r\n");
     assert_eq!(ours.status, 200);
@@ -468,24 +468,20 @@ fn a_node_of_another_cluster_does_nothing() {
 fn an_answer_of_something_else_is_not_passed_on() {
     let put = b"PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhappy";
     let table = [
-        (
-            "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nETag: \"1\"\r\n\r\nwrong",
-            "no_majority",
-            "unknown_outcome",
-        ),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 5\r\nETag: \"1\"\r\n\r\nwrong", "no_quorum", "unknown_outcome"),
         (
             "HTTP/1.1 201 Created\r\nCatstore-Cluster: d\r\nContent-Length: 0\r\n\r\n",
-            "no_majority",
+            "no_quorum",
             "unknown_outcome",
         ),
-        ("HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n", "no_majority", "unknown_outcome"),
-        ("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", "no_majority", "no_majority"),
+        ("HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n", "no_quorum", "unknown_outcome"),
+        ("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", "no_quorum", "no_quorum"),
         (
             "HTTP/1.1 503 Service Unavailable\r\nCatstore-Cluster: d\r\nContent-Length: 0\r\n\r\n",
-            "no_majority",
+            "no_quorum",
             "unknown_outcome",
         ),
-        ("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", "no_majority", "unknown_outcome"),
+        ("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", "no_quorum", "unknown_outcome"),
     ];
     for (wire, read, write) in table {
         let master = master(None);
@@ -493,7 +489,7 @@ fn an_answer_of_something_else_is_not_passed_on() {
         master.route_to(address);
         let answer = master.get("/get/A", "");
         assert_eq!(answer.word(), read, "{wire}: {}", answer.body);
-        assert!(answer.body.contains("no node of this cluster"), "{}", answer.body);
+        assert!(answer.body.contains("not a node of this cluster"), "{}", answer.body);
         assert_eq!(master.ask(put).word(), write, "{wire}");
         assert_eq!(seen.lock().len(), 2, "each was sent once");
     }

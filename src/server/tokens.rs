@@ -61,7 +61,11 @@ impl Grant {
         if self.role >= needed {
             return Ok(());
         }
-        let detail = format!("this needs the role {}, and the token has {}", needed.word(), self.role.word());
+        let detail = format!(
+            "this request requires the {} role, but the token has the {} role",
+            needed.word(),
+            self.role.word()
+        );
         Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
@@ -70,7 +74,7 @@ impl Grant {
         if key.starts_with(&self.prefix) {
             return Ok(());
         }
-        let detail = format!("the token is only for keys that begin with {}", shown(&self.prefix));
+        let detail = format!("the token is restricted to keys that start with {}", shown(&self.prefix));
         Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
@@ -102,14 +106,14 @@ impl Tokens {
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
             let (token, grant) = parse_line(line, prefix_may_follow)
-                .map_err(|reason| wrong(format!("line {number} is no token: {reason}")))?;
+                .map_err(|reason| wrong(format!("invalid token on line {number}: {reason}")))?;
             prefix_may_follow = grant.role < TokenRole::Admin && grant.prefix.is_empty();
             own = own.filter(|(role, _)| *role >= grant.role).or(Some((grant.role, token)));
             if grants.insert(blake3::hash(token.as_bytes()), grant).is_some() {
-                return Err(wrong(format!("line {number} repeats a token")));
+                return Err(wrong(format!("duplicate token on line {number}")));
             }
         }
-        Ok(Tokens { grants, own: own.ok_or_else(|| wrong("there is no token"))?.1.to_owned() })
+        Ok(Tokens { grants, own: own.ok_or_else(|| wrong("no token found"))?.1.to_owned() })
     }
 
     /// Returns the token that a client sends. A client's file grants nothing, so it may hold just a token of any form.
@@ -128,7 +132,11 @@ impl Tokens {
     pub fn of_node(path: &Path) -> Result<TokenFile> {
         let parse = |text: &str| {
             let tokens = Tokens::parse(text)?;
-            if tokens.has_admin() { Ok(tokens) } else { Err(wrong("a node needs a token of the role admin")) }
+            if tokens.has_admin() {
+                Ok(tokens)
+            } else {
+                Err(wrong("a node needs a token with the admin role"))
+            }
         };
         Reloadable::open(vec![path.to_owned()], parse).map(Arc::new)
     }
@@ -169,17 +177,17 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<(&str, Grant), &'st
         [_] if prefix_may_follow => return Err("it has no role, and may be the previous line's prefix"),
         // Padded Base64 may contain slashes, but is not a prefix.
         ["read" | "write", word] if word.contains(['/', ':']) && !word.ends_with('=') => {
-            return Err("a word with `/` or `:` looks like a prefix whose token is missing");
+            return Err("a field that contains `/` or `:` looks like a prefix whose token is missing");
         }
         [token] | ["admin", token] => (TokenRole::Admin, token, ""),
         ["write", token] => (TokenRole::Write, token, ""),
         ["write", token, prefix] => (TokenRole::Write, token, prefix),
         ["read", token] => (TokenRole::Read, token, ""),
         ["read", token, prefix] => (TokenRole::Read, token, prefix),
-        _ => return Err("the role is unknown, or there are too many words"),
+        _ => return Err("the role is unknown, or the line has too many fields"),
     };
     if !is_token(token) {
-        return Err("a token is printable ASCII, is not the name of a role, and does not start with `#`");
+        return Err("a token must be printable ASCII, must not be a role name, and must not start with `#`");
     }
     let prefix = decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
     let digest = blake3::hash(token.as_bytes());
@@ -196,7 +204,7 @@ fn is_token(word: &str) -> bool {
 
 fn wrong(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::Usage, detail)
-        .hint("lines are `admin TOKEN`, `write TOKEN [PREFIX]`, `read TOKEN [PREFIX]`")
+        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX]` or `read TOKEN [PREFIX]`")
 }
 
 #[cfg(test)]

@@ -112,13 +112,13 @@ pub async fn put_whole(context: &Context<'_>, options: PutRequest, value: Bytes)
 pub async fn put_file(mut it: Call<'_>) -> Result<HttpResponse> {
     let ((key, path), context) = (it.key_and_rest("/put_file/KEY/PATH")?, it.context);
     let Some(worker) = context.node.as_worker() else {
-        return Err(Error::new(ErrorCode::Conflict, "a master reads no files")
-            .hint("ask a worker: catstore status lists them"));
+        return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
+            .hint("send the request to a worker; catstore status lists them"));
     };
     let data = context.node.place.get().map(|place| place.data.clone()).unwrap_or_default();
     let token_files = context.node.guard.tokens.iter().flat_map(|file| file.paths()).cloned().collect();
     let file = LocalFile::open(worker, data, token_files, path).await?;
-    let options = PutRequest::new(&mut it, key, file.content_type.to_owned())?;
+    let options = PutRequest::new(&mut it, key, file.content_type.clone())?;
     let length = Some(file.length);
     put(context, Intake::new(context.node, file.into_payload(), length), options).await
 }
@@ -130,7 +130,7 @@ pub async fn finish(mut it: Call<'_>) -> Result<HttpResponse> {
     let size = it.required("size")?;
     let checksum = it.query.text("checksum")?.map(|text| u32::from_str_radix(&text, 16)).transpose();
     let checksum = checksum
-        .map_err(|_| Error::new(ErrorCode::BadRequest, "`checksum` is no CRC-32 in hexadecimal digits"))?;
+        .map_err(|_| Error::new(ErrorCode::BadRequest, "`checksum` must be a CRC-32 in hexadecimal"))?;
     let content_type = values::content_type_of(it.context)?;
     upload.finish(size, checksum, PutRequest::new(&mut it, key, content_type)?).await
 }
@@ -176,7 +176,7 @@ impl<'a> UploadRequest<'a> {
     /// Frees the chunks of a failed upload now if possible; otherwise they expire.
     async fn discard(&self) {
         if let Err(error) = self.end().await {
-            log::debug!("a failed upload was not removed and will expire: {error}");
+            log::debug!("cannot remove a failed upload, leaving it to expire: {error}");
         }
     }
 
@@ -184,11 +184,10 @@ impl<'a> UploadRequest<'a> {
     async fn step(&self, command: Command) -> Result<()> {
         let outcome = write(self.context, Target::Slot(slot(&self.key)), None, command).await;
         outcome.map(drop).map_err(|error| match error.code() {
-            ErrorCode::UnknownOutcome => Error::new(
-                ErrorCode::NoQuorum,
-                format!("{}; nothing of the value was written", error.detail()),
-            )
-            .hint("send it again; put-file goes on from what is there"),
+            ErrorCode::UnknownOutcome => {
+                Error::new(ErrorCode::Interrupted, format!("{}; the value was not stored", error.detail()))
+                    .hint("retry; put-file resumes where it stopped")
+            }
             _ => error,
         })
     }
@@ -206,8 +205,8 @@ impl<'a> UploadRequest<'a> {
     pub async fn take_part(self, number: u32) -> Result<HttpResponse> {
         let Body { bytes, lease: _lease } = body::read(self.context, CHUNK_SIZE).await?;
         if bytes.is_empty() {
-            return Err(Error::new(ErrorCode::BadRequest, "a part has at least one byte")
-                .hint("an empty value is put without ?upload"));
+            return Err(Error::new(ErrorCode::BadRequest, "a chunk must not be empty")
+                .hint("to store an empty value, omit ?upload"));
         }
         self.step(self.part_command(number, Bytes::from(bytes))).await?;
         Ok(HttpResponse::NoContent().finish())
@@ -236,8 +235,8 @@ impl<'a> UploadRequest<'a> {
 
 /// The error of an upload that is not there.
 pub fn no_upload() -> Error {
-    Error::new(ErrorCode::NotFound, "there is no such upload; nothing was written")
-        .hint("one of which nothing comes is forgotten after an hour: begin again with part 0")
+    Error::new(ErrorCode::NotFound, "the upload does not exist; nothing was written")
+        .hint("an idle upload expires after an hour; start again with part 0")
 }
 
 /// A file of this worker's disk, and nothing but a file below `--files`. The path is checked part by part, then where the opened
@@ -247,7 +246,7 @@ struct LocalFile {
     file: File,
     length: u64,
     /// What its name suggests.
-    content_type: &'static str,
+    content_type: String,
 }
 
 impl LocalFile {
@@ -260,8 +259,11 @@ impl LocalFile {
         path: Vec<u8>,
     ) -> Result<LocalFile> {
         let root = worker.files.clone().ok_or_else(|| {
-            Error::new(ErrorCode::Forbidden, "this worker reads no files: it was started without --files")
-                .hint("start it with --files DIR, or use PUT /kv/KEY")
+            Error::new(
+                ErrorCode::Forbidden,
+                "this worker does not read local files because it was started without --files",
+            )
+            .hint("start it with --files DIR, or use PUT /kv/KEY")
         })?;
         blocking(move || open_below(&root, &data, &token_files, &path)).await
     }
@@ -303,15 +305,15 @@ fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]) ->
 
 fn check_parts(path: &[u8]) -> Result<()> {
     if path.is_empty() || path.contains(&0) {
-        return Err(Error::new(ErrorCode::BadRequest, "the path of the file is missing or has a NUL byte"));
+        return Err(Error::new(ErrorCode::BadRequest, "the file path is empty or contains a NUL byte"));
     }
     for part in path.split(|byte| *byte == b'/') {
         if part.is_empty() || part.starts_with(b".") {
             return Err(Error::new(
                 ErrorCode::Forbidden,
-                format!("{} has an empty part or one that begins with a dot", shown(path)),
+                format!("{} has a component that is empty or starts with a dot", shown(path)),
             )
-            .hint("give a plain path below --files"));
+            .hint("use a plain path relative to --files"));
         }
     }
     Ok(())
@@ -319,14 +321,14 @@ fn check_parts(path: &[u8]) -> Result<()> {
 
 fn check_place(root: &Path, data: &Path, real: &Path, path: &[u8]) -> Result<()> {
     let below = real.strip_prefix(root).map_err(|_| {
-        Error::new(ErrorCode::Forbidden, format!("{} leads out of the folder that may be read", shown(path)))
+        Error::new(ErrorCode::Forbidden, format!("{} is outside the --files directory", shown(path)))
             .hint("start the worker with --files DIR")
     })?;
     let hidden = below.components().any(|part| part.as_os_str().as_bytes().starts_with(b"."));
     if hidden || real.starts_with(data) {
         return Err(Error::new(
             ErrorCode::Forbidden,
-            format!("{} leads to a file that is not read", shown(path)),
+            format!("{} resolves to a hidden or protected file", shown(path)),
         ));
     }
     Ok(())
@@ -336,8 +338,8 @@ fn unreadable(path: &[u8], error: io::Error) -> Error {
     use io::ErrorKind;
     match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => {
-            Error::new(ErrorCode::NotFound, format!("there is no file {}", shown(path)))
-                .hint("the path is taken below the worker's --files folder")
+            Error::new(ErrorCode::NotFound, format!("file {} not found", shown(path)))
+                .hint("paths are relative to the worker's --files directory")
         }
         _ => Error::new(ErrorCode::Forbidden, format!("cannot read {}", shown(path))).cause(error),
     }
@@ -372,7 +374,7 @@ mod tests {
         };
         let kind = |path: &[u8]| load(path).unwrap_err().code();
 
-        assert_eq!(load(b"sub/cat.jpg").unwrap(), (b"meow".to_vec(), "image/jpeg"));
+        assert_eq!(load(b"sub/cat.jpg").unwrap(), (b"meow".to_vec(), "image/jpeg".to_owned()));
         assert_eq!(&load(b"cat.png").unwrap().0[..], b"meow");
         for path in [
             &b"out"[..],

@@ -38,9 +38,12 @@ pub async fn read(context: &Context<'_>, key: &[u8], style: Style, stale: bool) 
     let proxy = Proxy::read(context, Target::Slot(slot(key)), stale)?;
     let read = proxy.run(async |replica| {
         let (reader, lag) = reader(replica, stale, proxy.deadline).await?;
-        Ok((reader.open(key)?, lag))
+        let record = reader.open(key)?;
+        // Only the leader knows the group's current time, so stale reads do not report a TTL.
+        let expires = record.as_ref().and_then(|(record, _)| record.meta.expires).filter(|_| !stale);
+        Ok((record, lag, expires, expires.and_then(|_| replica.clock().ok())))
     });
-    let (record, lag) = match read.await? {
+    let (record, lag, expires, clock) = match read.await? {
         ProxyAnswer::There(answer) => return Ok(answer),
         ProxyAnswer::Here(read) => read,
     };
@@ -48,6 +51,7 @@ pub async fn read(context: &Context<'_>, key: &[u8], style: Style, stale: bool) 
         Some((record, Some(parts))) => respond::in_parts(context, parts, &record.meta, key, style).await?,
         record => found(record.map(|(record, _)| record), key, context.request, style),
     };
+    respond::ttl(&mut response, expires, || clock);
     if stale {
         respond::lag(&mut response, lag);
     }
@@ -71,7 +75,7 @@ pub async fn reader(
     let (reader, lag) = replica.stale_reader()?;
     // A copy that is not there yet owns nothing, and says nothing of what the group holds.
     if !reader.owns_slots() && replica.numbers().voters.is_empty() {
-        return Err(Error::new(ErrorCode::Moved, "this copy of the group's keys is not there yet"));
+        return Err(Error::new(ErrorCode::Moved, "this replica has not received the group's data yet"));
     }
     Ok((reader, lag))
 }
@@ -109,7 +113,7 @@ pub async fn put(mut it: Call<'_>) -> Result<HttpResponse> {
     let options = PutRequest::new(&mut it, key, content_type)?;
     if it.context.header(CONTENT_LENGTH).or(it.context.header(TRANSFER_ENCODING)).is_none() {
         return Err(Error::new(ErrorCode::LengthRequired, "the request has no body; nothing was written")
-            .hint("an empty value is a body with Content-Length: 0, as of curl -X PUT -d ''"));
+            .hint("to store an empty value, send Content-Length: 0, for example with curl -X PUT -d ''"));
     }
     upload::put(it.context, Intake::of(it.context), options).await
 }
@@ -155,13 +159,14 @@ pub async fn delete(mut it: Call<'_>) -> Result<HttpResponse> {
 pub fn conditions(context: &Context<'_>) -> Result<(Condition, Option<String>)> {
     if context.header(CONTENT_RANGE).is_some() {
         // As `curl -C` sends it: the part would take the value's place (RFC 9110, section 14.5).
-        return Err(Error::new(ErrorCode::BadRequest, "a part of a value cannot be put")
-            .hint("send all of it; `catstore put-file KEY FILE --resume` sends what is missing"));
+        return Err(Error::new(ErrorCode::BadRequest, "partial updates of a value are not supported").hint(
+            "send the whole value; `catstore put-file KEY FILE --resume` resumes an interrupted upload",
+        ));
     }
     let condition = params::condition_of_write(context.header(IF_MATCH), context.header(IF_NONE_MATCH))?;
     let Some(id) = context.header(REQUEST_ID) else { return Ok((condition, None)) };
     if !(1..=128).contains(&id.len()) || !id.iter().all(u8::is_ascii_graphic) {
-        let detail = "Catstore-Request-Id is not 1 to 128 printable characters";
+        let detail = "Catstore-Request-Id must be 1 to 128 printable characters";
         return Err(Error::new(ErrorCode::BadRequest, detail));
     }
     Ok((condition, Some(context.tenant.scope_request_id(&String::from_utf8_lossy(id)))))
@@ -188,9 +193,9 @@ pub fn stored(key: &[u8], size: u64, style: Style, reply: Reply) -> Result<HttpR
 fn condition_failed(key: &[u8], current: Option<u64>) -> HttpResponse {
     let detail = match current {
         Some(version) => format!("{} has version {version}", respond::shown(key)),
-        None => format!("there is no key {}", respond::shown(key)),
+        None => format!("key {} not found", respond::shown(key)),
     };
-    let hint = "nothing was written; read the key and decide anew";
+    let hint = "nothing was written; read the key again before retrying";
     let mut response = error::respond(&Error::new(ErrorCode::ConditionFailed, detail).hint(hint));
     if let Some(version) = current {
         respond::tag(&mut response, version);
@@ -200,9 +205,9 @@ fn condition_failed(key: &[u8], current: Option<u64>) -> HttpResponse {
 
 /// A reply that does not fit its command. The command may have been applied.
 pub fn unexpected(reply: &Reply) -> Error {
-    log::error!("the replica answered {reply:?} to another command");
-    Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not fit the request")
-        .hint("was the same Catstore-Request-Id used for another request?")
+    log::error!("unexpected reply from the replica: {reply:?}");
+    Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
+        .hint("check that the Catstore-Request-Id was not used for another request")
 }
 
 /// Has the leader of `target` do a write, under a request id if there is one. Errors: those of [`ask`].
@@ -239,20 +244,22 @@ pub fn judge(reply: Reply) -> Result<Reply> {
         Reply::NoUpload => return Err(upload::no_upload()),
         Reply::Migrating { id } => (
             ErrorCode::Migrating,
-            format!("the group is in migration {id}; nothing was removed"),
-            "`catstore status` shows how far it is; the same command later",
+            format!("migration {id} is in progress in this group; nothing was removed"),
+            "retry when the migration has finished; `catstore status` shows its progress",
         ),
         Reply::PartRefused { next } => (
             ErrorCode::Conflict,
             format!(
-                "part {next} of the upload comes next, or this one was another before; nothing was written"
+                "the upload expects part {next}, or this part differs from an earlier attempt; nothing was \
+                 written"
             ),
-            "GET /kv/KEY?upload=ID says which part comes next; another value needs another ID",
+            "GET /kv/KEY?upload=ID returns the next part number; use a new ID for a different value",
         ),
         Reply::UploadDiffers => (
             ErrorCode::Conflict,
-            "the parts that came are not the value; nothing was written".to_owned(),
-            "all parts but the last are equally long; did the file change? begin again with another ID",
+            "the uploaded chunks do not match the value's size or checksum; nothing was written".to_owned(),
+            "all chunks except the last must have the same size; if the file changed, start again with a \
+             new ID",
         ),
         Reply::TooManyUploads => (
             ErrorCode::Overloaded,
@@ -261,13 +268,14 @@ pub fn judge(reply: Reply) -> Result<Reply> {
         ),
         Reply::TooManyRequestIds => (
             ErrorCode::Overloaded,
-            "this token used too many request ids in the last ten minutes (65536 with a prefix, otherwise 1048576)".to_owned(),
-            "try again later, or use numbered ids (SESSION:NUMBER), which count once per session",
+            "this token used too many request IDs in the last ten minutes (65536 with a prefix, otherwise \
+             1048576)".to_owned(),
+            "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session",
         ),
         Reply::OverBudget { retry: true } => (
             ErrorCode::Overloaded,
             "the group is busy with large values; nothing was written".to_owned(),
-            "try again a little later",
+            "retry later",
         ),
         Reply::OverBudget { retry: false } => (
             ErrorCode::RequestTooLarge,
@@ -276,14 +284,15 @@ pub fn judge(reply: Reply) -> Result<Reply> {
         ),
         Reply::RequestIdReused => (
             ErrorCode::Conflict,
-            "the request id belongs to another request of the last ten minutes".to_owned(),
-            "give each request an id of its own; only a repeat has the same",
+            "the request ID was used for a different request in the last ten minutes".to_owned(),
+            "use a unique ID for each request, and reuse it only for retries",
         ),
         Reply::RequestIdPassed => (
             ErrorCode::UnknownOutcome,
-            "a later request of the same session was done: whether this one was is not known any more"
+            "a later request of the same session has completed, so the outcome of this one is no longer \
+             known"
                 .to_owned(),
-            "a session has one request under way at a time; read the key to see whether it was written",
+            "send one request at a time per session; read the key to check whether the write was applied",
         ),
         reply => return Ok(reply),
     };
@@ -310,6 +319,9 @@ pub fn check_value(length: u64, limit: u64) -> Result<()> {
     if length <= limit {
         return Ok(());
     }
-    Err(Error::new(ErrorCode::ValueTooLarge, format!("the value has {length} bytes; the limit is {limit}"))
-        .hint("the worker's --max-value raises it"))
+    Err(Error::new(
+        ErrorCode::ValueTooLarge,
+        format!("the value is {length} bytes long; the limit is {limit}"),
+    )
+    .hint("raise the limit with the worker's --max-value option"))
 }

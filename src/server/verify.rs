@@ -47,7 +47,10 @@ pub fn wait_for_copy(node: &Node) -> Result<()> {
         if said.elapsed() > SAY {
             said = Instant::now();
             stderr::write(match replica.copying() {
-                None => format!("waiting for a copy of group {group}: has it a leader? (catstore status)\n"),
+                None => format!(
+                    "waiting for a snapshot of group {group}; check with catstore status that it has a \
+                     leader\n"
+                ),
                 Some(copied) if copied.done => format!("catching up with group {group}\n"),
                 Some(copied) => {
                     let (bytes, total) = (HumanBytes(copied.bytes), HumanBytes(copied.total_bytes));
@@ -63,7 +66,7 @@ pub fn wait_for_copy(node: &Node) -> Result<()> {
     if let Some((leader, Digest { rows, index, hash })) = compare(node, &replica)? {
         let own = node.index().unwrap_or_default();
         stderr::write(format!(
-            "worker {own} and worker {leader} hold the same {rows} rows at entry {index}: digest {hash}\n"
+            "worker {own} matches worker {leader}: {rows} rows at entry {index}, digest {hash}\n"
         ));
     }
     Ok(())
@@ -72,7 +75,7 @@ pub fn wait_for_copy(node: &Node) -> Result<()> {
 /// The replica, unless the node stops.
 fn running(node: &Node) -> Result<KeyspaceHandle> {
     if *node.stopping.borrow() {
-        return Err(Error::new(ErrorCode::Closed, "this worker stops"));
+        return Err(Error::new(ErrorCode::Closed, "this worker is stopping"));
     }
     node.worker()?.store.replica()
 }
@@ -93,14 +96,16 @@ fn compare(node: &Node, replica: &KeyspaceHandle) -> Result<Option<(u32, Digest)
             Ok((ours, theirs)) if ours == theirs => return Ok(Some((leader, ours))),
             Ok((ours, theirs)) => {
                 let detail = format!(
-                    "the copy differs from worker {leader} at entry {}: digest {} here, {} there",
+                    "this replica differs from worker {leader} at entry {}: local digest {}, leader's \
+                     digest {}",
                     ours.index, ours.hash, theirs.hash
                 );
-                return Err(Error::new(ErrorCode::Corrupt, detail)
-                    .hint("keep both folders as they are; start another clone with a new --data"));
+                return Err(Error::new(ErrorCode::Corrupt, detail).hint(
+                    "keep both data directories unchanged, and start another clone with a new --data",
+                ));
             }
             Err(error) if error.code() == ErrorCode::Closed => return Err(error),
-            Err(error) => log::warn!("the rows were not compared with those of worker {leader}: {error}"),
+            Err(error) => log::warn!("cannot compare this replica with worker {leader}: {error}"),
         }
     }
     Ok(None)
@@ -110,7 +115,7 @@ fn compare(node: &Node, replica: &KeyspaceHandle) -> Result<Option<(u32, Digest)
 fn digests(node: &Node, replica: &KeyspaceHandle, leader: u32) -> Result<(Digest, Digest)> {
     let view = node.view();
     let (_, member) = view.worker(leader).ok_or_else(|| {
-        Error::new(ErrorCode::Unreachable, format!("the address of worker {leader} is not known"))
+        Error::new(ErrorCode::Unreachable, format!("the address of worker {leader} is unknown"))
     })?;
     let members = [leader, node.index().unwrap_or_default()].map(raft_id);
     let snapshots = replica.numbers().snapshots;
@@ -125,11 +130,14 @@ fn digests(node: &Node, replica: &KeyspaceHandle, leader: u32) -> Result<(Digest
                 Err(error) => return Err(error),
             }
         } else if replica.numbers().snapshots > snapshots {
-            return Err(Error::new(ErrorCode::Unreachable, "the order may have come within a snapshot"));
+            return Err(Error::new(
+                ErrorCode::Unreachable,
+                "the digest request may have been skipped by a snapshot",
+            ));
         }
         std::thread::sleep(LOOK);
     }
-    Err(Error::new(ErrorCode::Unreachable, "the digests were not taken in time"))
+    Err(Error::new(ErrorCode::Unreachable, "timed out waiting for the digests"))
 }
 
 /// A verification of a worker.
@@ -172,8 +180,8 @@ pub async fn verification(it: Call<'_>) -> Result<HttpResponse> {
     let index = it.index()?;
     let last = this_worker(it.context.node, Some(index))?.verification.lock().clone();
     let none = || {
-        Error::new(ErrorCode::NotFound, format!("worker {index} was not verified since it was started"))
-            .hint(format!("catstore verify {index} begins it"))
+        Error::new(ErrorCode::NotFound, format!("worker {index} has not been verified since it started"))
+            .hint(format!("start a verification with catstore verify {index}"))
     };
     Ok(respond::json(&last.ok_or_else(none)?.describe(), false))
 }
@@ -183,9 +191,11 @@ impl VerifyRun {
         let outcome = replica.verify(&self.findings).and_then(|()| self.compare(node, replica));
         let VerificationStats { keys, repaired: mended, unrecoverable: hurt, .. } = *self.findings.lock();
         match &outcome {
-            Ok(()) if hurt == 0 => log::info!("{keys} keys verified, {mended} values mended"),
-            Ok(()) => log::error!("{keys} keys verified, {mended} values mended: {hurt} keys are hurt"),
-            Err(error) => log::warn!("the verification ended early: {error}"),
+            Ok(()) if hurt == 0 => log::info!("{keys} keys verified, {mended} values repaired"),
+            Ok(()) => {
+                log::error!("{keys} keys verified, {mended} values repaired, {hurt} keys unrecoverable")
+            }
+            Err(error) => log::warn!("verification failed: {error}"),
         }
         {
             let (mut document, error) = (self.document.lock(), outcome.as_ref().err());

@@ -133,10 +133,12 @@ impl Worker {
         if !self.store.replica().is_ok_and(|replica| replica.incarnation() < incarnation) {
             return;
         }
-        log::warn!("worker {index} is promoted: incarnation {incarnation} of its group begins with its copy");
+        log::warn!(
+            "worker {index} was promoted; its group continues from this replica as incarnation {incarnation}"
+        );
         match self.store.reopen(|folder| promote_worker(folder, incarnation)) {
             Ok(()) => self.incarnation.store(incarnation, Ordering::Relaxed),
-            Err(error) => log::error!("the promotion failed: {error}; start this worker again"),
+            Err(error) => log::error!("promotion failed: {error}; restart this worker"),
         }
         self.follow(node);
         self.migration.wakeup.wake();
@@ -147,8 +149,10 @@ impl Worker {
     /// The end of a worker that was removed for good.
     pub fn removed(&self, why: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
-        Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {why}"))
-            .hint(format!("keep its folder if you miss something; a new worker takes its place with a new --data: catstore worker PORT --master {masters} --clone IDX"))
+        Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {why}")).hint(format!(
+            "keep its data directory in case data is missing; to replace it, start a new worker with a \
+                 new --data: catstore worker PORT --master {masters} --clone IDX"
+        ))
     }
 }
 
@@ -157,7 +161,8 @@ impl Worker {
 fn files(options: &WorkerOptions) -> Result<Option<PathBuf>> {
     if let Some(folder) = &options.files {
         let wrong = |error| {
-            Error::new(ErrorCode::Usage, format!("--files {} is not a folder", folder.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("--files {} is not a directory", folder.display()))
+                .cause(error)
         };
         return folder.canonicalize().map(Some).map_err(wrong);
     }
@@ -201,7 +206,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     // Nor does one whose promotion was cut short serve before a master has said again that it is to.
     let reply =
         if identity.index.is_none() || !folder.is_bootstrapped() || identity.pending_promotion.is_some() {
-            const HINT: &str = "start one: catstore master PORT; or name one with --master ADDR";
+            const HINT: &str = "start a master with catstore master PORT, or specify one with --master ADDR";
             Some(introduce(node, REGISTER, &options.masters, &request, HINT)?)
         } else {
             match register(node, REGISTER, &options.masters, &known.masters, &request, WAIT_KNOWN) {
@@ -223,7 +228,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     }
     let identity = folder.identity().clone();
     let (Some(index), Some(group), Some(cluster)) = (identity.index, identity.group, identity.cluster) else {
-        let detail = format!("{} does not say which worker it is", folder.path().display());
+        let detail = format!("{} does not contain a worker identity", folder.path().display());
         return Err(Error::new(ErrorCode::Corrupt, detail));
     };
     (request.index, request.cluster) = (Some(index), Some(cluster.clone()));
@@ -233,7 +238,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     worker.incarnation.store(identity.incarnation, Ordering::Relaxed);
     // Whatever it acknowledged from now on would be lost, and what it holds may be old.
     if node.view().is_fenced(group, index, identity.incarnation) {
-        return Err(worker.removed(&format!("group {group} went on without it")));
+        return Err(worker.removed(&format!("fenced: group {group} has continued without it")));
     }
     worker.follow(node);
     worker.store.start(folder)?;
@@ -244,7 +249,26 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     if worker.store.replica().is_ok_and(|replica| replica.numbers().voters.is_empty()) {
         wait_for_copy(node)?;
     }
+    explain_missing_slots(node, group, index);
     Ok(format!("ready worker {index} at {} data {}", node.url(&own), node.data()))
+}
+
+/// Logs what to do if `group` has no slots and too few members to receive any.
+fn explain_missing_slots(node: &Node, group: u32, index: u32) {
+    let view = node.view();
+    let owners = view.groups.iter().filter(|owner| view.slots.count(owner.group) > 0);
+    let sizes = owners.map(|owner| owner.members.iter().filter(|member| member.vote_eligible).count());
+    // The number of voters in a group is the largest odd number that its members allow.
+    let voters = sizes.max().unwrap_or_default().saturating_sub(1) | 1;
+    let missing = view.group(group).map_or(0, |own| voters.saturating_sub(own.members.len()));
+    if missing > 0 && view.slots.count(group) == 0 {
+        let master = view.masters.first().map_or("ADDR", String::as_str);
+        log::info!(
+            "group {group} receives no slots until it has {voters} voters like the existing groups; add \
+             {missing} more with `catstore worker PORT --master {master} --clone {index}`, or run \
+             `catstore rebalance --accept-fewer-copies`"
+        );
+    }
 }
 
 /// What a node says when it registers; its start is counted on disk already.
@@ -289,10 +313,11 @@ pub fn introduce(
         }
         if Instant::now() > deadline {
             let (seconds, masters) = (WAIT_NEW.as_secs(), named.join(", "));
-            let detail = format!("no master took this node for {seconds} s; asked were {masters} ({last})");
+            let detail =
+                format!("cannot register with a master within {seconds} s; tried {masters} ({last})");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));
         }
-        if last.code() != ErrorCode::Moved && said.is_none_or(|said| said.elapsed() > SAY) {
+        if !last.code().is_misdirected() && said.is_none_or(|said| said.elapsed() > SAY) {
             log::warn!("waiting for a master: {last}");
             said = Some(Instant::now());
         }
@@ -311,7 +336,7 @@ pub fn register(
     patience: Duration,
 ) -> Result<RegisterReply> {
     let mut masters = union(named, remembered);
-    let mut last = Error::new(ErrorCode::Unreachable, "no master is known");
+    let mut last = Error::new(ErrorCode::Unreachable, "no master address is known");
     let mut next = 0;
     while let Some(master) = masters.get(next).cloned() {
         next += 1;
@@ -321,13 +346,13 @@ pub fn register(
         last = match node.wire.post::<_, RegisterReply>(&master, path, request, patience) {
             Ok(reply) if reply.topology.version().0 < request.topology_version.0 => former_master(),
             Ok(reply) => return Ok(reply),
-            Err(error) if error.code() == ErrorCode::IncompatibleDataDir && next > named.len() => {
+            Err(error) if error.code().is_data_dir_rejected() && next > named.len() => {
                 Error::new(ErrorCode::Unreachable, error.to_string())
             }
             Err(error) if refuses(&error) => return Err(Error::new(ErrorCode::Conflict, error.to_string())),
             Err(error) => error,
         };
-        if matches!(last.code(), ErrorCode::Moved | ErrorCode::NotFound)
+        if (last.code().is_misdirected() || last.code() == ErrorCode::NotFound)
             && let Ok(view) = node.wire.get::<ClusterView>(&master, "/cluster", patience)
         {
             // It does not lead, or is a worker; the one that leads may be none that is known here.
@@ -339,7 +364,7 @@ pub fn register(
 
 /// The error for the word of a master that was lost when the others were recovered.
 pub fn former_master() -> Error {
-    Error::new(ErrorCode::Moved, "this master was lost and the masters were recovered without it")
+    Error::new(ErrorCode::StaleMaster, "this master was excluded by master recovery")
 }
 
 /// The masters to try: those of the command line, then those of the routes.
@@ -354,7 +379,7 @@ fn union(masters: &[String], more: &[String]) -> Vec<String> {
 
 /// True if the master said no, and will say so again.
 pub fn refuses(error: &Error) -> bool {
-    matches!(error.code(), ErrorCode::Conflict | ErrorCode::IncompatibleDataDir)
+    error.code() == ErrorCode::Conflict || error.code().is_data_dir_rejected()
 }
 
 /// The pause between two heartbeats, also after an error: a master that is back hears of us within seconds.
@@ -415,8 +440,8 @@ impl Heartbeat {
         let failure = failure.map(|error| error.to_string());
         let before = std::mem::replace(&mut *self.last_error.lock(), failure.clone());
         match (before, failure) {
-            (Some(_), None) => log::info!("the master answers again"),
-            (None, Some(error)) => log::warn!("no heartbeat: {error}; serving goes on"),
+            (Some(_), None) => log::info!("the master is reachable again"),
+            (None, Some(error)) => log::warn!("heartbeat failed, continuing to serve: {error}"),
             _ => {}
         }
         Ok(())
@@ -476,7 +501,7 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
         node.wire.post(master, "/internal/heartbeat", &beat, TIMEOUT)
     });
     let mut leading = None;
-    let mut heard = Err(Error::new(ErrorCode::Unreachable, "no master is known"));
+    let mut heard = Err(Error::new(ErrorCode::Unreachable, "no master address is known"));
     for answer in answers {
         match answer {
             // A master that was lost when the others were recovered: nothing that it says is true any more.
@@ -498,7 +523,7 @@ fn beat(node: &Node, worker: &Worker) -> Result<bool> {
         Some(why) if why == REMOVAL_REASON_DRAINED => {
             let (index, data) = (worker.index().unwrap_or_default(), node.data());
             stderr::write(format!(
-                "worker {index} has left its group: nothing needs its folder any more, {data}\n"
+                "worker {index} has left its group; its data directory can be deleted: {data}\n"
             ));
             // The main thread may be gone already.
             let _ = node.events.send(Event::Signal);

@@ -33,11 +33,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open data directory.
 ///
-/// The lock is held until this value and every handle to the directory's state have been dropped.
+/// No other node can open the directory until this value and every handle to its state have been dropped.
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
-    lock: File,
+    locks: fs_util::DirLocks,
     /// Whether the current start is already included in the persisted start count.
     start_counted: bool,
 }
@@ -58,8 +58,9 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// - [`ErrorCode::IncompatibleDataDir`] if the directory is locked by another process, belongs to the
-    ///   other role, has a different format version, or is neither empty nor a data directory.
+    /// - [`ErrorCode::DataDirInUse`] if another process has locked the directory.
+    /// - [`ErrorCode::IncompatibleDataDir`] if the directory belongs to the other role, has a different format
+    ///   version, or is neither empty nor a data directory.
     /// - [`ErrorCode::Corrupt`] if the identity is corrupt, or is missing although the stores exist.
     /// - [`ErrorCode::Io`] if the directory cannot be created or written.
     pub fn open(path: &Path, role: Role) -> Result<DataDir> {
@@ -78,7 +79,7 @@ impl DataDir {
                 .hint("choose another --data directory"),
             });
         }
-        let lock = fs_util::lock_dir(&path)?;
+        let locks = fs_util::lock_dir(&path)?;
         let identity = match identity::read(&path)? {
             Some(identity) if identity.role != role => {
                 let (path, actual, expected) = (path.display(), identity.role.as_str(), role.as_str());
@@ -93,7 +94,7 @@ impl DataDir {
                 identity
             }
         };
-        Ok(DataDir { path, identity, lock, start_counted: false })
+        Ok(DataDir { path, identity, locks, start_counted: false })
     }
 
     /// Returns true if `path` is the data directory of any node, or a copy of one.
@@ -233,8 +234,28 @@ impl DataDir {
         self.save_identity(Identity { bootstrapped: true, ..self.identity.clone() })
     }
 
-    fn leveldb_context(&self, disk: Arc<SystemDisk>, cache_size: usize) -> Result<LevelDbContext> {
-        let lock = self.lock.try_clone().map_err(|cause| io_error("lock", &self.path, cause))?;
+    /// Allows `catstore verify --data` to read the directory. The stores must be closed. Other nodes remain
+    /// locked out.
+    pub fn unlock_stores(&mut self) {
+        self.locks.stores = None;
+    }
+
+    /// Reverses [`DataDir::unlock_stores`]. Must be called before the stores are opened or modified again.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::DataDirInUse`] while a verification is reading the directory.
+    pub fn lock_stores(&mut self) -> Result<()> {
+        self.stores_lock().map(drop)
+    }
+
+    fn stores_lock(&mut self) -> Result<&File> {
+        let lock = self.locks.stores.take().map_or_else(|| fs_util::lock_stores(&self.path), Ok)?;
+        Ok(self.locks.stores.insert(lock))
+    }
+
+    fn leveldb_context(&mut self, disk: Arc<SystemDisk>, cache_size: usize) -> Result<LevelDbContext> {
+        let lock = self.stores_lock()?.try_clone().map_err(|cause| io_error("lock", &self.path, cause))?;
         let value_log = Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?);
         Ok(LevelDbContext { cache_size, value_log, lock: Arc::new(lock) })
     }

@@ -95,49 +95,79 @@ pub(super) fn reserve_inodes(dir: &Path) {
 /// The file that is locked with `flock` while the directory is in use. It names the process that holds it.
 pub(super) const LOCK_FILE: &str = "LOCK";
 
-/// Locks `dir` and writes the process ID to the lock file. The lock is held until the returned file and all
-/// of its clones are closed.
+/// The two `flock` locks that a node holds on its data directory.
+pub(super) struct DirLocks {
+    /// The lock on [`LOCK_FILE`]. It excludes other nodes, even while this node is closed.
+    _owner: File,
+    /// The lock on the directory itself. It excludes inspections, and is `None` while the node is closed.
+    /// It stays in effect until all clones of the file are closed.
+    pub(super) stores: Option<File>,
+}
+
+/// Takes both locks on `dir` and records this process as the holder in the lock file.
 ///
 /// # Errors
 ///
-/// - [`ErrorCode::IncompatibleDataDir`] if the directory is already locked. The message names the holder.
+/// - [`ErrorCode::DataDirInUse`] if the directory is already locked. The message names the holder.
 /// - [`ErrorCode::Io`] if the lock file cannot be locked or written.
-pub(super) fn lock_dir(dir: &Path) -> Result<File> {
+pub(super) fn lock_dir(dir: &Path) -> Result<DirLocks> {
     let path = dir.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = file.map_err(|cause| io_error("write", &path, cause))?;
-    try_lock_file(&file, dir)?;
+    file.try_lock().map_err(|error| lock_error(error, dir))?;
+    let stores = Some(lock_stores(dir)?);
     let holder = format!("process {}\n", std::process::id());
     let written = file.set_len(0).and_then(|()| file.write_all_at(holder.as_bytes(), 0));
     written.map_err(|cause| io_error("write", &path, cause))?;
-    Ok(file)
+    Ok(DirLocks { _owner: file, stores })
 }
 
-/// Locks `dir` without modifying it. Returns `None` if there is no lock file, which a copy may lack.
+/// Takes the stores lock of `dir` exclusively. See [`DirLocks`].
 ///
 /// # Errors
 ///
 /// See [`lock_dir`].
-pub(super) fn lock_dir_read_only(dir: &Path) -> Result<Option<File>> {
-    match File::open(dir.join(LOCK_FILE)) {
-        Ok(file) => try_lock_file(&file, dir).map(|()| Some(file)),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(io_error("read", &dir.join(LOCK_FILE), cause)),
+pub(super) fn lock_stores(dir: &Path) -> Result<File> {
+    let file = File::open(dir).map_err(|cause| io_error("read", dir, cause))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        // Only inspections take the lock in shared mode.
+        Err(TryLockError::WouldBlock) if file.try_lock_shared().is_ok() => {
+            let detail = format!("the data directory {} is in use by catstore verify --data", dir.display());
+            Err(Error::new(ErrorCode::DataDirInUse, detail).hint("wait for the verification to finish"))
+        }
+        Err(error) => Err(lock_error(error, dir)),
     }
 }
 
-fn try_lock_file(file: &File, dir: &Path) -> Result<()> {
-    match file.try_lock() {
-        Ok(()) => Ok(()),
-        Err(TryLockError::WouldBlock) => {
+/// Takes the stores lock of `dir` in shared mode, without modifying the directory. This succeeds if its node
+/// is stopped or closed, and keeps any node from opening the stores until the returned file is closed.
+///
+/// # Errors
+///
+/// See [`lock_dir`].
+pub(super) fn lock_dir_read_only(dir: &Path) -> Result<File> {
+    let file = File::open(dir).map_err(|cause| io_error("read", dir, cause))?;
+    match file.try_lock_shared() {
+        Ok(()) => Ok(file),
+        Err(error @ TryLockError::WouldBlock) => {
+            Err(lock_error(error, dir).hint("stop the node, or close it with catstore close"))
+        }
+        Err(error) => Err(lock_error(error, dir)),
+    }
+}
+
+fn lock_error(error: TryLockError, dir: &Path) -> Error {
+    match error {
+        TryLockError::WouldBlock => {
             let holder = fs::read_to_string(dir.join(LOCK_FILE)).unwrap_or_default();
             let holder = if holder.is_empty() { "another process" } else { holder.trim() };
             let detail = format!("the data directory {} is in use by {holder}", dir.display());
-            Err(Error::new(ErrorCode::DataDirInUse, detail)
-                .hint("stop that process, or choose another --data directory"))
+            Error::new(ErrorCode::DataDirInUse, detail)
+                .hint("stop that process, or choose another --data directory")
         }
-        Err(TryLockError::Error(cause)) => Err(io_error("lock", dir, cause)),
+        TryLockError::Error(cause) => io_error("lock", dir, cause),
     }
 }
 

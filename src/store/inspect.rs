@@ -58,13 +58,13 @@ impl InspectionReport {
 ///
 /// # Errors
 ///
-/// - [`ErrorCode::IncompatibleDataDir`] if the directory is in use, is not a data directory, or has a
-///   different format version.
+/// - [`ErrorCode::DataDirInUse`] if another process has locked the directory.
+/// - [`ErrorCode::IncompatibleDataDir`] if it is not a data directory, or has a different format version.
 /// - [`ErrorCode::Corrupt`] if the identity file is corrupt.
 /// - [`ErrorCode::Io`] if the directory cannot be read.
 pub fn inspect(path: &Path, on_progress: &mut dyn FnMut(u64, u64)) -> Result<InspectionReport> {
     let path = path.canonicalize().map_err(|cause| fs_util::io_error("read", path, cause))?;
-    // Prevents a node from starting on the directory during the inspection.
+    // Prevents a node from starting or reopening during the inspection.
     let _lock = fs_util::lock_dir_read_only(&path)?;
     let identity = identity::read(&path)?.ok_or_else(|| {
         Error::new(

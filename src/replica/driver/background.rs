@@ -138,10 +138,10 @@ where
         spawn("pull", move || {
             lower_thread_priority();
             let (from, id) = (index_of(fetch.from).unwrap_or_default(), fetch.name.id);
-            log::info!("pulling snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
+            log::info!("receiving snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
             let built = fetch::pull(fetch, &*wire, &inbox.shared.copying, &cancelled);
             let built = built
-                .inspect_err(|error| log::warn!("snapshot {id:016x} did not arrive: {error}"))
+                .inspect_err(|error| log::warn!("cannot receive snapshot {id:016x}: {error}"))
                 .ok()
                 .filter(|_| !cancelled.load(Ordering::Relaxed));
             // A replica that was closed meanwhile has no use for it.
@@ -163,9 +163,9 @@ where
         let members = [&membership.voters, &membership.voters_outgoing, &membership.learners];
         let others: Vec<u64> = members.into_iter().flatten().copied().filter(|id| *id != own.id).collect();
         let (shared, mut relocate) = (self.inbox.shared.clone(), self.relocate());
-        spawn("mend", move || {
+        spawn("repair", move || {
             let mut give = |row: &[u8], _: &[u8]| {
-                let mut last = Error::new(ErrorCode::Corrupt, "no other member has it");
+                let mut last = Error::new(ErrorCode::Corrupt, "no other member has the value");
                 for member in others.iter().filter(|member| !wire.is_gone(**member)) {
                     match wire.ask(*member, &envelope::question(&own, *member, row)) {
                         Ok(given) => return Ok(given),
@@ -178,9 +178,9 @@ where
                 Ok(0) => {}
                 Ok(count) => {
                     shared.numbers.lock().mended += count as u64;
-                    log::info!("{count} damaged values were fetched from other members");
+                    log::info!("fetched {count} corrupt value(s) from other members");
                 }
-                Err(error) => log::warn!("damaged values are not written anew: {error}"),
+                Err(error) => log::warn!("cannot write the repaired values: {error}"),
             }
             mending.store(false, Ordering::Relaxed);
         });
@@ -193,7 +193,8 @@ where
             let (done, told) = channel();
             let _ = jobs.send(Job::Relocate(relocations, done));
             // Rows that are not changed go on naming the old places.
-            told.recv().map_err(|_| Error::new(ErrorCode::Closed, "the replica takes no more work"))
+            told.recv()
+                .map_err(|_| Error::new(ErrorCode::Closed, "the replica is no longer accepting requests"))
         }
     }
 
@@ -310,7 +311,7 @@ where
                 Ok(None) => {}
                 Ok(Some(digest)) => {
                     let digest::Digest { index, rows, hash } = &digest;
-                    log::info!("the {rows} rows at entry {index} have the digest {hash}");
+                    log::info!("digest of {rows} rows at entry {index}: {hash}");
                     shared.note_digest(look.id, digest);
                 }
                 Err(error) => {

@@ -226,7 +226,7 @@ fn a_full_disk_refuses_writes_then_deletes_and_serves_again_later() {
 fn an_expired_request_is_not_proposed() {
     let inbox = start_on(&disk(), plenty());
     let late = inbox.send(put("A"), Instant::now()).unwrap().blocking_recv().unwrap();
-    assert_eq!(late.unwrap_err().code(), ErrorCode::NoQuorum);
+    assert_eq!(late.unwrap_err().code(), ErrorCode::DeadlineExceeded);
     assert_eq!(inbox.shared.numbers.lock().commands, 0);
 }
 

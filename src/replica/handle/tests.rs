@@ -48,7 +48,7 @@ fn read(handle: &KeyspaceHandle) -> Result<Vec<u8>> {
     let began = Instant::now();
     loop {
         match handle.reader().unwrap().expect("it leads").get(b"A") {
-            Err(error) if error.code() == ErrorCode::Migrating => {
+            Err(error) if error.code() == ErrorCode::Repairing => {
                 assert!(began.elapsed() < Duration::from_secs(60), "{error}");
                 std::thread::sleep(POLL);
             }

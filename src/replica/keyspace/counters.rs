@@ -54,5 +54,5 @@ impl Counters {
 }
 
 fn damaged() -> Error {
-    Error::new(ErrorCode::Corrupt, "the row of counters does not have 80 bytes")
+    Error::new(ErrorCode::Corrupt, "the counters row is not 80 bytes long")
 }

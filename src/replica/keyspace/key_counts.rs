@@ -126,7 +126,7 @@ impl KeyCounts {
                 changes.delete(keys::key_count(slot, database));
             } else {
                 let value = postcard::to_stdvec(count).map_err(|error| {
-                    Error::new(ErrorCode::StorageFailure, "cannot encode a key count").cause(error)
+                    Error::new(ErrorCode::Internal, "cannot encode a key count").cause(error)
                 })?;
                 changes.put(keys::key_count(slot, database), value);
             }

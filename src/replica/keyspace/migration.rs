@@ -257,7 +257,7 @@ impl Keyspace {
     /// Changes which slots the group owns.
     fn own(&mut self, changes: &mut Changes<'_>, change: impl FnOnce(&mut SlotTable)) -> Result<()> {
         change(Arc::make_mut(&mut self.slots));
-        self.slots.validate().map_err(|why| Error::new(ErrorCode::StorageFailure, why))?;
+        self.slots.validate().map_err(|why| Error::new(ErrorCode::Internal, why))?;
         self.key_counts.recompute_totals(&self.slots);
         self.shifts += 1;
         changes.put(keys::SLOTS_ROW.to_vec(), encode_slots(&self.slots)?);

@@ -152,7 +152,7 @@ impl Keyspace {
             if reads && record.meta.indirect {
                 // Here nobody can wait until another member has given it.
                 let damaged = |error: Error| match error.code() {
-                    ErrorCode::Migrating | ErrorCode::ValueUnrecoverable => {
+                    ErrorCode::Migrating | ErrorCode::Repairing | ErrorCode::ValueUnrecoverable => {
                         Error::new(ErrorCode::Corrupt, error.detail())
                     }
                     _ => error,

@@ -79,12 +79,12 @@ pub(super) struct Garbage {
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_allocvec(value)
-        .map_err(|error| Error::new(ErrorCode::StorageFailure, "an upload does not encode").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode an upload record").cause(error))
 }
 
 fn decode<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Result<T> {
     postcard::from_bytes(row)
-        .map_err(|error| Error::new(ErrorCode::Corrupt, "an upload is not readable").cause(error))
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode an upload record").cause(error))
 }
 
 impl Upload {

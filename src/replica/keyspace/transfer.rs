@@ -63,7 +63,7 @@ pub fn read_chunk(
     limit: usize,
 ) -> Result<TransferChunk> {
     let counters = state.get(&keys::COUNTERS_ROW)?;
-    let missing = || Error::new(ErrorCode::Corrupt, "a group that gives slots has no counters");
+    let missing = || Error::new(ErrorCode::Corrupt, "the migration source has no counters row");
     let clock = Counters::decode(&counters.ok_or_else(missing)?)?.clock;
     let mut chunk = TransferChunk { rows: Vec::new(), next: at.clone(), bytes: 0, clock };
     let mut looked_at = 0;
@@ -96,7 +96,7 @@ pub fn read_chunk(
                 if keys::decode_outbox(number) != Some(next) {
                     return Err(Error::new(
                         ErrorCode::Conflict,
-                        format!("change {next} is not in the outbox"),
+                        format!("change {next} is missing from the migration outbox"),
                     ));
                 }
                 next += 1;

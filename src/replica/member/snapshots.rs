@@ -57,7 +57,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.outputs.fetch = Some(Fetch { from: message.from, name, building });
                 self.arriving = Some(Arriving { name, message, built: None });
             }
-            Err(error) => log::error!("a snapshot cannot be built: {error}"),
+            Err(error) => log::error!("cannot build a snapshot: {error}"),
         }
     }
 
@@ -84,7 +84,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         let Some(mut built) = built.and_then(|arriving| arriving.built) else {
             return Err(Error::new(
                 ErrorCode::StorageFailure,
-                format!("no snapshot is built for entry {}", at.index),
+                format!("no snapshot is being built for entry {}", at.index),
             ));
         };
         let membership = (meta.get_conf_state().clone(), at.index);
@@ -94,7 +94,8 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.machine.succeed(&former);
         if self.machine.position() != at {
             let found = self.machine.position();
-            let detail = format!("a snapshot at entry {} holds the state at entry {}", at.index, found.index);
+            let detail =
+                format!("the snapshot for entry {} contains the state at entry {}", at.index, found.index);
             return Err(Error::new(ErrorCode::Corrupt, detail));
         }
         self.core.installed(at.index, at.term);
@@ -104,7 +105,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         for tickets in std::mem::replace(&mut self.waiting, behind).into_values() {
             let unknown = Error::new(
                 ErrorCode::UnknownOutcome,
-                "this member fell behind before the group agreed: it may have been written",
+                "this member fell behind before the write was committed; the write may have been applied",
             );
             self.outputs.replies.extend(named(tickets).map(|ticket| (ticket, Err(unknown.clone()))));
         }

@@ -254,7 +254,7 @@ fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
     }
     assert!(group.lease(1) <= cut + LEASE_MS);
     assert!(!group.leads(1), "check-quorum");
-    assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::Moved);
+    assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::NotLeader);
     assert_eq!(group.reads.len(), 1);
 }
 
@@ -272,7 +272,7 @@ fn a_round_confirms_every_read_that_waits() {
     group.settle();
     assert_eq!(
         group.reads[3].1.as_ref().unwrap_err().code(),
-        ErrorCode::Moved,
+        ErrorCode::NotLeader,
         "a follower sends readers away"
     );
 }
@@ -328,7 +328,7 @@ fn entries_that_another_leader_displaced_are_answered_however_far_they_reached()
     // Not even as many entries follow as there were: the new leader's first one tells of all of them.
     group.ticks_until(|group| group.members[&1].uncommitted() == 0);
     for ticket in 10..20 {
-        assert!(matches!(group.answered(ticket), Some(Err(error)) if error.code() == ErrorCode::Moved));
+        assert!(matches!(group.answered(ticket), Some(Err(error)) if error.code() == ErrorCode::NotLeader));
     }
 }
 
@@ -342,7 +342,7 @@ fn a_leader_that_was_deposed_refuses_commands_while_its_own_entries_wait() {
     assert_eq!(group.members[&1].uncommitted(), 1, "nobody knows what became of it");
     assert!(group.members[&1].takes_commands(1));
     group.put(1, 11);
-    assert!(matches!(group.answered(11), Some(Err(error)) if error.code() == ErrorCode::Moved));
+    assert!(matches!(group.answered(11), Some(Err(error)) if error.code() == ErrorCode::NotLeader));
 }
 
 #[test]

@@ -117,7 +117,10 @@ impl Master {
             return Ok(());
         }
         self.doubted.store(true, Ordering::Relaxed);
-        Err(Error::new(ErrorCode::Moved, "this master may be of the past: it asks the workers"))
+        Err(Error::new(
+            ErrorCode::StaleMaster,
+            "this master's topology may be stale; checking with the workers",
+        ))
     }
 
     fn leads(&self) -> bool {
@@ -148,9 +151,9 @@ impl Master {
         if since >= LISTEN {
             return Ok(());
         }
-        let detail = "this master has just started and does not know yet who is alive";
+        let detail = "this master has just started and is still collecting heartbeats";
         let seconds = (LISTEN - since).as_secs() + 1;
-        Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("ask again in {seconds} seconds")))
+        Err(Error::new(ErrorCode::Starting, detail).hint(format!("retry in {seconds} seconds")))
     }
 
     /// What was heard of `group`.
@@ -194,7 +197,8 @@ impl Master {
         match leaver.filter(|(index, entry)| self.counts_on(**index, entry.group, None) != Some(false)) {
             None => Ok(()),
             Some((index, NodeEntry { group, .. })) => {
-                let detail = format!("worker {index} leaves group {group}, which may count on it still");
+                let detail =
+                    format!("worker {index} is leaving group {group}, which may still need its vote");
                 Err(Error::new(ErrorCode::NoQuorum, detail))
             }
         }

@@ -43,14 +43,17 @@ impl<'a> Leader<'a> {
         match replica.lead() {
             Lead::Here => Ok(Leader { node, master, replica, deadline: context.deadline()? }),
             Lead::There(leader) => {
-                let error = Error::new(ErrorCode::Moved, format!("master {leader} leads, this one does not"));
+                let error = Error::new(
+                    ErrorCode::NotLeader,
+                    format!("this master is not the leader; master {leader} is"),
+                );
                 Err(match master.topology().master_nodes.get(&leader) {
-                    Some(entry) => error.hint(format!("ask {}", node.url(&entry.address))),
+                    Some(entry) => error.hint(format!("send the request to {}", node.url(&entry.address))),
                     None => error,
                 })
             }
-            Lead::Nobody => Err(Error::new(ErrorCode::NoQuorum, "no master leads at the moment")
-                .hint("a majority of the masters must be up: see catstore status")),
+            Lead::Nobody => Err(Error::new(ErrorCode::NoQuorum, "the masters have no leader")
+                .hint("a majority of the masters must be running; check with catstore status")),
         }
     }
 
@@ -133,7 +136,7 @@ fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Resu
         return Err(another_cluster(node, &request.data, &request.address, cluster, &topology.cluster));
     }
     if !master.asked.load(Ordering::Relaxed) {
-        return Err(Error::new(ErrorCode::NoQuorum, "this master is starting").hint("ask again in a moment"));
+        return Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment"));
     }
     master.check_present(request.topology_version)?;
     if request.accept_data_loss {
@@ -148,7 +151,10 @@ pub async fn heartbeat(it: Call<'_>) -> Result<HttpResponse> {
     let request: HeartbeatRequest = document(it.context).await?;
     let topology = master.topology();
     if topology.cluster.is_empty() {
-        return Err(Error::new(ErrorCode::NoQuorum, "this master is joining and holds no topology yet"));
+        return Err(Error::new(
+            ErrorCode::Starting,
+            "this master is joining and has not received the topology yet",
+        ));
     }
     if request.report.cluster != topology.cluster {
         let WorkerReport { data, address, cluster, .. } = &request.report;
@@ -209,7 +215,7 @@ pub async fn promote(it: Call<'_>) -> Result<HttpResponse> {
     let missing = if repeat { String::new() } else { missing };
     if accept_data_loss && !repeat {
         log::warn!(
-            "worker {index} is promoted: group {group} goes on as incarnation {incarnation}; {missing}"
+            "promoted worker {index}: group {group} continues as incarnation {incarnation}; {missing}"
         );
     }
     let incarnation = Some(incarnation).filter(|_| accept_data_loss || repeat);
@@ -221,10 +227,11 @@ pub async fn promote(it: Call<'_>) -> Result<HttpResponse> {
 
 /// The refusal of a folder of another cluster. It has a kind of its own: what a stranger says ends nobody.
 fn another_cluster(node: &Node, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
-    let detail = format!("{data} belongs to cluster {theirs}, this master to cluster {ours}");
+    let detail = format!("{data} belongs to cluster {theirs}, but this master belongs to cluster {ours}");
     let port = split(node.address()).1.unwrap_or_default();
-    Error::new(ErrorCode::IncompatibleDataDir, detail).hint(format!(
-        "name the --master of its own cluster; if that was this one, and its folder is lost, stop it, start the worker, and type: catstore master {port} --recover {worker} --data EMPTY_FOLDER"
+    Error::new(ErrorCode::ClusterMismatch, detail).hint(format!(
+        "point --master at the node's own cluster; if this master has lost its data directory, stop it, \
+         start the worker, and run: catstore master {port} --recover {worker} --data EMPTY_DIR"
     ))
 }
 
@@ -270,9 +277,9 @@ pub async fn drain(it: Call<'_>) -> Result<HttpResponse> {
         (Some(group), None) => drain_group(&leader, group, request).await?,
         (None, Some(index)) if !request.undo => drain_member(&leader, index, request.dry_run).await?,
         _ => {
-            let detail = "drain takes a group, or a worker that leaves its group";
+            let detail = "specify either a group or a worker to drain";
             return Err(
-                Error::new(ErrorCode::BadRequest, detail).hint("what can be undone is the drain of a group")
+                Error::new(ErrorCode::BadRequest, detail).hint("only the drain of a group can be undone")
             );
         }
     };
@@ -285,7 +292,7 @@ async fn drain_group(leader: &Leader<'_>, group: u32, request: DrainRequest) -> 
     if entry.dissolved {
         return match request.undo {
             true => Err(Error::new(ErrorCode::Conflict, format!("group {group} was dissolved"))
-                .hint("a new worker founds a new group")),
+                .hint("start a new worker to create a new group")),
             false => Ok(DrainReply { group, done: true, ..DrainReply::default() }),
         };
     }
@@ -294,7 +301,7 @@ async fn drain_group(leader: &Leader<'_>, group: u32, request: DrainRequest) -> 
     if !request.dry_run {
         leader.change(command).await?;
         if entry.draining == request.undo {
-            let what = if request.undo { "drains no more" } else { "drains" };
+            let what = if request.undo { "is no longer draining" } else { "is draining" };
             log::info!("group {group} {what}");
         }
     }
@@ -319,16 +326,13 @@ async fn drain_member(leader: &Leader<'_>, index: u32, dry_run: bool) -> Result<
     after(&topology, &command)?;
     let others = topology.members(group).any(|member| member != index);
     if others && !heard.last_entries.keys().any(|member| *member != index) {
-        let detail = format!(
-            "no other member of group {group} is alive and holds a copy of what worker {index} holds"
-        );
-        return Err(
-            Error::new(ErrorCode::Conflict, detail).hint("catstore status says how to start them again")
-        );
+        let detail =
+            format!("no other live member of group {group} has a replica of the data on worker {index}");
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("catstore status shows how to restart them"));
     }
     if !dry_run {
         leader.change(command).await?;
-        log::info!("worker {index} leaves group {group}");
+        log::info!("worker {index} is leaving group {group}");
     }
     Ok(reply)
 }
@@ -344,18 +348,18 @@ fn after(topology: &Topology, command: &TopologyCommand) -> Result<Topology> {
 
 fn worker(topology: &Topology, index: u32) -> Result<&NodeEntry> {
     topology.workers.get(&index).ok_or_else(|| {
-        Error::new(ErrorCode::NotFound, format!("there is no worker {index}"))
-            .hint("catstore status shows the workers")
+        Error::new(ErrorCode::NotFound, format!("worker {index} does not exist"))
+            .hint("run catstore status to list the workers")
     })
 }
 
 /// The error for a reply that grants nothing.
 pub fn unfit(reply: &TopologyReply) -> Error {
     let TopologyReply::Rejected { detail, hint } = reply else {
-        log::error!("the topology replied {reply:?} to another command");
-        return Error::new(ErrorCode::UnknownOutcome, "the topology's reply does not fit");
+        log::error!("unexpected reply to a topology command: {reply:?}");
+        return Error::new(ErrorCode::UnknownOutcome, "unexpected reply to a topology command");
     };
-    log::warn!("refused: {detail}");
+    log::warn!("rejected: {detail}");
     let error = Error::new(ErrorCode::Conflict, detail);
     if let Some(hint) = hint { error.hint(hint) } else { error }
 }
@@ -366,8 +370,8 @@ pub fn this_master(node: &Node) -> Result<&Master> {
         NodeRole::Master(master) => Ok(master),
         NodeRole::Worker(_) => {
             let view = node.view();
-            Err(Error::new(ErrorCode::NotFound, "this is a worker; only masters do that")
-                .hint(format!("ask one of the masters: {}", view.masters.join(", "))))
+            Err(Error::new(ErrorCode::NotFound, "this node is a worker, but the request needs a master")
+                .hint(format!("send it to one of the masters: {}", view.masters.join(", "))))
         }
     }
 }

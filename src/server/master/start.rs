@@ -55,9 +55,9 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
         bootstrap_master(&mut folder, &own, &master.store.options)?;
     } else {
         const HINT: &str =
-            "say --join with the address of a master that runs; without --join it founds a cluster";
+            "pass the address of a running master to --join, or omit --join to create a new cluster";
         if options.join.iter().all(|master| *master == own) {
-            let detail = format!("a master at {own} cannot join itself");
+            let detail = format!("the master at {own} cannot join itself");
             return Err(Error::new(ErrorCode::Usage, detail).hint(HINT));
         }
         let request =
@@ -106,7 +106,7 @@ fn begin_recovered(
     topology.masters = vec![own.to_owned()];
     topology.master_nodes.insert(index, entry);
     recover_master(folder, &topology, index, &master.store.options)?;
-    log::warn!("the topology is recovered: incarnation {} of the masters begins", topology.incarnation);
+    log::warn!("recovered the topology; starting master incarnation {}", topology.incarnation);
     Ok(())
 }
 
@@ -117,10 +117,13 @@ fn check_cluster(node: &Node, join: &[String], folder: &DataDir) -> Result<()> {
     for master in join {
         let Ok(view) = node.wire.get::<ClusterView>(master, "/cluster", KNOWN) else { continue };
         if !view.cluster.is_empty() && own != view.cluster {
-            let detail =
-                format!("{} belongs to cluster {own}, {master} to cluster {}", node.data(), view.cluster);
+            let detail = format!(
+                "{} belongs to cluster {own}, but {master} belongs to cluster {}",
+                node.data(),
+                view.cluster
+            );
             return Err(Error::new(ErrorCode::Conflict, detail)
-                .hint("use another --data for a new master of that cluster, or leave out --join"));
+                .hint("use a different --data to add a master to that cluster, or omit --join"));
         }
     }
     Ok(())
@@ -137,7 +140,7 @@ fn wait_until_known(node: &Node, master: &Master, watch: &mut Watch) -> Result<(
             return Err(error);
         }
         if *node.stopping.borrow() {
-            return Err(Error::new(ErrorCode::Closed, "this master stops"));
+            return Err(Error::new(ErrorCode::Closed, "this master is stopping"));
         }
         master.refresh(node);
         let here = replica.topology_here()?;
@@ -146,13 +149,15 @@ fn wait_until_known(node: &Node, master: &Master, watch: &mut Watch) -> Result<(
             match watch.register(master, &replica) {
                 Ok(()) => return Ok(()),
                 Err(error) if refuses(&error) => return Err(error),
-                Err(error) => log::debug!("registration: {error}"),
+                Err(error) => log::debug!("registration failed: {error}"),
             }
         }
         if Instant::now() > deadline && !alone {
-            let late =
-                Error::new(ErrorCode::Unreachable, "the leading master sent no copy of the topology in time")
-                    .hint("start this master again with the same options");
+            let late = Error::new(
+                ErrorCode::Unreachable,
+                "timed out waiting for the topology from the leading master",
+            )
+            .hint("restart this master with the same options");
             return if joins { Err(late) } else { Ok(()) };
         }
         std::thread::sleep(PAUSE);
@@ -183,8 +188,9 @@ pub fn survey(options: &MasterOptions) -> Result<RecoveredTopology> {
     let is_master = |address: &str| told.iter().all(|reply| reply.report.address != address);
     for (master, view) in masters.iter().zip(views) {
         if is_master(master) && view.is_ok_and(|view| ours(&view)) {
-            return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} lives")).hint(
-                "join it with --join; if a majority of the masters is lost for good, stop those that are left first",
+            return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} is running")).hint(
+                "join it with --join; if a majority of the masters is permanently lost, stop the remaining \
+                 ones before recovering",
             ));
         }
     }
@@ -197,8 +203,11 @@ pub fn check_empty(options: &MasterOptions, holds_stores: bool) -> Result<()> {
         return Ok(());
     }
     let data = options.node.data.display();
-    Err(Error::new(ErrorCode::Conflict, format!("{data} holds a topology already: nothing is to be recovered in it"))
-        .hint("start this master without --recover; if it is not the one you want, name an empty folder with --data"))
+    Err(Error::new(
+        ErrorCode::Conflict,
+        format!("cannot recover into {data}: it already contains a topology"),
+    )
+    .hint("start this master without --recover, or recover into an empty --data directory"))
 }
 
 /// Asks `named`, who have to answer, then whoever the answers name.
@@ -215,8 +224,10 @@ fn gather(named: &[String], wire: &HttpWire) -> Result<Vec<RecoveryReport>> {
                 Ok(reply) if told.iter().any(|other| other.run_id == reply.run_id) => {}
                 Ok(reply) => told.push(reply),
                 Err(error) if named.contains(address) => {
-                    return Err(Error::new(error.code(), format!("{address}: {}", error.detail()))
-                        .hint("--recover names workers that run; they serve without a master"));
+                    return Err(Error::new(error.code(), format!("{address}: {}", error.detail())).hint(
+                        "--recover needs the addresses of running workers; workers keep serving \
+                             without a master",
+                    ));
                 }
                 Err(error) => log::debug!("{address}: {error}"),
             }
@@ -251,20 +262,21 @@ pub fn check_with_workers(node: &Node, master: &Master) -> Result<()> {
     let (own, theirs) = (topology.version().0, told.iter().map(Topology::version).max().unwrap_or_default());
     if theirs.0 > own {
         let detail = format!(
-            "the masters were recovered without this one: the workers follow incarnation {}, this is {own}",
+            "this master was excluded by master recovery: the workers follow incarnation {}, but it has \
+             incarnation {own}",
             theirs.0
         );
-        return Err(Error::new(ErrorCode::Conflict, detail).hint(
-            "its folder may not come back; with an empty --data and --join it becomes one of the masters again",
-        ));
+        return Err(Error::new(ErrorCode::Conflict, detail)
+            .hint("its data directory cannot be reused; rejoin with an empty --data directory and --join"));
     }
     if let Some(now) = settled.filter(|now| theirs > now.version()) {
         let detail = format!(
-            "this master's folder is an old copy: it ends at epoch {}, and the workers have heard of epoch {}",
+            "this master's data directory is stale: it ends at epoch {}, but the workers have seen epoch {}",
             now.epoch, theirs.1
         );
         return Err(Error::new(ErrorCode::Conflict, detail).hint(
-            "what changed since then is not in it; begin with what the workers know: an empty --data, and --recover with the address of a worker",
+            "recover the topology from the workers: use an empty --data directory and pass a worker's \
+             address to --recover",
         ));
     }
     let mut masters: BTreeSet<String> = told.into_iter().flat_map(|theirs| theirs.masters).collect();
@@ -318,7 +330,7 @@ impl Watch {
                 match self.round(master) {
                     // The main thread may be gone already; then nobody needs to be told.
                     Err(error) if refuses(&error) => return drop(node.events.send(Event::Fatal(error))),
-                    Err(error) => log::debug!("master: {error}"),
+                    Err(error) => log::debug!("master control loop: {error}"),
                     Ok(()) => {}
                 }
             }
@@ -364,7 +376,7 @@ impl Watch {
             }
             answer
         };
-        let mut last = Error::new(ErrorCode::NoQuorum, "no master leads at the moment");
+        let mut last = Error::new(ErrorCode::NoQuorum, "the masters have no leader");
         let mut asked = BTreeSet::from([self.request.address.clone()]);
         for _ in 0..2 {
             addresses.retain(|address| asked.insert(address.clone()));
@@ -414,7 +426,9 @@ impl Watch {
         }
         for command in planning::next_commands(&master.topology(), &master.hear()) {
             match self.submit(master, replica, command.clone())? {
-                TopologyReply::Rejected { detail, .. } => log::debug!("{command:?} came too late: {detail}"),
+                TopologyReply::Rejected { detail, .. } => {
+                    log::debug!("{command:?} no longer applies: {detail}")
+                }
                 _ => log::info!("{command:?}"),
             }
         }
@@ -453,7 +467,7 @@ impl Watch {
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         for command in workers.chain(masters) {
-            log::warn!("not heard of for --dead-after, or back again: {command:?}");
+            log::warn!("a node exceeded --dead-after or came back: {command:?}");
             self.submit(master, replica, command)?;
         }
         Ok(())

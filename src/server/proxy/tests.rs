@@ -36,7 +36,7 @@ fn some_errors_are_worth_another_attempt_and_others_are_answers() {
     assert!(!is_dead(&seen(503, Some("moved"), "").unwrap()));
     assert_eq!(seen(504, Some("unknown_outcome"), "").unwrap().code(), ErrorCode::UnknownOutcome);
     assert!(seen(503, Some("overloaded"), "").is_none());
-    assert!(seen(503, Some("value_hurt"), "").is_none());
+    assert!(seen(503, Some("value_unrecoverable"), "").is_none());
     assert!(seen(503, None, "<html>").is_none());
     assert!(seen(404, Some("not_found"), "").is_none() && seen(200, None, "{}").is_none());
     for kind in ErrorCode::ALL.into_iter().filter(|kind| *kind != ErrorCode::UnknownOutcome) {

@@ -234,11 +234,11 @@ const SETTINGS: &str = "appendfsync=always appendonly=yes databases=16 maxmemory
 
 pub(super) fn config(_: &mut RespSession, request: &RespRequest<'_>) -> RespResult {
     if request.option(1) != "GET" || request.words.len() < 3 {
-        return Err("ERR this node is configured by its command line; CONFIG GET is all there is".into());
+        return Err("ERR only CONFIG GET is supported; catstore is configured on the command line".into());
     }
     check_argument_count(request)?;
     if request.words[2..].iter().any(|pattern| pattern.len() > MAX_CONFIG_PATTERN_BYTES) {
-        return Err(format!("ERR a CONFIG GET pattern has at most {MAX_CONFIG_PATTERN_BYTES} bytes").into());
+        return Err(format!("ERR a CONFIG GET pattern is limited to {MAX_CONFIG_PATTERN_BYTES} bytes").into());
     }
     let patterns: Vec<Vec<u8>> = request.words[2..].iter().map(|word| word.to_ascii_lowercase()).collect();
     let (mut matcher, mut found) = (Matcher::new(MAX_CONFIG_MATCH_STEPS), Vec::new());

@@ -45,6 +45,7 @@ use transaction::TransactionState;
 
 pub(super) mod cursors;
 mod glob;
+mod help;
 mod information;
 mod keyspace;
 pub mod parser;
@@ -141,7 +142,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
         } else {
             let quota_id = session.grant.as_ref().and_then(|grant| grant.quota_id);
             if lease.get_or_insert_with(|| node.budget.for_token(quota_id).lease()).grow_to(held).is_err() {
-                session.fail("TRYAGAIN too many bytes are under way to or from this node");
+                session.fail("TRYAGAIN this node has too much request and reply data in flight");
                 // The budget does not cover these buffers, so they cannot wait for the client to read.
                 let _ = output.write_all(&session.out[sent..]).now_or_never();
                 let _ = output.shutdown().now_or_never();
@@ -184,7 +185,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
             }
             // A timer is set only where this is waited for.
             () = async { tokio::time::sleep(SILENCE).await }, if !parser.buffer.is_empty() => {
-                session.fail("ERR Protocol error: the rest of this request did not come");
+                session.fail("ERR Protocol error: timed out waiting for the rest of the request");
             }
         }
         if sent > session.out.len() / 2 {
@@ -320,6 +321,7 @@ impl RespSession {
             let rest: String = rest.map(|word| format!("'{}' ", printable(word))).collect();
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
+        let command = if help::is_requested(words) { &help::HELP } else { command };
         if command.misfits(words.len()) {
             return Err(wrong_number(command.name));
         }
@@ -331,7 +333,7 @@ impl RespSession {
             return Err(failure_of(&too_many_keys()));
         }
         if self.out.len() > UNREAD {
-            return Err("TRYAGAIN too many answers wait to be read; this was not done".into());
+            return Err("TRYAGAIN too many unread replies; the command was not executed".into());
         }
         let Some(grant) = &self.grant else { return Ok(command) };
         grant.check_role(command.role()).map_err(|error| failure_of(&error))?;

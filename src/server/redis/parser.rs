@@ -93,7 +93,7 @@ impl Parser {
                 };
                 let end = self.at + length;
                 if end + 2 > LONGEST {
-                    return Err(format!("invalid bulk length: a request has at most {LONGEST} bytes"));
+                    return Err(format!("invalid bulk length: a request is limited to {LONGEST} bytes"));
                 }
                 if self.buffer.len() < end + 2 {
                     self.buffer.reserve((end + 2 - self.buffer.len()).min(1 << 20));
@@ -101,7 +101,7 @@ impl Parser {
                     return Ok(None);
                 }
                 if self.buffer[end..end + 2] != *b"\r\n" {
-                    return Err("a word is longer than it says".into());
+                    return Err("bulk string is longer than its declared length".into());
                 }
                 self.words.push(self.at..end);
                 self.at = end + 2;
@@ -227,7 +227,7 @@ mod tests {
             ("*1\r\n$9223372036854775808\r\n", &[], Some("invalid bulk length")),
             ("*1\r\n$cat\r\n", &[], Some("invalid bulk length")),
             ("*1\r\n$4\r\nPI", &[], None),
-            ("*1\r\n$1\r\nPING\r\n", &[], Some("a word is longer than it says")),
+            ("*1\r\n$1\r\nPING\r\n", &[], Some("bulk string is longer than its declared length")),
         ];
         for (bytes, requests, error) in table {
             for piece in [1, 3, bytes.len()] {

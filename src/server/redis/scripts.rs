@@ -112,7 +112,8 @@ pub(super) fn load(grant: &Grant, text: &[u8]) -> Result<(Script, String), RespE
     let essence = digest(&essence(text));
     let known = KNOWN.iter().find(|(known, _)| *known == essence).map(|(_, script)| *script);
     let script = known.ok_or(
-        "ERR this script is not known: there is no Lua here, only the locks of common clients; see docs/redis.md",
+        "ERR unsupported script: catstore has no Lua interpreter and recognizes only the lock scripts of \
+         common clients; see docs/redis.md",
     )?;
     let digest = digest(text);
     CACHE.lock().insert(grant, &digest, script);
@@ -152,7 +153,7 @@ impl Script {
             Ok::<_, RespError>(Action::set(argument(0).to_vec().into(), ttl, if_exists, false))
         };
         if keys.len() != 1 && self != Script::Release {
-            return Err("ERR this script is known for one key only".into());
+            return Err("ERR this script is supported with only one key".into());
         }
         let renew = |factor: i64| match time(factor)? {
             // The lock is kept as it is.
@@ -190,7 +191,7 @@ mod tests {
         let text = b"-- release\nif redis.call('GET', KEYS[1]) == ARGV[1] then\n  return redis.call('DEL', KEYS[1])\nelse return 0 end";
         let (_, name) = load(&Grant::all(), text).unwrap();
         assert_eq!(by_digest(name.to_ascii_uppercase().as_bytes()).unwrap(), Script::Release);
-        assert!(load(&Grant::all(), b"return 1").unwrap_err().starts_with("ERR this script is not known"));
+        assert!(load(&Grant::all(), b"return 1").unwrap_err().starts_with("ERR unsupported script"));
         assert!(by_digest(b"cat").unwrap_err().starts_with("NOSCRIPT"));
     }
 }

@@ -56,7 +56,7 @@ fn stored_key(database: u8, key: &[u8]) -> Result<Vec<u8>, RespError> {
     let prefix = database_prefix(database);
     match key.len() + prefix.len() {
         length if key.is_empty() || length > LONGEST_KEY => {
-            Err(format!("ERR a key has 1 to {LONGEST_KEY} bytes, this one {length}").into())
+            Err(format!("ERR key length must be 1 to {LONGEST_KEY} bytes, got {length}").into())
         }
         _ => Ok([&prefix, key].concat()),
     }
@@ -240,7 +240,7 @@ pub(super) fn delete_if(request: &RespRequest<'_>) -> KeyPlan {
 pub(super) fn memory(request: &RespRequest<'_>) -> KeyPlan {
     match &request.option(1)[..] {
         "USAGE" => Ok((vec![Operation::new(request.key(2)?, Action::Stat)], Wording::Memory)),
-        _ => Err("ERR unknown subcommand. Try MEMORY USAGE".into()),
+        _ => Err("ERR unknown subcommand. Try MEMORY HELP.".into()),
     }
 }
 
@@ -323,9 +323,12 @@ fn failure_of(refusal: Refusal) -> RespError {
         Refusal::Overflow => "ERR increment or decrement would overflow",
         Refusal::NotANumber => "ERR value is not a valid float",
         Refusal::NotFinite => "ERR increment would produce NaN or Infinity",
-        Refusal::TooLong => "ERR string exceeds maximum allowed size (proto-max-bulk-len): 1 MiB here",
+        Refusal::TooLong => {
+            "ERR string exceeds maximum allowed size (proto-max-bulk-len): the limit is 1 MiB"
+        }
         Refusal::InParts => {
-            "ERR this value is stored in parts: GET, SET, DEL and EXPIRE work on it, and HTTP"
+            "ERR this value is stored in chunks and supports only GET, SET, DEL and EXPIRE; use HTTP for \
+             other operations"
         }
         Refusal::Unreadable => "ERR the command was executed, but the value it returns could not be read",
         // `operate` turns these into errors that name the limit.

@@ -2,6 +2,7 @@
 //! lines of test; real ones are tested with whole processes.
 
 use super::{Answer, Owner, Running, master, owner};
+use crate::error::ErrorCode;
 use parking_lot::Mutex;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -56,7 +57,10 @@ fn a_member_that_is_down_is_passed_over_and_remembered() {
 
 #[test]
 fn who_refuses_is_not_the_last_word() {
-    for word in ["moved", "no_majority", "closed", "failed"] {
+    let retried = ErrorCode::ALL.into_iter().filter(|code| {
+        code.is_misdirected() || code.is_unavailable() || code.is_node_failure() || *code == ErrorCode::Closed
+    });
+    for word in retried.map(ErrorCode::as_str) {
         let (master, seen) = outside(&[refuses(word), CREATED]);
         assert_eq!(put(&master, "").status, 201, "{word}");
         assert_eq!(counts(&seen), [1, 1], "{word}");
@@ -64,7 +68,7 @@ fn who_refuses_is_not_the_last_word() {
         assert_eq!(master.get("/kv/A", "").body, "happy", "{word}");
         assert_eq!(counts(&seen), [1, 1], "{word}");
     }
-    for word in ["overloaded", "no_worker"] {
+    for word in ["overloaded", "no_workers"] {
         let (master, seen) = outside(&[refuses(word), CREATED]);
         let answer = put(&master, "");
         assert_eq!(answer.status, 503, "{word}");
@@ -83,12 +87,19 @@ fn an_answer_that_broke_off_is_not_a_value() {
 
 #[test]
 fn a_group_without_a_leader_is_waited_for_until_the_deadline() {
-    let (master, seen) = outside(&[refuses("no_majority"), refuses("moved")]);
+    let (master, seen) = outside(&[refuses("no_quorum"), refuses("moved")]);
     let began = Instant::now();
     let answer = put(&master, "Catstore-Deadline: 1500\r\n");
-    assert_eq!((answer.status, answer.word().as_str()), (503, "no_majority"), "{}", answer.body);
+    assert_eq!((answer.status, answer.word().as_str()), (503, "no_quorum"), "{}", answer.body);
     assert!(began.elapsed() >= Duration::from_millis(1100), "{:?}", began.elapsed());
     assert!(counts(&seen).iter().all(|count| *count > 3), "{:?}", counts(&seen));
+}
+
+#[test]
+fn an_expired_deadline_does_not_hide_a_missing_quorum() {
+    let (master, _) = outside(&[refuses("no_quorum"), refuses("deadline_exceeded")]);
+    assert_eq!(put(&master, "Catstore-Deadline: 900\r\n").word(), "no_quorum");
+    assert_eq!(put(&master, "Catstore-Deadline: 1\r\n").word(), "deadline_exceeded");
 }
 
 #[test]
@@ -97,7 +108,7 @@ fn a_group_whose_members_are_all_down_is_not() {
     master.route_to_members(&[nobody(), nobody()]);
     let began = Instant::now();
     let answer = put(&master, "");
-    assert_eq!((answer.status, answer.word().as_str()), (503, "no_majority"));
+    assert_eq!((answer.status, answer.word().as_str()), (503, "no_quorum"));
     assert!(answer.body.contains("catstore status"), "{}", answer.body);
     let (closed, seen) = outside(&[refuses("closed"), refuses("closed")]);
     assert_eq!(put(&closed, "").word(), "closed");
@@ -121,7 +132,7 @@ fn a_write_of_unknown_outcome_is_repeated_under_its_id_only() {
         assert_eq!(counts(&seen), [1, 1]);
 
         // What the others say does not undo what the first one may have done.
-        for word in ["overloaded", "no_majority", "closed", "disk_full"] {
+        for word in ["overloaded", "no_quorum", "closed", "disk_full"] {
             let (master, _) = outside(&[first, refuses(word)]);
             let answer = put(&master, "Catstore-Request-Id: i\r\nCatstore-Deadline: 900\r\n");
             assert_eq!(

@@ -181,7 +181,7 @@ fn a_slot_on_its_way_is_waited_for() {
     let mut asked = 0;
     let (one, seen) = scripted(move |_| {
         asked += 1;
-        if asked % 4 == 0 { CREATED.into() } else { refusal("moving", "Retry-After: 1\r\n") }
+        if asked % 4 == 0 { CREATED.into() } else { refusal("migrating", "Retry-After: 1\r\n") }
     });
     let master = master(None);
     master.node.learn(view(1, &[one], SlotTable::with_single_owner(0)));
@@ -191,10 +191,10 @@ fn a_slot_on_its_way_is_waited_for() {
     assert_eq!(count(&seen), 4);
     assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
 
-    let (one, _) = scripted(|_| refusal("moving", ""));
+    let (one, _) = scripted(|_| refusal("migrating", ""));
     master.node.learn(view(2, &[one], SlotTable::with_single_owner(0)));
     let answer = put(&master, "Catstore-Deadline: 700\r\n");
-    assert_eq!((answer.status, answer.word().as_str()), (503, "moving"), "{}", answer.body);
+    assert_eq!((answer.status, answer.word().as_str()), (503, "migrating"), "{}", answer.body);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn pages_between_which_slots_changed_hands_are_asked_for_again() {
     let (two, _) = scripted(|_| page(&["b"], None, &[(200, 16383)]));
     master.node.learn(view(2, &[one, two], halves()));
     let answer = master.get("/kv", "Catstore-Deadline: 700\r\n");
-    assert_eq!((answer.status, answer.word().as_str()), (503, "moving"), "{}", answer.body);
+    assert_eq!((answer.status, answer.word().as_str()), (503, "migrating"), "{}", answer.body);
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn a_source_lets_requests_wait_and_sends_them_on() {
             "HTTP/1.1 200 OK\r\nContent-Length: 3\r\nETag: \"9\"\r\n\r\nnew".into()
         }
         _ if request.starts_with("POST /internal/operate/") => CREATED.into(),
-        _ if request.starts_with("POST /internal/") => refusal("no_majority", ""),
+        _ if request.starts_with("POST /internal/") => refusal("no_quorum", ""),
         _ => CREATED.into(),
     });
     let (sources, _) = workers(1, &[other]);
@@ -410,14 +410,14 @@ fn a_source_lets_requests_wait_and_sends_them_on() {
 
     source.begin();
     let cleared = node.get("/clear/0", "Catstore-Deadline: 500\r\n");
-    assert_eq!((cleared.status, cleared.word().as_str()), (503, "moving"), "{}", cleared.body);
+    assert_eq!((cleared.status, cleared.word().as_str()), (503, "migrating"), "{}", cleared.body);
     assert!(cleared.body.contains("catstore status"), "{}", cleared.body);
     assert_eq!(node.get("/kv/A", "").body, "happy", "the source serves while it copies");
 
     source.step(MigrationStep::Freeze(1));
     for path in ["/kv/A", "/kv/A?consistency=stale", "/kv", "/kv?consistency=stale"] {
         let frozen = node.get(path, "Catstore-Deadline: 300\r\n");
-        assert_eq!((frozen.status, frozen.word().as_str()), (503, "moving"), "{path}: {}", frozen.body);
+        assert_eq!((frozen.status, frozen.word().as_str()), (503, "migrating"), "{path}: {}", frozen.body);
     }
     assert_eq!(node.get("/kv/B", "").body, "x", "other slots are served");
     std::thread::scope(|scope| {

@@ -118,7 +118,7 @@ fn directory_of_a_killed_node_is_intact() {
     let (data_dir, stores) = open_populated(&path, 2);
     assert_eq!(
         inspect(&path, &mut |_, _| ()).unwrap_err().code(),
-        ErrorCode::IncompatibleDataDir,
+        ErrorCode::DataDirInUse,
         "a locked directory must be rejected"
     );
     stores.state.live().flush().unwrap();

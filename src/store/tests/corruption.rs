@@ -241,7 +241,7 @@ fn locked_directory_or_wrong_role_is_rejected() {
     let mut data_dir = DataDir::open(&path, Role::Master).unwrap();
     data_dir.save_identity(Identity { index: Some(3), ..data_dir.identity().clone() }).unwrap();
     let error = DataDir::open(&path, Role::Master).err().unwrap();
-    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
+    assert_eq!(error.code(), ErrorCode::DataDirInUse);
     let holder = format!("is in use by process {}", std::process::id());
     assert!(error.to_string().contains(&holder), "{error}");
     assert!(available_space(data_dir.path()).unwrap().bytes > 0);

@@ -199,7 +199,7 @@ fn directory_stays_locked_until_the_last_view_is_dropped() {
     let view = stores.state.live().view().unwrap();
     drop((data_dir, stores));
     let error = DataDir::open(dir.path(), Role::Worker).err().unwrap();
-    assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
+    assert_eq!(error.code(), ErrorCode::DataDirInUse);
     assert!(error.to_string().contains("is in use by process"), "{error}");
     drop(view);
     let deadline = Instant::now() + Duration::from_secs(10);
