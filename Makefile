@@ -1,49 +1,59 @@
-# catstore: what there is to do. `make` alone lists it.
+# Run `make` for a list of targets. Each target installs the tools it needs (see scripts/setup).
 
 PREFIX ?= $(HOME)/.local
 CARGO ?= cargo
 SEEDS ?= 1000
 SECONDS ?= 600
 TORTURE_MINUTES ?= 15
-DATA = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
+DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
+TEST_BIN = $(CURDIR)/target/debug/catstore
 
-.PHONY: help demo test check fix build trained install uninstall simulate fuzz bench torture million setup deny redis-tests clients deb page openapi upgrade machines
+# Find a toolchain that scripts/setup has just installed.
+export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
+
+.PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
+    simulate torture fuzz bench redis-tests clients \
+    test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
 
 help:
-	@echo 'make demo             a master and a worker to play with, until Ctrl-C'
-	@echo 'make test             every test that does not take many minutes'
-	@echo 'make check            formatting, lints, documentation, arrows, licences; changes nothing'
-	@echo 'make fix              formats, and applies what clippy can mend'
-	@echo 'make build            the release binary, target/release/catstore'
-	@echo 'make trained          the faster one, built by what a load shows about it; a quarter of an hour'
-	@echo 'make install          into PREFIX=$(PREFIX)/bin; with TRAINED=1 the faster one'
-	@echo 'make deb              a Debian package of the faster one, in target/'
-	@echo 'make uninstall        takes it out again; leaves the data and says where it is'
-	@echo 'make simulate         the simulation with SEEDS=$(SEEDS) new seeds; SEED=N replays one'
-	@echo 'make torture          kills, stops and cuts by chance for TORTURE_MINUTES=$(TORTURE_MINUTES), on processes'
-	@echo 'make million          leaders die while half of a million keys move'
-	@echo 'make redis-tests      Redis'\'' own tests of what catstore speaks of its protocol'
-	@echo 'make clients          real Redis clients and caches, each doing its main job'
-	@echo 'make openapi          holds /openapi.json against a running node'
-	@echo 'make page             the page in Chromium; PICTURES=docs renews its screenshot'
-	@echo 'make upgrade          from the release before to this build, node by node under load'
-	@echo 'make machines         the recipe for three machines in network namespaces; as root'
-	@echo 'make fuzz             each fuzz target for SECONDS=$(SECONDS)'
-	@echo 'make bench            measures the trained one against Redis and etcd, draws curves, writes docs/benchmarks.md; 20 minutes'
+	@echo 'Development:'
+	@echo '  make demo               Build and run a temporary local cluster until Ctrl-C'
+	@echo '  make test               Run the unit, integration and documentation tests'
+	@echo '  make check              Check formatting, lints, documentation, layering and licenses'
+	@echo '  make fix                Apply clippy suggestions and format the code'
+	@echo
+	@echo 'Building and installing:'
+	@echo '  make build              Build the release binary, target/release/catstore'
+	@echo '  make build-pgo          Build it with profile-guided optimization (about 15 minutes)'
+	@echo '  make install            Install under PREFIX=$(PREFIX); PGO=1 uses the PGO build'
+	@echo '  make uninstall          Remove the installed files and keep the data'
+	@echo '  make deb                Package the PGO build for Debian, in target/'
+	@echo
+	@echo 'Extended tests:'
+	@echo '  make simulate           Simulate SEEDS=$(SEEDS) random seeds; SEED=N replays one'
+	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
+	@echo '  make fuzz               Run each fuzz target for SECONDS=$(SECONDS)'
+	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
+	@echo '  make clients            Test with Redis client libraries and frameworks'
+	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
+	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
+	@echo '  make test-openapi       Check a running node against /openapi.json'
+	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
+	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
+	@echo '  make bench              Benchmark the PGO build against Redis and etcd (about 20 minutes)'
 
-# What is missing, such as cmake or a C++ compiler, is installed or named.
 setup:
 	@scripts/setup
 
-# Not optimized: whoever types it for the first time waits for the build.
+# Optimization is off to keep the first build short.
 demo: export CARGO_PROFILE_DEV_OPT_LEVEL = 0
 demo: export CARGO_INCREMENTAL = 0
 demo: setup
-	@echo 'building catstore; the first time this takes some minutes'
+	@echo 'Building catstore. The first build takes a few minutes.'
 	@$(CARGO) build --locked
-	@scripts/foreground $(CARGO) run --locked --quiet -- demo
+	@scripts/run-in-foreground $(CARGO) run --locked --quiet -- demo
 
-# Many tests wait for timeouts: more of them at once than there are processors.
+# Many tests spend their time waiting for timeouts, so run six at a time even on a small machine.
 test: setup
 	@scripts/setup test
 	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-6} $(CARGO) test --locked
@@ -56,12 +66,12 @@ check: setup
 	$(CARGO) test --locked --quiet --test layering
 	@$(MAKE) --no-print-directory deny
 
-# Advisories need their database from the network, so they are for a human: `cargo deny check advisories`.
+# Checking advisories requires network access. Run `cargo deny check advisories` separately.
 deny:
 	@if $(CARGO) deny --version >/dev/null 2>&1; then \
 	    $(CARGO) deny --locked check bans licenses sources; \
 	else \
-	    echo 'check: licences and sources were NOT checked: cargo-deny is missing (cargo install cargo-deny --locked)'; \
+	    echo 'warning: licenses and sources were not checked; run `cargo install cargo-deny --locked`'; \
 	fi
 
 fix: setup
@@ -71,75 +81,72 @@ fix: setup
 build: setup
 	$(CARGO) build --locked --release --features jemalloc
 
-trained: setup
-	@scripts/trained build --locked --release --features jemalloc
-	@install -m 755 "target/trained/$$(rustc -vV | sed -n 's/^host: //p')/release/catstore" target/trained/catstore
-	@echo 'built target/trained/catstore'
+build-pgo: setup
+	@scripts/cargo-pgo build --locked --release --features jemalloc
+	@install -m 755 "target/pgo/$$(rustc -vV | sed -n 's/^host: //p')/release/catstore" target/pgo/catstore
+	@echo 'built target/pgo/catstore'
 
-install: $(if $(filter 1,$(TRAINED)),trained,build)
+# `cargo build` would enable different features in some dependencies than `cargo test`, and rebuild them.
+build-test-binary: setup
+	@$(CARGO) test --locked --quiet --no-run --test processes
+
+install: $(if $(filter 1,$(PGO)),build-pgo,build)
 	@target="$$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"; \
-	packaging/install $(if $(filter 1,$(TRAINED)),target/trained/catstore,"$$target/release/catstore") '$(DESTDIR)$(PREFIX)'
+	packaging/install $(if $(filter 1,$(PGO)),target/pgo/catstore,"$$target/release/catstore") '$(DESTDIR)$(PREFIX)'
 	@echo 'installed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@case ":$$PATH:" in *:'$(PREFIX)/bin':*) ;; *) echo 'note: $(PREFIX)/bin is not on your PATH' ;; esac
-
-deb: trained
-	@scripts/setup deb
-	@packaging/deb target/trained/catstore
 
 uninstall:
 	@rm -f '$(DESTDIR)$(PREFIX)/bin/catstore'
 	@share='$(DESTDIR)$(PREFIX)/share'; rm -f "$$share"/man/man1/catstore.1 "$$share"/man/man1/catstore-*.1 \
-	    "$$share/bash-completion/completions/catstore" "$$share/zsh/site-functions/_catstore" "$$share/fish/vendor_completions.d/catstore.fish"
+	    "$$share/bash-completion/completions/catstore" "$$share/zsh/site-functions/_catstore" \
+	    "$$share/fish/vendor_completions.d/catstore.fish"
 	@echo 'removed $(DESTDIR)$(PREFIX)/bin/catstore'
-	@if [ -d "$(DATA)" ]; then \
-	    echo "left: your data in $(DATA):"; ls "$(DATA)"; echo "to remove it too: rm -r '$(DATA)'"; \
+	@if [ -d "$(DATA_DIR)" ]; then \
+	    echo "kept the data in $(DATA_DIR):"; ls "$(DATA_DIR)"; echo "to delete it, run: rm -r '$(DATA_DIR)'"; \
 	else \
-	    echo "there is no data in $(DATA)"; \
+	    echo "no data found in $(DATA_DIR)"; \
 	fi
 
-# New seeds each time, printed; `make simulate SEED=N` replays one. Optimized: ten times as many seeds a second.
+deb: build-pgo
+	@scripts/setup deb
+	@packaging/build-deb target/pgo/catstore
+
+# A release build simulates about ten times as many seeds per second.
 simulate: setup
 	SEEDS='$(SEEDS)' $(CARGO) test --locked --release --test simulation -- --nocapture
 
-# CATSTORE_TEST_SEED=N repeats the choices of a run, though not its timing.
+# CATSTORE_TEST_SEED=N reproduces the random choices of a run, but not its timing.
 torture: setup
 	TORTURE_MINUTES='$(TORTURE_MINUTES)' $(CARGO) test --locked --release --test torture -- --ignored --nocapture
 
-# Moves of a million keys under kills: minutes.
-million: setup
-	$(CARGO) test --locked --release --test processes with_a_million_keys -- --ignored --nocapture
+fuzz: setup
+	@scripts/fuzz '$(SECONDS)'
 
 redis-tests: setup
 	@scripts/redis-tests
 
 clients: setup
-	@scripts/clients
+	@scripts/test-clients
 
-# The binary as the tests build it: `cargo build` would choose other features of some libraries, and build these again.
-TESTED = $(CURDIR)/target/debug/catstore
-.PHONY: tested
-tested: setup
-	@$(CARGO) test --locked --quiet --no-run --test processes
+test-million-keys: setup
+	$(CARGO) test --locked --release --test processes migration_failover:: -- --ignored --nocapture
 
-openapi: tested
-	@CATSTORE='$(TESTED)' scripts/openapi
+test-multi-host: build-test-binary
+	@scripts/setup multi-host
+	@tests/machines.sh '$(TEST_BIN)'
 
-page: tested
-	@scripts/setup page
-	@"$$(scripts/python-tool playwright==1.66.1)/python" tests/page/page.py '$(TESTED)' $(PICTURES)
+test-openapi: build-test-binary
+	@CATSTORE_BIN='$(TEST_BIN)' scripts/test-openapi
 
-machines: tested
-	@scripts/setup machines
-	@tests/machines.sh '$(TESTED)'
+test-upgrade: setup
+	@scripts/test-upgrade $(FROM_REV)
 
-upgrade: setup
-	@scripts/upgrade $(BEFORE)
+test-web-ui: build-test-binary
+	@scripts/setup web-ui
+	@"$$(scripts/install-python-tool playwright==1.66.1)/python" tests/page/page.py '$(TEST_BIN)' $(SCREENSHOT_DIR)
 
-fuzz: setup
-	@scripts/fuzz '$(SECONDS)'
-
-# The figures go into docs/benchmarks.md; `cargo bench` by itself only prints them.
 bench: setup
 	@scripts/setup bench
-	CATSTORE_BENCH_WRITE=1 scripts/trained bench --locked --features jemalloc --bench http
-	CATSTORE_BENCH_WRITE=1 scripts/trained bench --locked --features jemalloc --bench curves
+	scripts/cargo-pgo bench --locked --features jemalloc --bench http
+	scripts/cargo-pgo bench --locked --features jemalloc --bench curves

@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# tests/machines.sh PROGRAM, as root: the recipe "Three machines" of docs/operations.md as it stands there, in network namespaces, then the
-# story of the README. Nothing that was captured between the machines may show a key, a value or a token.
+# Runs the commands in the "Three machines" section of docs/operations.md, with a network namespace for each
+# host. Then exercises the cluster, kills one host, and checks that no key, value or token crossed the
+# network in plaintext.
+#
+# Usage (as root): tests/machines.sh BINARY
 set -euo pipefail
-# All processes, mounts and networks end with this script.
+# Become PID 1 in new namespaces, so that all processes, mounts and networks are removed on exit.
 [ "$$" = 1 ] || exec unshare --pid --fork --kill-child --mount-proc --net "$0" "$(realpath "$1")"
 root="$(realpath "$(dirname "$0")/..")"
 mount -t tmpfs none /run
@@ -13,9 +16,11 @@ mkdir bin
 ln -s "$1" bin/catstore
 export PATH="$work/bin:$PATH" work
 unset XDG_DATA_HOME https_proxy HTTPS_PROXY
+# Each host's home is a subdirectory of $work, so scp is a local copy.
 scp() { local to="${*: -1}"; cp -p "${@:1:$#-1}" "$work/${to%:}/"; }
 export -f scp
 
+# Connect the hosts to a bridge and capture its traffic.
 ip link add switch up type bridge
 echo 127.0.0.1 localhost >hosts
 number=0
@@ -28,24 +33,42 @@ for name in alpha beta gamma; do
 done
 mount --bind hosts /etc/hosts
 tcpdump -Z root -B 65536 -U -i switch -w capture 2>tcpdump.log &
-capturing=$!
+tcpdump_pid=$!
 
-eventually() { for _ in {1..600}; do "$@" 2>/dev/null && return; sleep 0.1; done; echo "in vain: $*"; return 1; }
+# Retries a command for about a minute until it succeeds.
+eventually() {
+    for _ in {1..600}; do
+        "$@" 2>/dev/null && return
+        sleep 0.1
+    done
+    echo "timed out waiting for: $*"
+    return 1
+}
+
+# run HOST COMMAND: runs COMMAND in the host's network namespace and home directory.
 run() { (cd "$1" && HOME="$PWD" ip netns exec "$1" bash -ec "HOSTNAME=$1; . ./exports; $2" </dev/null); }
-on() { # on MACHINE LINE
+
+# on HOST LINE: emulates typing LINE into a shell on HOST. Exported variables persist, and a line that ends
+# in `&` waits until the node is ready.
+on() {
     echo "$1\$ $2" >&2
     case "$2" in
     export*) echo "$2" >>"$1/exports" ;;
-    *'&') run "$1" "$2" >"log-$((++number))" 2>&1; eventually grep '^ready' "log-$number" || { cat "log-$number"; exit 1; } ;;
+    *'&')
+        run "$1" "$2" >"log-$((++number))" 2>&1
+        eventually grep '^ready' "log-$number" || { cat "log-$number"; exit 1; }
+        ;;
     *) run "$1" "$2" ;;
     esac
 }
+
 eventually grep -q listening tcpdump.log
 while read -r prompt line; do
     for name in alpha beta gamma; do
         case "$prompt" in "$name\$" | 'all$') on "$name" "$line" ;; esac
     done
 done < <(sed -n '/^## Three machines/,/^##/p' "$root/docs/operations.md")
+[ -f alpha/catstore-token ] || { echo 'no "Three machines" commands found in docs/operations.md'; exit 1; }
 
 curl='curl -fsS --cacert catstore-ca.pem -u ":$(cat catstore-token)"'
 on alpha "$curl -X PUT --data-binary secret-value https://beta:3001/kv/secret-key"
@@ -54,16 +77,16 @@ on gamma 'test "$(redis-cli --tls --cacert catstore-ca.pem -h alpha -p 3000 -a "
 on beta 'yes secret-film | head -c 9M >film; catstore put-file secret-film film; tar c film | catstore put secret-photos -'
 on gamma 'catstore put secret-session x --ttl 60s; catstore put secret-counter 1 --if-absent; catstore list --limit 10 --keys-only'
 on gamma 'catstore backup keys.tar; catstore restore keys.tar --into copy/'
-eventually run beta 'catstore status | grep "any 1 of 3 may be lost" && catstore status | grep "any 1 of 3 masters"'
+eventually run beta 'catstore status | grep "tolerates 1 failure among 3 voters" && catstore status | grep "3 masters tolerate 1 failure"'
 on gamma 'catstore worker 3004 --host 0.0.0.0 --advertise gamma &'
-eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "has its share"'
-echo "alpha loses its power"
+eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "slots are balanced"'
+echo "simulating a power failure on alpha"
 ip netns pids alpha | xargs kill -9
-on beta 'catstore put secret-after it; catstore get copy/secret-film | cmp - film'
+on beta 'catstore put secret-after x; catstore get copy/secret-film | cmp - film'
 
-# What is sent in plain is found: the capture is not blind.
-run beta 'curl -s http://gamma:3001/in-plain' | grep 'only TLS'
-eventually grep -aq in-plain capture
-kill "$capturing"
+# Positive control: a plaintext request must appear in the capture.
+run beta 'curl -s http://gamma:3001/plaintext-marker' | grep 'requires TLS'
+eventually grep -aq plaintext-marker capture
+kill "$tcpdump_pid"
 if grep -ac -e secret- -e "$(cat alpha/catstore-token)" -e Authorization -e authorization capture; then exit 1; fi
-echo "ok: no key, value or token in $(stat -c %s capture) bytes between the machines"
+echo "ok: no key, value or token in $(stat -c %s capture) bytes of captured traffic"

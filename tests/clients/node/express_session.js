@@ -1,4 +1,4 @@
-// Sessions of Express, kept by connect-redis: they count a visitor's visits, and end.
+// Tests creating, updating and destroying Express sessions stored with connect-redis.
 import assert from "node:assert/strict";
 import { RedisStore } from "connect-redis";
 import express from "express";
@@ -15,14 +15,14 @@ app.get("/", (request, response) => {
 });
 app.get("/logout", (request, response) => request.session.destroy(() => response.send("bye")));
 const server = app.listen(0, "127.0.0.1");
-await new Promise((listening) => server.once("listening", listening));
+await new Promise((resolve) => server.once("listening", resolve));
 
 const visit = async (path, cookie) => {
   const response = await fetch(`http://127.0.0.1:${server.address().port}${path}`, { headers: { cookie } });
   return [await response.text(), response.headers.get("set-cookie")?.split(";")[0]];
 };
-const call = (method, ...words) =>
-  new Promise((resolve, reject) => store[method](...words, (error, found) => (error ? reject(error) : resolve(found))));
+const call = (method, ...args) =>
+  new Promise((resolve, reject) => store[method](...args, (error, result) => (error ? reject(error) : resolve(result))));
 
 await call("clear");
 const [first, cookie] = await visit("/", "");
@@ -30,7 +30,7 @@ assert.equal(first, "1");
 assert.equal((await visit("/", cookie))[0], "2");
 assert.equal((await visit("/", ""))[0], "1");
 assert.equal(await call("length"), 2);
-assert.deepEqual((await call("all")).map((one) => one.visits).sort(), [1, 2]);
+assert.deepEqual((await call("all")).map((entry) => entry.visits).sort(), [1, 2]);
 await visit("/logout", cookie);
 assert.equal((await visit("/", cookie))[0], "1");
 await call("clear");

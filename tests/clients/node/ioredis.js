@@ -1,4 +1,4 @@
-// ioredis as it comes: values, pipelines, transactions, scans.
+// Tests strings, pipelines, transactions and scans with ioredis.
 import assert from "node:assert/strict";
 import { Redis } from "ioredis";
 
@@ -8,12 +8,12 @@ await client.flushdb();
 
 assert.equal(await client.set("A", "happy"), "OK");
 assert.equal(await client.get("A"), "happy");
-assert.equal(await client.get("nobody"), null);
-const everyByte = Buffer.from(Array.from({ length: 1 << 20 }, (_, index) => index % 256));
-await client.set("bytes", everyByte, "EX", 60);
-assert.deepEqual(await client.getBuffer("bytes"), everyByte);
+assert.equal(await client.get("missing"), null);
+const binaryValue = Buffer.from(Array.from({ length: 1 << 20 }, (_, index) => index % 256));
+await client.set("bytes", binaryValue, "EX", 60);
+assert.deepEqual(await client.getBuffer("bytes"), binaryValue);
 
-// Sent at once, without waiting for one another.
+// Concurrent commands on one connection must execute in order.
 const numbers = await Promise.all(Array.from({ length: 1000 }, () => client.incr("counter")));
 assert.deepEqual(numbers, Array.from({ length: 1000 }, (_, index) => index + 1));
 

@@ -1,4 +1,4 @@
-// node-redis as it comes: values, commands that travel together, transactions, scans.
+// Tests strings, automatic pipelining, transactions and scans with node-redis.
 import assert from "node:assert/strict";
 import { createClient, WatchError } from "redis";
 
@@ -7,7 +7,7 @@ await client.flushDb();
 
 assert.equal(await client.set("A", "happy", { EX: 60 }), "OK");
 assert.equal(await client.get("A"), "happy");
-assert.equal(await client.get("nobody"), null);
+assert.equal(await client.get("missing"), null);
 assert.equal(await client.set("A", "other", { NX: true }), null);
 
 const numbers = await Promise.all(Array.from({ length: 1000 }, () => client.incr("counter")));

@@ -1,4 +1,4 @@
-"""Flask-Caching: a page and a function that are computed once."""
+"""Tests view caching and memoization with Flask-Caching."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""redis-py as it comes: values, pipelines, transactions, scans, locks."""
+"""Tests strings, pipelines, transactions, scans and locks with redis-py."""
 
 import os
 import threading
@@ -11,17 +11,17 @@ client.flushdb()
 
 assert client.set("A", "happy")
 assert client.get("A") == b"happy"
-assert client.get("nobody") is None
-every_byte = bytes(range(256)) * 4096
-client.set(every_byte[:256], every_byte, ex=60)
-assert client.get(every_byte[:256]) == every_byte
-assert 50 < client.ttl(every_byte[:256]) <= 60
+assert client.get("missing") is None
+binary_value = bytes(range(256)) * 4096
+client.set(binary_value[:256], binary_value, ex=60)
+assert client.get(binary_value[:256]) == binary_value
+assert 50 < client.ttl(binary_value[:256]) <= 60
 
-# A pipeline is a transaction unless it is told otherwise.
+# Pipelines are transactional by default.
 with client.pipeline() as pipeline:
     assert pipeline.set("counter", 20).incr("counter").get("counter").execute() == [True, 21, b"21"]
 
-# This one is written whole before a reply is read.
+# The client sends this entire pipeline before it reads any reply.
 pipeline = client.pipeline(transaction=False)
 for number in range(20_000):
     pipeline.set(f"many:{number}", "x" * 100)
@@ -39,13 +39,13 @@ client.transaction(double, "counter")
 assert client.get("counter") == b"42"
 
 
-def work():
+def increment_under_lock():
     for _ in range(10):
         with client.lock("lock", timeout=30, sleep=0.01):
             client.set("shared", int(client.get("shared") or 0) + 1)
 
 
-threads = [threading.Thread(target=work) for _ in range(4)]
+threads = [threading.Thread(target=increment_under_lock) for _ in range(4)]
 for thread in threads:
     thread.start()
 for thread in threads:
