@@ -1,4 +1,4 @@
-//! The parser of `POST /batch`: any bytes from the network.
+//! Checks that the `POST /batch` parser does not panic on arbitrary input.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

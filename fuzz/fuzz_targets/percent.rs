@@ -1,11 +1,11 @@
-//! The percent-decoder of paths: any bytes from the network.
+//! Fuzzes the percent-decoder for request paths.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(decoded) = catstore::server::params::decode(bytes) {
-        // Three bytes at most become one, and nothing is made up.
+        // Each output byte comes from one input byte or from a three-byte escape.
         assert!(decoded.len() <= bytes.len());
         assert!(bytes.len() <= decoded.len() * 3);
         if !bytes.contains(&b'%') {

@@ -1,16 +1,17 @@
-//! The parser of the Redis protocol: any bytes from the network, and however they are cut, the same requests.
+//! Checks that the RESP parser returns the same requests regardless of how its input is split into reads.
 #![no_main]
 
 use catstore::server::redis::parser::{Parser, Words};
 use libfuzzer_sys::fuzz_target;
 
-fn parse(bytes: &[u8], piece: usize) -> (Vec<Words>, bool) {
+/// Parses `bytes` in chunks. Returns the requests, and whether parsing ended with a protocol error.
+fn parse(bytes: &[u8], chunk_size: usize) -> (Vec<Words>, bool) {
     let (mut parser, mut requests) = (Parser::default(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        parser.buffer.extend_from_slice(piece);
+    for chunk in bytes.chunks(chunk_size) {
+        parser.buffer.extend_from_slice(chunk);
         loop {
             match parser.next(false) {
-                Ok(Some(words)) => requests.push(words),
+                Ok(Some(request)) => requests.push(request),
                 Ok(None) => break,
                 Err(_) => return (requests, true),
             }
@@ -20,6 +21,7 @@ fn parse(bytes: &[u8], piece: usize) -> (Vec<Words>, bool) {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let Some((piece, bytes)) = bytes.split_first() else { return };
-    assert_eq!(parse(bytes, usize::from(*piece) + 1), parse(bytes, usize::MAX));
+    // The first byte selects the chunk size.
+    let Some((first, bytes)) = bytes.split_first() else { return };
+    assert_eq!(parse(bytes, usize::from(*first) + 1), parse(bytes, usize::MAX));
 });
