@@ -4,6 +4,7 @@
 //! paused with Ctrl-S. To keep a node responsive, lines go through a bounded queue to a dedicated thread.
 //! Lines that do not fit in the queue are dropped and counted.
 
+use log::Level;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -16,6 +17,7 @@ const MAX_QUEUED_LINES: usize = 1024;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 static QUEUE: OnceLock<SyncSender<Vec<u8>>> = OnceLock::new();
+static FORMATTER: OnceLock<fn(Level, &str) -> String> = OnceLock::new();
 static QUEUED_LINES: AtomicU64 = AtomicU64::new(0);
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
@@ -41,25 +43,42 @@ pub fn init_non_blocking() -> io::Result<()> {
         let trace = Backtrace::capture();
         let trace =
             if trace.status() == BacktraceStatus::Captured { format!("{trace}\n") } else { String::new() };
-        write(format!("thread {} {panic}\n{trace}", thread.name().unwrap_or("<unnamed>")));
+        let message = format!("thread {} {panic}\n{trace}", thread.name().unwrap_or("<unnamed>"));
+        write_formatted(format_message(Level::Error, message.into_bytes()));
         flush();
     }));
     Ok(())
 }
 
+/// Sets a function that turns each message that bypasses the logger, such as a panic, into a complete log
+/// line. Only the first call has an effect.
+pub fn set_formatter(formatter: fn(Level, &str) -> String) {
+    let _ = FORMATTER.set(formatter);
+}
+
+fn format_message(level: Level, text: Vec<u8>) -> Vec<u8> {
+    match FORMATTER.get() {
+        Some(formatter) => formatter(level, String::from_utf8_lossy(&text).trim_end()).into_bytes(),
+        None => text,
+    }
+}
+
 /// Writes `text`, which must end with a newline, to standard error. After [`init_non_blocking`], the text is
 /// queued, or dropped if the queue is full.
 pub fn write(text: impl Into<Vec<u8>>) {
+    write_formatted(format_message(Level::Info, text.into()));
+}
+
+fn write_formatted(mut line: Vec<u8>) {
     let Some(queue) = QUEUE.get() else {
         // There is nowhere to report a failure to write to standard error.
-        let _ = io::stderr().write_all(&text.into());
+        let _ = io::stderr().write_all(&line);
         return;
     };
     let dropped = DROPPED_LINES.swap(0, Ordering::Relaxed);
-    let mut line = text.into();
     if dropped > 0 {
         let notice = format!("dropped {dropped} log lines because standard error was blocked\n");
-        line.splice(..0, notice.into_bytes());
+        line.splice(..0, format_message(Level::Warn, notice.into_bytes()));
     }
     QUEUED_LINES.fetch_add(1, Ordering::Relaxed);
     if queue.try_send(line).is_err() {
@@ -76,12 +95,12 @@ pub fn flush() {
     }
 }
 
-/// Adapts [`write()`] to the [`Write`] trait for loggers. Each call must pass complete lines.
+/// Like [`write()`], but for loggers. Each call must pass complete lines, which are not formatted again.
 pub struct NonBlockingWriter;
 
 impl Write for NonBlockingWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        write(line);
+        write_formatted(line.to_vec());
         Ok(line.len())
     }
 

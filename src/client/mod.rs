@@ -25,6 +25,7 @@ mod http;
 mod kv;
 mod retry;
 mod routes;
+mod stat;
 mod upload;
 
 #[cfg(test)]
@@ -33,6 +34,7 @@ mod tests;
 pub use address::parse_address;
 pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{Condition, PutOptions, PutResponse, Scan, Value};
+pub use stat::KeyStat;
 pub use upload::ReadSeek;
 
 use crate::error::{Error, ErrorCode, Result};

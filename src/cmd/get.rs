@@ -14,16 +14,16 @@ use tempfile::TempPath;
 /// Arguments of `catstore get`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The key
+    /// Key to read
     #[arg(value_name = "KEY")]
     key: OsString,
-    /// Writes the value to this file: beside it first, renamed when it is whole; `-` is standard output
+    /// Write the value to this file, replacing it atomically; `-` is standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Keeps what came of the value beside FILE when it breaks off, and goes on from there the next time
+    /// Keep a partial download next to FILE, and continue from it on the next run
     #[arg(long, requires = "output")]
     resume: bool,
-    /// Takes the answer of any replica, even of one that is behind
+    /// Allow any replica to respond, even if it lags behind the leader
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
@@ -35,26 +35,24 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let is_stdout = |path: &PathBuf| ["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name);
-        let info = match &self.output {
+        let metadata = match &self.output {
             Some(path) if !is_stdout(path) => self.to_path(&client, path)?,
             None if output::is_terminal() => self.to_terminal(&client)?,
             _ => self.copy(&client, &mut io::stdout())?,
         };
-        if let Some(lag) = info.replica_lag {
+        if let Some(lag) = metadata.replica_lag {
             let key = text::escape(arg_bytes(&self.key));
             output::eprint_if_terminal(format!(
-                "{key}: from a replica that may be behind (Catstore-Applied-Lag: {lag})"
+                "{key}: read from a replica that may be stale (Catstore-Applied-Lag: {lag})"
             ));
         }
         Ok(())
     }
 
-    fn download<'a>(&self, client: &'a Client, part: ResumePoint) -> Result<Download<'a>> {
+    fn download<'a>(&self, client: &'a Client, resume_point: ResumePoint) -> Result<Download<'a>> {
         let key = arg_bytes(&self.key);
-        client.download(key, self.stale, part)?.ok_or_else(|| match self.stale {
-            true => {
-                key_not_found(key).hint("a replica that is behind may not have it yet; ask without --stale")
-            }
+        client.download(key, self.stale, resume_point)?.ok_or_else(|| match self.stale {
+            true => key_not_found(key).hint("a lagging replica may not have it yet; retry without --stale"),
             false => key_not_found(key),
         })
     }
@@ -62,42 +60,44 @@ impl Args {
     fn copy(&self, client: &Client, writer: &mut (dyn Write + Send)) -> Result<ValueMetadata> {
         let mut download = self.download(client, ResumePoint::default())?;
         download.copy_to(writer)?;
-        Ok(download.info().clone())
+        Ok(download.metadata().clone())
     }
 
-    /// Prints a value for people: text, with a newline behind it.
+    /// Prints a text value with a trailing newline. Binary and very large values are rejected.
     fn to_terminal(&self, client: &Client) -> Result<ValueMetadata> {
         let mut download = self.download(client, ResumePoint::default())?;
-        let (info, mut value) = (download.info().clone(), Vec::new());
-        if info.size <= MAX_BUFFERED_BYTES {
+        let (metadata, mut value) = (download.metadata().clone(), Vec::new());
+        if metadata.size <= MAX_BUFFERED_BYTES {
             download.copy_to(&mut value)?;
         }
-        if info.size > MAX_BUFFERED_BYTES || !text::is_text(&value) {
-            let (key, size) = (text::escape(arg_bytes(&self.key)), text::format_bytes(info.size));
+        if metadata.size > MAX_BUFFERED_BYTES || !text::is_text(&value) {
+            let (key, size) = (text::escape(arg_bytes(&self.key)), text::format_bytes(metadata.size));
             return Err(Error::new(
                 ErrorCode::Usage,
-                format!("the value of {key} is binary or long ({size})"),
+                format!("the value of {key} is binary or too large for a terminal ({size})"),
             )
-            .hint("write it to a file with -o FILE, or pipe it on"));
+            .hint("use -o FILE, or redirect the output"));
         }
         if !value.ends_with(b"\n") {
             value.push(b'\n');
         }
-        output::write(&value).map(|()| info)
+        output::write(&value).map(|()| metadata)
     }
 
     fn to_path(&self, client: &Client, path: &Path) -> Result<ValueMetadata> {
-        let there = std::fs::metadata(path).ok();
-        // What a process has open may be a file that the shell has opened to write behind what is there.
-        let is_open = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|open| path.starts_with(open));
-        if !is_open && there.is_none_or(|there| there.is_file()) {
-            // A link is followed.
+        let existing = std::fs::metadata(path).ok();
+        // These paths refer to open descriptors. The shell may have opened one for appending, so the file
+        // must not be replaced.
+        let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|open| path.starts_with(open));
+        if !is_descriptor && existing.is_none_or(|existing| existing.is_file()) {
+            // Replace the target of a symbolic link rather than the link itself.
             let target = std::fs::canonicalize(path).or_else(|_| std::path::absolute(path));
             return self.to_file(client, &target.map_err(write_error(path))?);
         }
         if self.resume {
-            let detail = format!("{} is no file that a part could be kept beside", path.display());
-            return Err(Error::new(ErrorCode::Usage, detail).hint("leave --resume out"));
+            let detail =
+                format!("cannot resume a download to {}, which is not a regular file", path.display());
+            return Err(Error::new(ErrorCode::Usage, detail).hint("omit --resume"));
         }
         let mut file = File::options().append(true).open(path).map_err(write_error(path))?;
         self.copy(client, &mut file).map_err(|error| match error.code() {
@@ -106,42 +106,41 @@ impl Args {
         })
     }
 
-    /// Writes the value beside `target`, which that becomes at the end: so that it is the old value or the new one, never a part.
+    /// Downloads to a temporary file and renames it to `target`, so that `target` is never partially written.
     fn to_file(&self, client: &Client, target: &Path) -> Result<ValueMetadata> {
-        let (mut file, beside) = self.beside(target).map_err(write_error(target))?;
+        let (mut file, temp_path) = self.open_temp_file(target).map_err(write_error(target))?;
         if !self.resume {
-            signals::remove_on_signal(&beside)?;
+            signals::remove_on_signal(&temp_path)?;
         } else if file.try_lock().is_err() {
-            let _ = beside.keep();
-            return Err(
-                Error::new(ErrorCode::Usage, "another command reads into this file").hint("wait for it")
-            );
+            let _ = temp_path.keep();
+            return Err(Error::new(ErrorCode::Usage, "another command is downloading to this file")
+                .hint("wait for it to finish"));
         }
-        let is_of_no_use = |error: &Error| {
+        let is_mismatch = |error: &Error| {
             matches!(error.code(), ErrorCode::Corrupt | ErrorCode::OutOfRange | ErrorCode::Conflict)
         };
-        let mut result = self.fill(client, &mut file);
-        if self.resume && result.as_ref().is_err_and(is_of_no_use) {
-            output::eprint_if_terminal("what was there is of another value; all of it comes");
+        let mut result = self.download_remainder(client, &mut file);
+        if self.resume && result.as_ref().is_err_and(is_mismatch) {
+            output::eprint_if_terminal("the partial download belongs to a different value; starting over");
             file.set_len(0).map_err(write_error(target))?;
-            result = self.fill(client, &mut file);
+            result = self.download_remainder(client, &mut file);
         }
-        let info = match result {
-            Err(error) if self.resume && !is_of_no_use(&error) && error.code() != ErrorCode::NotFound => {
-                let _ = beside.keep();
-                return Err(error.hint("the same command goes on from what came"));
+        let metadata = match result {
+            Err(error) if self.resume && !is_mismatch(&error) && error.code() != ErrorCode::NotFound => {
+                let _ = temp_path.keep();
+                return Err(error.hint("run the same command again to resume the download"));
             }
             result => result?,
         };
-        if let Ok(there) = std::fs::metadata(target) {
-            file.set_permissions(there.permissions()).map_err(write_error(target))?;
+        if let Ok(existing) = std::fs::metadata(target) {
+            file.set_permissions(existing.permissions()).map_err(write_error(target))?;
         }
-        beside.persist(target).map_err(|error| write_error(target)(error.error))?;
-        Ok(info)
+        temp_path.persist(target).map_err(|error| write_error(target)(error.error))?;
+        Ok(metadata)
     }
 
-    /// A new file beside `target`; with `--resume` the one that an earlier command left.
-    fn beside(&self, target: &Path) -> io::Result<(File, TempPath)> {
+    /// Creates a temporary file next to `target`. With `--resume`, reopens the one that an earlier run left.
+    fn open_temp_file(&self, target: &Path) -> io::Result<(File, TempPath)> {
         if self.resume {
             let mut name = OsString::from(".");
             name.push(target.file_name().unwrap_or_default());
@@ -153,45 +152,46 @@ impl Args {
         create_sibling_temp_file(target, 0o666)
     }
 
-    /// Writes to `file` what is missing of the value. What is there counts as its beginning: if it is of another value, the checksum
-    /// does not match.
-    fn fill(&self, client: &Client, file: &mut File) -> Result<ValueMetadata> {
-        let wrong = |error| Error::new(ErrorCode::Io, "the part that is there cannot be read").cause(error);
-        // The last byte comes again, so that there is always one to ask for.
-        let there = file.metadata().map_err(wrong)?.len();
-        let held = there.saturating_sub(1);
-        file.rewind().map_err(wrong)?;
-        let part = ResumePoint::from_reader(file, held).map_err(wrong)?;
-        let mut download = self.download(client, part)?;
-        let info = download.info().clone();
-        // Not without need: ext4 writes a file that was cut to nothing to the disk when it is closed.
-        if download.position() < there {
-            file.set_len(download.position()).map_err(wrong)?;
+    /// Appends the rest of the value to `file`. The existing contents are assumed to be a prefix of the
+    /// value; the checksum fails if they are not.
+    fn download_remainder(&self, client: &Client, file: &mut File) -> Result<ValueMetadata> {
+        let io_error = |error| Error::new(ErrorCode::Io, "cannot access the partial download").cause(error);
+        // Request the last byte again, so that the range is never empty.
+        let file_len = file.metadata().map_err(io_error)?.len();
+        let offset = file_len.saturating_sub(1);
+        file.rewind().map_err(io_error)?;
+        let resume_point = ResumePoint::from_reader(file, offset).map_err(io_error)?;
+        let mut download = self.download(client, resume_point)?;
+        let metadata = download.metadata().clone();
+        // Truncate only when necessary: ext4 flushes a file on close if it was truncated to zero length.
+        if download.position() < file_len {
+            file.set_len(download.position()).map_err(io_error)?;
         }
-        file.seek(SeekFrom::End(0)).map_err(wrong)?;
-        // Preallocated blocks are written faster. Where that fails, the writes say what is wrong, if anything is.
-        let _ = rustix::fs::fallocate(&*file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, info.size);
-        let bar = progress::bytes_bar(&text::escape(arg_bytes(&self.key)), info.size);
+        file.seek(SeekFrom::End(0)).map_err(io_error)?;
+        // Preallocation only speeds up the writes, which report any real problem themselves.
+        let _ = rustix::fs::fallocate(&*file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, metadata.size);
+        let bar = progress::bytes_bar(&text::escape(arg_bytes(&self.key)), metadata.size);
         bar.set_position(download.position());
         download.copy_to(&mut bar.wrap_write(file))?;
-        Ok(info)
+        Ok(metadata)
     }
 }
 
-/// A new file beside `target`, to be renamed once it is whole. The user's mask applies to `mode`.
+/// Creates a temporary file in the directory of `target`, so that it can be renamed to `target`. The umask
+/// applies to `mode`.
 pub fn create_sibling_temp_file(target: &Path, mode: u32) -> io::Result<(File, TempPath)> {
     let mode = Permissions::from_mode(mode);
-    let folder = target.parent().unwrap_or(target);
-    let file = tempfile::Builder::new().prefix(".catstore-").permissions(mode).tempfile_in(folder)?;
+    let dir = target.parent().unwrap_or(target);
+    let file = tempfile::Builder::new().prefix(".catstore-").permissions(mode).tempfile_in(dir)?;
     Ok(file.into_parts())
 }
 
-/// The error for a file that cannot be written.
+/// Returns a function that converts an I/O error from writing `path`.
 pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| Error::new(ErrorCode::Io, format!("{} cannot be written: {error}", path.display()))
+    move |error| Error::new(ErrorCode::Io, format!("cannot write {}: {error}", path.display()))
 }
 
-/// The error for a key that does not exist.
+/// Returns the error for a key that does not exist.
 pub fn key_not_found(key: &[u8]) -> Error {
     Error::new(ErrorCode::NotFound, format!("the key {} does not exist", text::escape(key)))
 }

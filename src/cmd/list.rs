@@ -1,4 +1,4 @@
-//! `catstore list [PREFIX]`: lists keys in byte order, page after page.
+//! `catstore list [PREFIX]`: lists keys in byte order.
 
 use super::options::{ClientArgs, arg_bytes};
 use super::{output, text};
@@ -9,30 +9,27 @@ use serde_json::json;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
 
-/// So many keys are printed at once, in one table on a terminal.
-const PAGE: usize = 1000;
-/// So many bytes of a document are written at once.
-const PIECE: usize = 64 << 10;
+/// Number of keys printed at a time. On a terminal, each page is a separate table.
+const PAGE_SIZE: usize = 1000;
+/// JSON output is written whenever this many bytes are buffered.
+const JSON_FLUSH_BYTES: usize = 64 << 10;
 
 /// Arguments of `catstore list`.
-///
-/// On a terminal: a table. Elsewhere: key, size and version, separated by tabs. In both, backslashes, control
-/// characters and bytes that are not UTF-8 stand as `\\`, `\n`, `\x00`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Only keys that begin with this
+    /// List only keys with this prefix
     #[arg(value_name = "PREFIX", default_value = "")]
     prefix: OsString,
-    /// At most so many keys
+    /// Maximum number of keys to list
     #[arg(long, value_name = "N")]
     limit: Option<NonZeroUsize>,
-    /// Only keys behind this one
+    /// Start after this key
     #[arg(long, value_name = "KEY")]
     after: Option<OsString>,
-    /// Nothing but the keys, one a line
+    /// Print only the keys, one per line
     #[arg(long, conflicts_with = "json")]
     keys_only: bool,
-    /// One JSON document; a key that is not UTF-8 stands as {"base64": …}
+    /// Print the result as JSON; keys that are not UTF-8 appear as {"base64": …}
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -47,20 +44,20 @@ impl Args {
         if let Some(key) = &self.after {
             keys = keys.after(arg_bytes(key));
         }
-        let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
+        let mut remaining = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         if self.json {
-            return json(&mut keys, left);
+            return write_json(&mut keys, remaining);
         }
         loop {
-            let some: Vec<ListedKey> = keys.by_ref().take(left.min(PAGE)).collect::<Result<_>>()?;
+            let page: Vec<ListedKey> = keys.by_ref().take(remaining.min(PAGE_SIZE)).collect::<Result<_>>()?;
             let text = match (self.keys_only, output::is_terminal()) {
-                _ if some.is_empty() => return Ok(()),
-                (true, _) => some.iter().map(|listed| text::escape(&listed.key.0) + "\n").collect(),
-                (false, true) => table(&some),
-                (false, false) => some.iter().map(line).collect::<String>(),
+                _ if page.is_empty() => return Ok(()),
+                (true, _) => page.iter().map(|listed| text::escape(&listed.key.0) + "\n").collect(),
+                (false, true) => table(&page),
+                (false, false) => page.iter().map(line).collect::<String>(),
             };
             output::write(text.as_bytes())?;
-            left -= some.len();
+            remaining -= page.len();
         }
     }
 }
@@ -77,9 +74,9 @@ fn table(keys: &[ListedKey]) -> String {
     text::format_table("KEY\tSIZE\tVERSION\tTYPE", &[1, 2], keys.iter().map(row))
 }
 
-/// Writes one document as the keys come in, so that a long list needs no memory. An error in the middle becomes its
-/// member `problem`; `after` is the last key if there are more.
-fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
+/// Streams the keys as one JSON document, in bounded memory. If more keys remain, `after` holds the last key
+/// listed. An error after output has begun is reported in the `problem` field.
+fn write_json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
     let (mut text, mut last) = ("{\"keys\":[".to_owned(), None);
     for listed in keys.take(limit) {
         match listed {
@@ -89,7 +86,7 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
                 last = Some(listed.key);
             }
             Err(error) => {
-                // Where nothing is out yet the problem document stands alone, and main writes it.
+                // If nothing has been written yet, `main` prints a standalone problem document.
                 if output::has_written() {
                     text += &format!("],\"problem\":{}}}\n", json!(output::problem_details(&error)));
                     output::write(text.as_bytes())?;
@@ -97,7 +94,7 @@ fn json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
                 return Err(error);
             }
         }
-        if text.len() > PIECE {
+        if text.len() > JSON_FLUSH_BYTES {
             output::write(std::mem::take(&mut text).as_bytes())?;
         }
     }
@@ -119,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_and_tables() {
+    fn formats_keys_as_lines_and_tables() {
         assert_eq!(line(&listed(b"a\tb")), "a\\tb\t5\t7\n");
         assert_eq!(table(&[listed(b"a")]), "KEY     SIZE  VERSION  TYPE\na    5 bytes        7  a/b\n");
     }

@@ -1,7 +1,5 @@
-//! What operators do to nodes and groups. `catstore clear IDX` removes every key of a group, `--all` of all groups. `catstore close IDX`
-//! closes the store of a worker, or a master, while the process stays; `catstore open IDX` opens it again. `catstore promote IDX` revives
-//! a group whose majority is gone from the copy of one member: it says first what may be missing, and does it only with
-//! `--accept-data-loss`.
+//! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
+//! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
 use super::options::{AuthArgs, ClientArgs, connect, masters_or_default};
 use super::{output, progress, text};
@@ -14,13 +12,13 @@ use std::collections::BTreeSet;
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
 pub struct ClearArgs {
-    /// The group: the index of its founder
+    /// Group to clear; a group has the index of the worker that created it
     #[arg(value_name = "IDX", required_unless_present = "all", conflicts_with = "all")]
     index: Option<u32>,
-    /// Every group
+    /// Clear all groups
     #[arg(long)]
     all: bool,
-    /// Does not ask; a script has to say it
+    /// Skip the confirmation prompt; required without a terminal
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -28,12 +26,12 @@ pub struct ClearArgs {
 }
 
 impl ClearArgs {
-    /// Asks, then clears.
+    /// Prompts for confirmation and clears the groups.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         if !self.yes {
-            let what = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
-            output::confirm("clear", &format!("Remove every key of {what}?"))?;
+            let scope = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
+            output::confirm("clear", &format!("Delete every key in {scope}?"))?;
         }
         let mut cleared = BTreeSet::new();
         self.clear(&client, &mut cleared).map_err(|error| {
@@ -42,11 +40,13 @@ impl ClearArgs {
             }
             let groups: Vec<String> = cleared.iter().map(u32::to_string).collect();
             let detail = format!(
-                "the outcome is partial: cleared group {}, then failed ({}); other groups may still hold keys",
+                "the outcome is partial: cleared group {}, then failed ({}); \
+                 other groups may still hold keys",
                 groups.join(", "),
                 error.code().as_str()
             );
-            Error::new(ErrorCode::UnknownOutcome, detail).hint("check catstore status, then run the command again")
+            Error::new(ErrorCode::UnknownOutcome, detail)
+                .hint("check catstore status, then run the command again")
         })
     }
 
@@ -54,9 +54,9 @@ impl ClearArgs {
     fn clear(&self, client: &Client, cleared: &mut BTreeSet<u32>) -> Result<()> {
         loop {
             let before = client.cluster()?;
-            let there = before.groups.iter().filter(|group| !group.members.is_empty());
+            let populated = before.groups.iter().filter(|group| !group.members.is_empty());
             let groups =
-                self.index.map_or_else(|| there.map(|group| group.group).collect(), |index| vec![index]);
+                self.index.map_or_else(|| populated.map(|group| group.group).collect(), |index| vec![index]);
             for group in groups {
                 let keys = client.clear_group(group)?;
                 cleared.insert(group);
@@ -65,19 +65,19 @@ impl ClearArgs {
                     text::pluralize(keys, "key")
                 ));
             }
-            if self.index.is_some() || is_quiet(&before, &client.cluster()?) {
+            if self.index.is_some() || slots_are_stable(&before, &client.cluster()?) {
                 return Ok(());
             }
-            // Keys that went to a group that was cleared already, from one that was not yet, are still there.
-            output::eprint_if_terminal("the cluster changed meanwhile, and slots may have moved; once more");
+            // Keys may have migrated from a group that was not yet cleared to one that already was.
+            output::eprint_if_terminal("the topology changed and slots may have moved; clearing again");
             std::thread::sleep(progress::POLL_INTERVAL);
         }
     }
 }
 
-/// True if no slot can have changed hands between two looks at the cluster, also not there and back: every step of a
-/// move raises the topology's epoch.
-fn is_quiet(before: &ClusterView, after: &ClusterView) -> bool {
+/// Returns true if no slot can have moved between the two views. This also detects a move and its reversal,
+/// because every step of a migration increments the epoch.
+fn slots_are_stable(before: &ClusterView, after: &ClusterView) -> bool {
     before.version() == after.version() && before.migrations.is_empty()
 }
 
@@ -85,10 +85,11 @@ fn is_quiet(before: &ClusterView, after: &ClusterView) -> bool {
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "catstore close|open <IDX | --master [ADDR]> [OPTIONS]")]
 pub struct CloseArgs {
-    /// The worker
+    /// Index of the worker
     #[arg(value_name = "IDX", required_unless_present = "master")]
     index: Option<u32>,
-    /// Without IDX: the master at ADDR; no ADDR is needed if there is one. With IDX: where the cluster is
+    /// With IDX, the address of the cluster. Without IDX, the master to close or open; ADDR is optional if
+    /// there is only one
     #[arg(long, value_name = "ADDR,…", num_args = 0..=1)]
     master: Option<Option<String>>,
     #[command(flatten)]
@@ -96,57 +97,59 @@ pub struct CloseArgs {
 }
 
 impl CloseArgs {
-    /// Closes the node, or opens it.
-    pub fn run(self, closes: bool) -> Result<()> {
-        let named = self.master.flatten().or_else(|| std::env::var("CATSTORE_MASTER").ok());
-        let named: Vec<String> = named.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        let client = connect(&named, &self.token)?;
-        let (done, word) = match self.index {
-            Some(index) if closes => (client.close_worker(index), index.to_string()),
+    /// Closes or opens the node.
+    pub fn run(self, should_close: bool) -> Result<()> {
+        let addresses = self.master.flatten().or_else(|| std::env::var("CATSTORE_MASTER").ok());
+        let addresses: Vec<String> =
+            addresses.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        let client = connect(&addresses, &self.token)?;
+        let (result, open_args) = match self.index {
+            Some(index) if should_close => (client.close_worker(index), index.to_string()),
             Some(index) => (client.open_worker(index), index.to_string()),
             None => {
-                let master = the_master(&masters_or_default(&named), &client.cached_view().masters)?;
-                let done = if closes { client.close_master(&master) } else { client.open_master(&master) };
-                (done, format!("--master {master}"))
+                let master = select_master(&masters_or_default(&addresses), &client.cached_view().masters)?;
+                let result =
+                    if should_close { client.close_master(&master) } else { client.open_master(&master) };
+                (result, format!("--master {master}"))
             }
         };
-        if closes && done.is_ok() {
-            output::eprint_if_terminal(format!("closed; `catstore open {word}` opens it again"));
+        if should_close && result.is_ok() {
+            output::eprint_if_terminal(format!("closed; reopen it with `catstore open {open_args}`"));
         }
-        done
+        result
     }
 }
 
-/// The master that is meant by `named`, of those that the cluster has: the only one, or the only one that is named. That may have
-/// another address here than in its cluster.
-fn the_master(named: &[String], masters: &[String]) -> Result<String> {
-    match (masters, named) {
+/// Selects the cluster's only master, or else the only address that the user gave. That address is not
+/// checked against `masters`, because it may be translated by NAT or a port mapping.
+fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
+    match (masters, addresses) {
         ([only], _) => Ok(only.clone()),
-        (_, [one]) => parse_address(one),
+        (_, [address]) => parse_address(address),
         _ => Err(Error::new(ErrorCode::Usage, format!("this cluster has {} masters", masters.len()))
-            .hint(format!("say --master with one of: {}", masters.join(", ")))),
+            .hint(format!("pass --master with one of: {}", masters.join(", ")))),
     }
 }
 
 /// Arguments of `catstore promote`.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
-    /// The worker whose copy the group goes on from
+    /// Worker whose replica the group restarts from
     #[arg(value_name = "IDX")]
     index: u32,
-    /// Does it; without this it only says what may be missing
+    /// Perform the promotion instead of only reporting what may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// One JSON document
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// What `--json` prints where nothing was done: a problem document, and what it would be.
+/// The JSON output without `--accept-data-loss`: a problem document plus the effects of the promotion.
 #[derive(Serialize)]
-struct PromotionRefusal<'a> {
+struct PromotionPreview<'a> {
     #[serde(flatten)]
     problem: Problem,
     #[serde(flatten)]
@@ -154,17 +157,18 @@ struct PromotionRefusal<'a> {
 }
 
 impl PromoteArgs {
-    /// Says what may be missing; with the flag, promotes and waits until the group serves.
+    /// Reports the possible data loss. With `--accept-data-loss`, promotes the worker and waits until the
+    /// group is available.
     pub fn run(self) -> Result<()> {
         let (index, client) = (self.index, self.client.connect()?);
         let plan = client.promote(index, false)?;
         if plan.incarnation.is_none() && !self.accept_data_loss {
-            let error = Error::new(ErrorCode::Conflict, warning(&plan)).hint(format!(
-                "nothing was done: start a lost voter again if you can (catstore status says how), else type: \
+            let error = Error::new(ErrorCode::Conflict, data_loss_warning(&plan)).hint(format!(
+                "nothing was changed: restart a lost voter if possible (see catstore status), or run \
                  catstore promote {index} --accept-data-loss"
             ));
             if self.json {
-                output::write_json(&PromotionRefusal {
+                output::write_json(&PromotionPreview {
                     problem: output::problem_details(&error),
                     reply: &plan,
                 })?;
@@ -172,37 +176,41 @@ impl PromoteArgs {
             return Err(error);
         }
         if plan.incarnation.is_none() {
-            output::eprint_line(warning(&plan));
+            output::eprint_line(data_loss_warning(&plan));
         }
         let incarnation = client.promote(index, true)?.incarnation;
-        // What the first answer said: the second one may be that of a repeat.
+        // Report the data loss from the first reply, because the second request may have been a retry.
         let done = PromoteReply { incarnation, ..plan };
         progress::poll_until_done(|| {
-            let facts = client.worker_report(index)?;
-            // It hears of it within a second, and opens its store anew; then it has to hear which slots are its own.
-            if facts.role == "leader" && Some(facts.incarnation) >= incarnation && !facts.awaiting_slots {
+            let report = client.worker_report(index)?;
+            // The worker learns of the promotion from its next heartbeat, reopens its store, and then waits
+            // for its slot assignment.
+            if report.role == "leader" && Some(report.incarnation) >= incarnation && !report.awaiting_slots {
                 return Ok(None);
             }
-            let detail = format!("worker {index} is promoted, but group {} does not serve yet", done.group);
+            let detail =
+                format!("worker {index} was promoted, but group {} is not available yet", done.group);
             Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("see the log of worker {index}")))
         })?;
         if self.json {
             return output::write_json(&done);
         }
         let (group, incarnation) = (done.group, incarnation.unwrap_or_default());
-        let line =
-            format!("group {group} serves again: incarnation {incarnation}, from worker {index}'s copy\n");
+        let line = format!(
+            "group {group} is available again: incarnation {incarnation}, from worker {index}'s replica\n"
+        );
         output::write(line.as_bytes())
     }
 }
 
-/// What the promotion costs, as a sentence.
-fn warning(plan: &PromoteReply) -> String {
-    let PromoteReply { group, index, data_loss: missing, removed: left_behind, .. } = plan;
-    let never = left_behind.iter().map(|index| format!("; worker {index} may never come back to it"));
-    let never: String = never.collect();
+/// Describes the consequences of a promotion.
+fn data_loss_warning(plan: &PromoteReply) -> String {
+    let PromoteReply { group, index, data_loss, removed, .. } = plan;
+    let removals = removed.iter().map(|index| format!("; worker {index} will be removed permanently"));
+    let removals: String = removals.collect();
     format!(
-        "group {group} would go on from worker {index}'s copy, and acknowledged writes may be lost: {missing}{never}"
+        "group {group} would restart from worker {index}'s replica, and acknowledged writes may be lost: \
+         {data_loss}{removals}"
     )
 }
 
@@ -214,20 +222,20 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn all_is_cleared_only_if_no_slot_moved() {
-        let of = |epoch, migrations: &[MigrationTask]| ClusterView {
+    fn clear_all_finishes_only_if_no_slot_moved() {
+        let view = |epoch, migrations: &[MigrationTask]| ClusterView {
             epoch,
             migrations: migrations.to_vec(),
             ..ClusterView::default()
         };
-        let order =
+        let task =
             MigrationTask { id: 1, slots: SlotSet::all(), from: 0, to: 1, cancelled: false, switched: false };
-        let moving = std::slice::from_ref(&order);
-        assert!(is_quiet(&of(7, &[]), &of(7, &[])));
-        assert!(!is_quiet(&of(7, &[]), &of(11, &[])), "there and back");
-        assert!(!is_quiet(&of(7, &[]), &of(8, moving)), "a migration begins");
-        assert!(!is_quiet(&of(8, moving), &of(9, &[])), "and ends");
-        assert!(!is_quiet(&of(8, moving), &of(8, moving)), "one is under way all the time");
+        let moving = std::slice::from_ref(&task);
+        assert!(slots_are_stable(&view(7, &[]), &view(7, &[])));
+        assert!(!slots_are_stable(&view(7, &[]), &view(11, &[])), "slots moved and moved back");
+        assert!(!slots_are_stable(&view(7, &[]), &view(8, moving)), "a migration started");
+        assert!(!slots_are_stable(&view(8, moving), &view(9, &[])), "a migration finished");
+        assert!(!slots_are_stable(&view(8, moving), &view(8, moving)), "a migration is still running");
     }
 
     fn parse(line: &str) -> Option<CloseArgs> {
@@ -238,8 +246,8 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_or_the_master() {
-        let read = |line| parse(line).map(|which| (which.index, which.master));
+    fn close_accepts_a_worker_or_a_master() {
+        let read = |line| parse(line).map(|args| (args.index, args.master));
         assert_eq!(read("0"), Some((Some(0), None)));
         assert_eq!(read("0 --master 3005"), Some((Some(0), Some(Some("3005".into())))));
         assert_eq!(read("--master"), Some((None, Some(None))));
@@ -248,18 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn the_master_that_is_meant() {
+    fn selects_the_only_master_or_the_given_address() {
         let list = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let (one, three) = (list("a:1"), list("127.0.0.1:3000 b:1 c:1"));
-        assert_eq!(the_master(&list("w:1"), &one).unwrap(), "a:1");
-        assert_eq!(the_master(&list("3000"), &three).unwrap(), "127.0.0.1:3000");
-        assert_eq!(the_master(&list("mapped:1"), &three).unwrap(), "mapped:1");
-        let error = the_master(&list("b:1 c:1"), &three).unwrap_err();
+        assert_eq!(select_master(&list("w:1"), &one).unwrap(), "a:1");
+        assert_eq!(select_master(&list("3000"), &three).unwrap(), "127.0.0.1:3000");
+        assert_eq!(select_master(&list("mapped:1"), &three).unwrap(), "mapped:1");
+        let error = select_master(&list("b:1 c:1"), &three).unwrap_err();
         assert!(error.to_string().contains("127.0.0.1:3000, b:1, c:1"), "{error}");
     }
 
     #[test]
-    fn the_warning_says_what_is_lost_and_who_is_left() {
+    fn warning_lists_data_loss_and_removed_workers() {
         let plan = PromoteReply {
             group: 0,
             index: 1,
@@ -268,9 +276,10 @@ mod tests {
             removed: vec![0, 2],
         };
         assert_eq!(
-            warning(&plan),
-            "group 0 would go on from worker 1's copy, and acknowledged writes may be lost: its log ends at entry 7; \
-             worker 0 may never come back to it; worker 2 may never come back to it"
+            data_loss_warning(&plan),
+            "group 0 would restart from worker 1's replica, and acknowledged writes may be lost: \
+             its log ends at entry 7; worker 0 will be removed permanently; \
+             worker 2 will be removed permanently"
         );
     }
 }

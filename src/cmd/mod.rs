@@ -1,14 +1,16 @@
-//! The command line: one file for each subcommand, or a few that belong together: arguments, and what is printed.
+//! The command-line interface. Each subcommand, or group of related subcommands, has a module that defines
+//! its arguments and its output.
 //!
-//! The way of a command: `main` parses [`Cli`] and calls [`Cli::run`], which hands over to the subcommand's `run`. It
-//! makes its client from [`options::ClientArgs`], asks it, and prints by way of [`output`]. `master` and `worker` turn
-//! their arguments into the options of the server and run it.
+//! `main` parses a [`Cli`] and calls [`Cli::run`], which dispatches to the subcommand. Client commands build
+//! a client from [`options::ClientArgs`] and print through [`output`]. `master` and `worker` convert their
+//! arguments to server options and run a node. Exit codes are defined in `main`, and retries in
+//! [`crate::client`].
 //!
-//! Invariants: standard output carries what was asked for and nothing else; remarks and errors go to standard error,
-//! an error as one line; values and tokens are never logged; what is text for people (tables, progress, remarks) shows
-//! up on terminals only.
+//! All commands follow these rules:
 //!
-//! Left out: exit codes (`main`), how requests travel and when they are repeated (`client`), what nodes do (`server`).
+//! - Standard output carries only the requested result. Diagnostics go to standard error, one line per error.
+//! - Progress bars and informational messages appear only on a terminal.
+//! - Values and tokens are never logged.
 
 mod archive;
 pub mod backup;
@@ -16,6 +18,7 @@ pub mod bench;
 pub mod demo;
 pub mod get;
 pub mod list;
+pub mod logging;
 pub mod maintenance;
 pub mod nodes;
 pub mod options;
@@ -24,26 +27,30 @@ pub mod progress;
 pub mod put;
 pub mod rebalance;
 pub mod signals;
+pub mod stat;
 pub mod status;
 pub mod text;
 pub mod token;
 pub mod verify;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use logging::LogFormat;
 
 const LONG_ABOUT: &str = "\
-catstore is a simple distributed key-value store: one binary, values over plain HTTP, LevelDB on every worker, a \
-master that knows who holds what. An acknowledged write is on disk, and a read is never stale unless you ask for it.";
+catstore is a distributed key-value store in a single binary. It speaks HTTP
+and the Redis protocol, and replicates data with Raft. Acknowledged writes are
+durable, and reads are linearizable unless you request a stale read.";
 
 const MANUAL: &str = include_str!("manual.txt");
 
-/// The command line of catstore.
+/// The parsed command line.
 #[derive(Debug, Parser)]
-#[command(name = "catstore", version, about = "A simple distributed key-value store", long_about = LONG_ABOUT)]
-#[command(after_long_help = MANUAL, after_help = "`catstore help` shows examples, and where things are.")]
+#[command(name = "catstore", version, about = "A distributed key-value store", long_about = LONG_ABOUT)]
+#[command(after_long_help = MANUAL, after_help = "Run `catstore help` for examples and exit codes.")]
 #[command(arg_required_else_help = true, max_term_width = 110, propagate_version = false)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: CliCommand,
 }
@@ -51,63 +58,93 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
-    /// Runs a master: it keeps the topology of workers, groups and slots
+    /// Run a master, which manages the cluster topology
     Master(nodes::MasterArgs),
-    /// Runs a worker: it keeps keys
+    /// Run a worker, which stores keys and values
     Worker(nodes::WorkerArgs),
-    /// Stores a value under a key
+    /// Store a value under a key
+    #[command(visible_alias = "set")]
     Put(put::Args),
-    /// Stores the contents of a file under a key
+    /// Store the contents of a file under a key
     PutFile(put::FileArgs),
-    /// Prints the value of a key
+    /// Print the value of a key
     Get(get::Args),
-    /// Removes a key
+    /// Show the type, size, version and TTL of a key
+    Stat(stat::Args),
+    /// Delete a key
     Delete(put::DeleteArgs),
-    /// Lists keys in byte order
+    /// List keys in byte order
+    ///
+    /// Prints a table on a terminal, and otherwise the key, size and version separated by tabs. Backslashes,
+    /// control characters and invalid UTF-8 are escaped as `\\`, `\n` and `\x00`.
     List(list::Args),
-    /// Removes every key of a group, or of all groups
+    /// Delete every key in a group, or in all groups
     Clear(maintenance::ClearArgs),
-    /// Closes the store of a worker, or a master; the process stays
+    /// Close a node's store without stopping the process
     Close(maintenance::CloseArgs),
-    /// Opens what `close` closed
+    /// Reopen a closed node
     Open(maintenance::CloseArgs),
-    /// Shows nodes, groups, and what each group may lose
+    /// Show the state of nodes, groups and migrations
     Status(status::Args),
-    /// Revives a group whose majority is gone from one member's copy, after saying what may be missing
+    /// Recover a group that has permanently lost its quorum
+    ///
+    /// Restarts the group from the replica on one worker, which may lose acknowledged writes. Without
+    /// --accept-data-loss, only reports what may be lost.
     Promote(maintenance::PromoteArgs),
-    /// Moves slots until every group has its share
+    /// Distribute slots evenly across groups
     Rebalance(rebalance::Args),
-    /// Takes a worker out of its group, or a group out of the cluster: its slots go to the others first
+    /// Remove a worker from its group, or a group from the cluster
     Drain(rebalance::DrainArgs),
-    /// Has a worker read and check everything that it holds, and mend it from the others; --data reads a folder
+    /// Check stored data and repair it from other replicas
     Verify(verify::Args),
-    /// Writes all keys to an archive that `tar` can read, while everybody reads and writes
+    /// Write an online backup as a tar archive
     Backup(backup::Args),
-    /// Puts the keys of an archive into a cluster
+    /// Restore keys from a backup
     Restore(backup::RestoreArgs),
-    /// Puts load on a running cluster and says how fast it was
+    /// Measure the throughput and latency of a cluster
+    ///
+    /// Creates --keys temporary keys, reads and writes them for --seconds, and deletes them. Latency is
+    /// measured from the time a request was scheduled until its response is complete.
     Bench(bench::Args),
-    /// Runs a cluster in a temporary folder until Ctrl-C, with a value and a picture in it
+    /// Run a temporary cluster with sample data
     Demo(demo::Args),
-    /// Makes tokens and certificates for nodes that listen beyond this machine
+    /// Create access tokens and TLS certificates
     Token(token::Args),
-    /// Prints completions for a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate completions for
         #[arg(value_name = "SHELL")]
         shell: clap_complete::Shell,
     },
-    /// Writes the man pages into a folder
+    /// Generate man pages
     #[command(hide = true)]
     Manual {
-        /// The folder
-        folder: std::path::PathBuf,
+        /// Output directory
+        dir: std::path::PathBuf,
     },
 }
 
 impl Cli {
-    /// Does what was asked for. What it gives up with is a [`crate::error::Error`], unless a library's own error comes
-    /// through.
+    /// Parses the process's arguments and environment.
+    ///
+    /// # Errors
+    ///
+    /// Returns clap's error for invalid usage, and for `--help` and `--version`.
+    pub fn parse_args() -> Result<Cli, clap::Error> {
+        let command = Cli::command().mut_subcommands(|command| command.mut_args(options::ignore_unset_env));
+        match command.try_get_matches() {
+            Ok(matches) => Cli::from_arg_matches(&matches),
+            // The help text must also name the variables that were ignored.
+            Err(error) if error.kind() == ErrorKind::DisplayHelp => Cli::try_parse(),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs the subcommand.
+    ///
+    /// # Errors
+    ///
+    /// The error is a [`crate::error::Error`] unless it comes directly from another library.
     pub fn run(self) -> anyhow::Result<()> {
         match self.command {
             CliCommand::Master(args) => args.run(),
@@ -115,6 +152,7 @@ impl Cli {
             CliCommand::Put(args) => args.run(),
             CliCommand::PutFile(args) => args.run(),
             CliCommand::Get(args) => args.run(),
+            CliCommand::Stat(args) => args.run(),
             CliCommand::Delete(args) => args.run(),
             CliCommand::List(args) => args.run(),
             CliCommand::Clear(args) => args.run(),
@@ -130,8 +168,8 @@ impl Cli {
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),
-            CliCommand::Manual { folder } => {
-                clap_mangen::generate_to(Cli::command(), &folder).map_err(get::write_error(&folder))
+            CliCommand::Manual { dir } => {
+                clap_mangen::generate_to(Cli::command(), &dir).map_err(get::write_error(&dir))
             }
             CliCommand::Completions { shell } => {
                 let mut script = Vec::new();
@@ -142,15 +180,20 @@ impl Cli {
         Ok(())
     }
 
-    /// True for commands that run a node: they log what they do.
-    pub fn is_node(&self) -> bool {
-        matches!(self.command, CliCommand::Master(_) | CliCommand::Worker(_))
+    /// Returns the log format if the command runs a node, or `None` for client commands.
+    pub fn log_format(&self) -> Option<LogFormat> {
+        match &self.command {
+            CliCommand::Master(args) => Some(args.node.log_format),
+            CliCommand::Worker(args) => Some(args.node.log_format),
+            _ => None,
+        }
     }
 
-    /// True if standard output is to carry one JSON document, whatever happens.
+    /// Returns true if standard output must be a single JSON document, even on failure.
     pub fn wants_json(&self) -> bool {
         match &self.command {
             CliCommand::List(args) => args.json,
+            CliCommand::Stat(args) => args.json,
             CliCommand::Status(args) => args.json,
             CliCommand::Promote(args) => args.json,
             CliCommand::Verify(args) => args.json,
@@ -165,7 +208,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_node_option_has_an_environment_variable() {
+        let cli = Cli::command();
+        for role in ["master", "worker"] {
+            for arg in cli.find_subcommand(role).unwrap().get_arguments() {
+                let expected = format!("CATSTORE_{}", arg.get_id().as_str().to_uppercase());
+                assert_eq!(arg.get_env(), Some(expected.as_ref()), "{role}");
+            }
+        }
+    }
+
+    #[test]
+    fn manual_fits_in_80_columns() {
+        for line in LONG_ABOUT.lines().chain(MANUAL.lines()) {
+            assert!(line.chars().count() < 80, "{line}");
+        }
     }
 }

@@ -5,100 +5,117 @@ use super::{demo, output};
 use crate::client::parse_address;
 use crate::error::{Error, ErrorCode, Result};
 use crate::server::{MOST_BYTES, MasterOptions, WorkerOptions, run_master, run_worker, survey};
+use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Nobody is known to be dead within less than a few heartbeats.
-const SHORTEST: Duration = Duration::from_secs(5);
+/// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
+const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
 
 /// Arguments of `catstore master`.
 #[derive(Debug, clap::Args)]
 pub struct MasterArgs {
-    /// The port to listen on; 0 takes a free one
-    #[arg(value_name = "PORT", default_value = "3000")]
+    /// Port to listen on; 0 selects a free port
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT", default_value = "3000")]
     port: u16,
-    /// Masters to join, several with commas: this one becomes one of them
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', value_parser = parse_address)]
+    /// Join the cluster of these masters (comma-separated)
+    #[arg(long, value_name = "ADDR,…", env = "CATSTORE_JOIN")]
+    #[arg(value_delimiter = ',', value_parser = parse_address)]
     join: Vec<String>,
-    /// The lost master whose place this one takes, at another address and under a new index
-    #[arg(long, value_name = "IDX", requires = "join")]
+    /// Replace this lost master; the new master gets its own address and index
+    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
     replace: Option<u32>,
-    /// A new worker without --clone joins the first group that has fewer members; of the whole cluster, so say the same on
-    /// every master [default: 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    /// Target group size: a new worker without --clone joins the first group with fewer members.
+    /// Cluster-wide; use the same value on every master [default: 1]
+    #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// A node that is dead for so long gives its vote to a live learner; of the whole cluster too [default: 10m]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    /// Transfer a node's vote to a live learner after it has been down this long. Cluster-wide [default: 10m]
+    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
     dead_after: Option<Duration>,
-    /// All masters' disks are lost: builds a new topology from what the workers know; names some of them, the others
-    /// are found. Says what it found and asks first
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', conflicts_with = "join", value_parser = parse_address)]
+    /// After losing the data of all masters, rebuild the topology from these workers and the others they
+    /// know. Shows the result and prompts for confirmation
+    #[arg(long, value_name = "ADDR,…", env = "CATSTORE_RECOVER", conflicts_with = "join")]
+    #[arg(value_delimiter = ',', value_parser = parse_address)]
     recover: Vec<String>,
-    /// With --recover: does not ask
-    #[arg(short, long, requires = "recover")]
+    /// Skip the confirmation prompt of --recover
+    #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
     yes: bool,
-    /// Slots do not move by themselves, only on `catstore rebalance` and `drain`; of the whole cluster too
-    #[arg(long)]
+    /// Move slots only on `catstore rebalance` or `catstore drain`. Cluster-wide
+    #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
     no_rebalance: bool,
-    /// How many bytes a second the copy of a migration takes at most, for each group; of the whole cluster too [default: half
-    /// of the time that it could]
-    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    /// Maximum migration bandwidth per group, in bytes per second. Cluster-wide [default: half of the
+    /// achievable rate]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
     move_rate: Option<usize>,
     #[command(flatten)]
-    node: NodeArgs,
+    pub(super) node: NodeArgs,
 }
 
 /// Arguments of `catstore worker`.
 #[derive(Debug, clap::Args)]
 pub struct WorkerArgs {
-    /// The port to listen on; 0 takes a free one
-    #[arg(value_name = "PORT")]
+    /// Port to listen on; 0 selects a free port
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT")]
     port: u16,
-    /// Where the master is, several with commas; else $MASTER [default: 127.0.0.1:3000]
+    /// Comma-separated master addresses [default: $MASTER, or 127.0.0.1:3000]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
     master: Vec<String>,
-    /// The worker whose keys this one holds too, as a live copy; on a cluster without workers 0 founds worker 0
-    #[arg(long, value_name = "IDX", env = "CLONE", value_parser = index)]
+    /// Join the group of this worker as a replica. In an empty cluster, --clone 0 creates worker 0 [default:
+    /// $CLONE]
+    #[arg(long, value_name = "IDX", env = "CATSTORE_CLONE", value_parser = parse_index)]
     clone: Option<Index>,
-    /// The lost worker whose place in its group this one takes, under a new index
-    #[arg(long, value_name = "IDX")]
+    /// Replace this lost worker in its group; the new worker gets its own index
+    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
     replace: Option<u32>,
-    /// With --replace, also where no copy of the group is left: it begins anew, empty
-    #[arg(long, requires = "replace")]
+    /// Allow --replace when no replica of the group remains; the group restarts empty
+    #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", requires = "replace")]
+    #[arg(value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,
-    /// The folder below which `/put_file` reads [default: the current folder, on loopback]
-    #[arg(long, value_name = "DIR")]
+    /// Directory that `/put_file` may read from [default: the current directory, if listening on loopback]
+    #[arg(long, value_name = "DIR", env = "CATSTORE_FILES")]
     files: Option<PathBuf>,
-    /// How the leader of a group makes sure that it still leads before it reads: by a lease, or by asking each time
-    #[arg(long, value_name = "lease|quorum", default_value = "lease", value_parser = ["lease", "quorum"])]
+    /// How a leader confirms its leadership for a read: with a lease, or by contacting a quorum each time
+    #[arg(long, value_name = "lease|quorum", env = "CATSTORE_READS", default_value = "lease")]
+    #[arg(value_parser = ["lease", "quorum"], hide_possible_values = true)]
     reads: String,
-    /// The largest value
-    #[arg(long, value_name = "BYTES", default_value = "1TiB", value_parser = parse_size)]
+    /// Maximum size of a value
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MAX_VALUE", default_value = "1TiB")]
+    #[arg(value_parser = parse_size)]
     max_value: usize,
-    /// Free bytes of the disk below which nothing is stored
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = parse_size)]
+    /// Reject new data when free disk space falls below this size
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", default_value = "1GiB")]
+    #[arg(value_parser = parse_size)]
     reserve: usize,
     #[command(flatten)]
-    node: NodeArgs,
+    pub(super) node: NodeArgs,
 }
 
-/// None for what an empty environment variable gives.
+/// A worker index, or `None` for an empty string. The alias stops clap from treating the value as optional.
 type Index = Option<u32>;
 
-fn index(text: &str) -> Result<Index, ParseIntError> {
+fn parse_index(text: &str) -> Result<Index, ParseIntError> {
     if text.trim().is_empty() { Ok(None) } else { text.trim().parse().map(Some) }
+}
+
+fn parse_legacy_clone(text: &str) -> Result<Index> {
+    parse_index(text).map_err(|error| {
+        Error::new(ErrorCode::Usage, format!("invalid worker index {text:?} in $CLONE")).cause(error)
+    })
 }
 
 impl MasterArgs {
     /// Runs the master until a signal stops it.
     pub fn run(self) -> Result<()> {
         let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
-        if self.dead_after.is_some_and(|after| after < SHORTEST) {
-            return usage(&format!("--dead-after is at least {SHORTEST:?}"));
+        if self.dead_after.is_some_and(|after| after < MIN_DEAD_AFTER) {
+            return usage(&format!("--dead-after must be at least {MIN_DEAD_AFTER:?}"));
         }
         if self.move_rate == Some(0) {
-            return usage("--move-rate is at least 1; --no-rebalance keeps slots where they are");
+            return usage(
+                "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
+            );
         }
         let mut options = MasterOptions {
             node: self.node.node_options("master", self.port)?,
@@ -116,7 +133,7 @@ impl MasterArgs {
             let recovered = survey(&options)?;
             recovered.notes.iter().for_each(output::eprint_line);
             if !self.yes {
-                const QUESTION: &str = "Begin with this topology, and never follow the former masters again?";
+                const QUESTION: &str = "Start with this topology and permanently fence the previous masters?";
                 output::confirm("--recover", QUESTION)?;
             }
             options.recovered = Some(recovered);
@@ -127,25 +144,29 @@ impl MasterArgs {
 
 impl WorkerArgs {
     /// Runs the worker until a signal stops it.
-    pub fn run(self) -> Result<()> {
+    pub fn run(mut self) -> Result<()> {
+        if let (None, Ok(legacy_clone)) = (self.clone, std::env::var("CLONE")) {
+            self.clone = Some(parse_legacy_clone(&legacy_clone)?);
+        }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
         run_worker(options)
     }
 
-    fn options(self, older_name: Option<String>) -> Result<WorkerOptions> {
+    /// Builds the server options. `legacy_master` is the value of `$MASTER`.
+    fn options(self, legacy_master: Option<String>) -> Result<WorkerOptions> {
         if self.max_value as u64 > MOST_BYTES {
-            let detail = format!("--max-value {} is more than {MOST_BYTES}", self.max_value);
-            return Err(Error::new(ErrorCode::Usage, detail).hint("the largest value has 64TiB"));
+            let detail = format!("--max-value {} exceeds the limit of {MOST_BYTES} bytes", self.max_value);
+            return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
         }
-        let mut named = self.master.clone();
-        named.retain(|text| !text.trim().is_empty());
-        if named.is_empty() {
-            named.extend(older_name.iter().flat_map(|list| list.split(',')).map(str::to_owned));
+        let mut masters = self.master.clone();
+        masters.retain(|text| !text.trim().is_empty());
+        if masters.is_empty() {
+            masters.extend(legacy_master.iter().flat_map(|list| list.split(',')).map(str::to_owned));
         }
         Ok(WorkerOptions {
             node: self.node.node_options("worker", self.port)?,
-            masters: masters_or_default(&named)
+            masters: masters_or_default(&masters)
                 .iter()
                 .map(|text| parse_address(text))
                 .collect::<Result<_>>()?,
@@ -166,17 +187,17 @@ mod tests {
     use crate::cmd::{Cli, CliCommand};
     use clap::Parser;
 
-    fn options(line: &str, older_name: Option<&str>) -> Result<WorkerOptions> {
-        let words = ["catstore", "worker"].into_iter().chain(line.split(' '));
-        let CliCommand::Worker(args) = Cli::try_parse_from(words).unwrap().command else {
+    fn options(line: &str, legacy_master: Option<&str>) -> Result<WorkerOptions> {
+        let argv = ["catstore", "worker"].into_iter().chain(line.split(' '));
+        let CliCommand::Worker(args) = Cli::try_parse_from(argv).unwrap().command else {
             panic!("not a worker")
         };
-        args.options(older_name.map(str::to_owned))
+        args.options(legacy_master.map(str::to_owned))
     }
 
     #[test]
-    fn masters_come_from_the_option_then_the_older_name_then_the_default() {
-        let masters = |line, older| options(line, older).unwrap().masters;
+    fn master_option_overrides_legacy_variable_and_default() {
+        let masters = |line, legacy| options(line, legacy).unwrap().masters;
         assert_eq!(masters("3001 --data /x", None), ["127.0.0.1:3000"]);
         assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
         assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
@@ -184,13 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_folders() {
+    fn worker_options_are_validated_and_converted() {
         assert_eq!(options("3001 --data /x --max-value 65t", None).unwrap_err().code(), ErrorCode::Usage);
         let worker = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
         assert_eq!((worker.max_value, worker.clone, worker.node.cache), (1 << 20, Some(0), 1 << 20));
         assert!(worker.node.data.is_absolute() && !worker.quorum_reads);
         assert!(options("3001 --data /x --reads quorum", None).unwrap().quorum_reads);
-        assert_eq!((index(""), index(" 3 ")), (Ok(None), Ok(Some(3))));
-        assert!(index("-1").is_err());
+        assert_eq!((parse_index(""), parse_index(" 3 ")), (Ok(None), Ok(Some(3))));
+        assert!(parse_index("-1").is_err());
     }
 }

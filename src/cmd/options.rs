@@ -1,82 +1,102 @@
-//! Options that several subcommands share: where the cluster is, the token, and what every node is told. And words of the command line
-//! that are more than text: sizes, times, keys.
+//! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
+use super::logging::LogFormat;
 use super::{output, text};
 use crate::client::{Client, parse_address};
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::server::{NodeOptions, NodeTls, Tokens, params};
 use crate::system::default_row_cache_size;
+use clap::builder::BoolishValueParser;
+use clap::{Arg, ArgAction};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where a cluster is looked for if nobody says otherwise.
+/// The address used when neither an option nor the environment names a cluster.
 pub const DEFAULT_MASTER: &str = "127.0.0.1:3000";
-/// So much of a value is looked at to guess its content type.
+/// Number of leading bytes of a value that are examined to guess its content type.
 pub const SNIFF_LEN: usize = 4096;
 
-/// The token file and the certificate authority, on every subcommand that talks or listens.
+/// Credentials, used by clients and nodes alike.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct AuthArgs {
-    /// The file of tokens; the first one of the highest role is sent
+    /// Token file; the first token with the highest role is sent
     #[arg(long, value_name = "FILE", env = "CATSTORE_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// Speaks TLS, and believes the certificate authorities in this PEM file
+    /// Use TLS and trust the CA certificates in this PEM file
     #[arg(long, value_name = "FILE", env = "CATSTORE_CA")]
     pub ca: Option<PathBuf>,
 }
 
-/// What every client command takes.
+/// Options of every client command.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ClientArgs {
-    /// Where the cluster is: any of its nodes, several with commas
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER", default_value = DEFAULT_MASTER)]
+    /// Comma-separated addresses of any nodes in the cluster
+    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    #[arg(default_value = DEFAULT_MASTER)]
     pub master: Vec<String>,
-    /// The token.
+    /// Credentials.
     #[command(flatten)]
     pub token: AuthArgs,
 }
 
-/// What every node takes.
+/// Options of both masters and workers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Node options")]
 pub struct NodeArgs {
-    /// The address to listen on
-    #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
+    /// Address to listen on
+    #[arg(long, value_name = "HOST", env = "CATSTORE_HOST", default_value = "127.0.0.1")]
     pub host: String,
-    /// The data folder [default: ${XDG_DATA_HOME:-~/.local/share}/catstore/ROLE-PORT]
+    /// Data directory [default: ${XDG_DATA_HOME:-~/.local/share}/catstore/ROLE-PORT]
     #[arg(long, value_name = "DIR", env = "CATSTORE_DATA")]
     pub data: Option<PathBuf>,
-    /// The address that others reach this node by
-    #[arg(long, value_name = "ADDR")]
+    /// Address at which other nodes and clients reach this node
+    #[arg(long, value_name = "ADDR", env = "CATSTORE_ADVERTISE")]
     pub advertise: Option<String>,
-    /// A name that requests may carry as their host, beside this node's own; may be repeated
-    #[arg(long, value_name = "NAME")]
+    /// Additional names to accept in the Host header; repeatable or comma-separated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', env = "CATSTORE_ALLOW_HOST")]
     pub allow_host: Vec<String>,
-    /// The token.
+    /// Credentials.
     #[command(flatten)]
     pub token: AuthArgs,
-    /// This node's certificate as PEM: then it speaks nothing but TLS. A new one is taken without a restart
+    /// PEM certificate; makes the node accept only TLS. Reloaded when the file changes
     #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
-    /// The key of the certificate, as PEM
+    /// PEM private key for --tls-cert
     #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
-    /// Listens beyond this machine without a token
-    #[arg(long, conflicts_with = "token_file")]
+    /// Allow listening on a non-loopback address without a token
+    #[arg(long, conflicts_with = "token_file", env = "CATSTORE_INSECURE")]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub insecure: bool,
-    /// HTTP threads [default: one for each core]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
+    /// Number of HTTP threads [default: one per CPU]
+    #[arg(long, value_name = "N", env = "CATSTORE_THREADS")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     pub threads: Option<u16>,
-    /// Memory for what was read or written lately [default: an eighth of the machine's or control group's, 4 GiB at most]
-    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    /// Cache size [default: 1/8 of the machine's or cgroup's memory, at most 4GiB]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_CACHE", value_parser = parse_size)]
     pub cache: Option<usize>,
+    /// Log format; json writes one object per line to standard error
+    #[arg(long, value_name = "text|json", env = "CATSTORE_LOG_FORMAT", default_value = "text")]
+    #[arg(hide_possible_values = true)]
+    pub log_format: LogFormat,
+}
+
+/// Detaches `arg` from its environment variable if the variable is empty, or is false for a flag.
+///
+/// clap treats any variable that is set as an explicit argument. Without this, `CATSTORE_THREADS=` would be a
+/// parse error and `CATSTORE_INSECURE=false` would conflict with `--token-file`.
+pub(super) fn ignore_unset_env(arg: Arg) -> Arg {
+    let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
+    let is_flag = matches!(arg.get_action(), ArgAction::SetTrue);
+    let is_false = ["false", "f", "no", "n", "off", "0"].iter().any(|text| value.eq_ignore_ascii_case(text));
+    if value.is_empty() || (is_flag && is_false) { arg.env(None) } else { arg }
 }
 
 impl AuthArgs {
-    /// Reads the token, if a file is named.
+    /// Reads the client token from the token file, if one is configured.
     pub fn read_token(&self) -> Result<Option<String>> {
         let read = |path: &Path| {
             Ok(Reloadable::open(vec![path.into()], Tokens::parse_for_client)?.get().to_string())
@@ -84,41 +104,44 @@ impl AuthArgs {
         self.file().map(read).transpose()
     }
 
-    /// An empty variable names no file.
+    /// Returns the token file. An empty path counts as unset.
     fn file(&self) -> Option<&Path> {
         self.token_file.as_deref().filter(|path| !path.as_os_str().is_empty())
     }
 }
 
 impl ClientArgs {
-    /// The client of the cluster that the options name.
+    /// Connects to the configured cluster.
     pub fn connect(&self) -> Result<Client> {
         connect(&self.master, &self.token)
     }
 }
 
-/// A client of the cluster at `addresses`; empty ones are skipped, and no address means the default one.
+/// Connects to the cluster at `addresses`, as filtered by [`masters_or_default`].
 pub fn connect(addresses: &[String], token: &AuthArgs) -> Result<Client> {
     let builder = Client::builder(&masters_or_default(addresses).join(","));
-    builder.token(token.read_token()?).ca(token.ca.clone()).on_retry(output::set_status_line).connect()
+    builder.token(token.read_token()?).ca_file(token.ca.clone()).on_retry(output::set_status_line).connect()
 }
 
-/// The addresses that were named, or the default one.
+/// Returns the non-empty `addresses`, or [`DEFAULT_MASTER`] if there are none.
 pub fn masters_or_default(addresses: &[String]) -> Vec<String> {
-    let named: Vec<String> = addresses.iter().filter(|text| !text.trim().is_empty()).cloned().collect();
-    if named.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { named }
+    let explicit: Vec<String> = addresses.iter().filter(|text| !text.trim().is_empty()).cloned().collect();
+    if explicit.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { explicit }
 }
 
 impl NodeArgs {
-    /// The options of a node in the role `role` on `port`.
+    /// Builds the server options. `role` and `port` determine the default data directory.
     pub fn node_options(&self, role: &str, port: u16) -> Result<NodeOptions> {
-        let named = self.data.clone().filter(|path| !path.as_os_str().is_empty());
-        let data = named.or_else(|| default_data(role, port)).ok_or_else(|| {
-            Error::new(ErrorCode::Usage, "the port, or the lack of a home folder, names no data folder")
-                .hint("name one with --data DIR")
+        let explicit = self.data.clone().filter(|path| !path.as_os_str().is_empty());
+        let data = explicit.or_else(|| default_data_dir(role, port)).ok_or_else(|| {
+            Error::new(
+                ErrorCode::Usage,
+                "there is no default data directory for port 0 or without a home directory",
+            )
+            .hint("specify one with --data DIR")
         })?;
         let data = std::path::absolute(&data).map_err(|error| {
-            Error::new(ErrorCode::Usage, format!("{} is not a folder", data.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("invalid data directory {}", data.display())).cause(error)
         })?;
         let tls = match (&self.tls_cert, &self.tls_key, &self.token.ca) {
             (Some(certificate), Some(key), Some(ca)) => Some(NodeTls::open(certificate, key, ca)?),
@@ -126,7 +149,7 @@ impl NodeArgs {
             _ => {
                 return Err(Error::new(
                     ErrorCode::Usage,
-                    "for TLS a node needs --tls-cert, --tls-key and --ca",
+                    "TLS requires all of --tls-cert, --tls-key and --ca",
                 ));
             }
         };
@@ -134,7 +157,7 @@ impl NodeArgs {
             host: self.host.clone(),
             port,
             data,
-            advertise: self.advertise.as_deref().map(advertised).transpose()?,
+            advertise: self.advertise.as_deref().map(parse_advertised).transpose()?,
             allow_hosts: self.allow_host.clone(),
             tokens: self.token.file().map(Tokens::of_node).transpose()?,
             tls,
@@ -145,59 +168,50 @@ impl NodeArgs {
     }
 }
 
-/// An address to advertise may leave its port out: then it is the port that the node listens on.
-fn advertised(text: &str) -> Result<String> {
+/// Parses `--advertise`. A bare host name is returned unchanged; the node adds its listening port.
+fn parse_advertised(text: &str) -> Result<String> {
     let is_address = text.contains(':') || text.bytes().all(|byte| byte.is_ascii_digit());
     if is_address { parse_address(text) } else { Ok(text.to_owned()) }
 }
 
-/// None for port 0, which takes another port at each start, and where there is no home folder.
-fn default_data(role: &str, port: u16) -> Option<PathBuf> {
+/// Returns `None` if there is no home directory, or for port 0, which selects a different port on each start.
+fn default_data_dir(role: &str, port: u16) -> Option<PathBuf> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let share = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")))?;
     (port > 0).then(|| share.join("catstore").join(format!("{role}-{port}")))
 }
 
-/// A size in bytes: `1000`, `64MiB`, `8m`, `10MB`. One letter, or a letter with `iB`, counts in 1024; with `B` in 1000.
+/// Parses a size in bytes, such as `1000`, `64MiB`, `8m` or `10MB`.
+///
+/// As in Docker and the JVM, a single-letter unit is binary: `m` and `MiB` are 2^20 bytes, and `MB` is 10^6.
 pub fn parse_size(text: &str) -> Result<usize, String> {
-    let text = text.trim().to_ascii_lowercase();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let factor: Option<usize> = match unit.trim_start() {
-        "" | "b" => Some(1),
-        "k" | "kib" => Some(1 << 10),
-        "m" | "mib" => Some(1 << 20),
-        "g" | "gib" => Some(1 << 30),
-        "t" | "tib" => Some(1 << 40),
-        "kb" => Some(1000),
-        "mb" => Some(1_000_000),
-        "gb" => Some(1_000_000_000),
-        "tb" => Some(1_000_000_000_000),
-        _ => None,
-    };
-    let bytes = factor.and_then(|factor| number.parse::<usize>().ok()?.checked_mul(factor));
-    bytes.ok_or_else(|| format!("{text:?} is no number of bytes; write 1000, 64MiB or 8m"))
+    let (text, config) = (text.trim(), parse_size::Config::new());
+    let config = if text.ends_with(['b', 'B']) { config.with_decimal() } else { config.with_binary() };
+    let bytes = config.parse_size(text).ok().and_then(|bytes| usize::try_from(bytes).ok());
+    bytes.ok_or_else(|| "expected a size such as 1000, 64MiB or 8m".to_owned())
 }
 
-/// A time: `60s`, `500ms`, `5m`, `2h`, `1d`, or plain seconds.
+/// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     params::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
 }
 
-/// The bytes of a word: keys and values need not be UTF-8.
-pub fn arg_bytes(word: &OsStr) -> &[u8] {
-    word.as_bytes()
+/// Returns the raw bytes of an argument. Keys and values do not have to be UTF-8.
+pub fn arg_bytes(arg: &OsStr) -> &[u8] {
+    arg.as_bytes()
 }
 
-/// The content type that the name of a file suggests, else its first bytes: text if they can be. [`GLANCE`] bytes may end within a
-/// character.
-pub fn guess_content_type(path: &Path, contents: &[u8]) -> &'static str {
-    let cut = match std::str::from_utf8(contents) {
+/// Guesses a content type from the file extension, or failing that, from whether `contents` is text.
+///
+/// `contents` may be the first [`SNIFF_LEN`] bytes of a value, and may then end in the middle of a character.
+pub fn guess_content_type(path: &Path, contents: &[u8]) -> String {
+    let end = match std::str::from_utf8(contents) {
         Err(error) if contents.len() >= SNIFF_LEN && error.error_len().is_none() => error.valid_up_to(),
         _ => contents.len(),
     };
-    match params::content_type_of_path(path) {
-        params::UNKNOWN if text::is_text(&contents[..cut]) => params::TEXT,
-        named => named,
+    match params::content_type_of_path(path).as_str() {
+        params::UNKNOWN if text::is_text(&contents[..end]) => params::TEXT.to_owned(),
+        content_type => content_type.to_owned(),
     }
 }
 
@@ -207,15 +221,15 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn token_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("token");
+    fn token_file_must_contain_a_valid_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("token");
         let args = AuthArgs { ca: None, token_file: Some(path.clone()) };
         assert_eq!(args.read_token().map_err(|error| error.code()), Err(ErrorCode::Usage));
         std::fs::write(&path, "secret\n").unwrap();
         assert_eq!(args.read_token().unwrap(), Some("secret".to_owned()));
-        for wrong in [b" \n".as_slice(), b"a b", "é".as_bytes(), b"\xff"] {
-            std::fs::write(&path, wrong).unwrap();
+        for invalid in [b" \n".as_slice(), b"a b", "é".as_bytes(), b"\xff"] {
+            std::fs::write(&path, invalid).unwrap();
             assert_eq!(args.read_token().map_err(|error| error.code()), Err(ErrorCode::Usage));
         }
         assert_eq!(AuthArgs { ca: None, token_file: Some(PathBuf::new()) }.read_token().unwrap(), None);
@@ -223,39 +237,41 @@ mod tests {
     }
 
     #[test]
-    fn advertised_addresses_may_leave_their_port_out() {
-        assert_eq!(advertised("box").unwrap(), "box");
-        assert_eq!(advertised("http://box:3001").unwrap(), "box:3001");
-        assert!(advertised("::1").is_err());
+    fn advertised_address_may_omit_the_port() {
+        assert_eq!(parse_advertised("box").unwrap(), "box");
+        assert_eq!(parse_advertised("http://box:3001").unwrap(), "box:3001");
+        assert!(parse_advertised("::1").is_err());
     }
 
     #[test]
-    fn the_default_master_stands_in_for_nothing() {
+    fn empty_addresses_fall_back_to_the_default_master() {
         assert_eq!(masters_or_default(&[String::new()]), [DEFAULT_MASTER]);
         assert_eq!(masters_or_default(&["3005".to_owned(), String::new()]), ["3005"]);
     }
 
     #[test]
-    fn sizes() {
+    fn parses_binary_and_decimal_sizes() {
         for (text, expected) in [
             ("1000", 1000),
             ("64MiB", 64 << 20),
             ("8m", 8 << 20),
             ("8 M", 8 << 20),
             ("10kB", 10_000),
+            ("1MB", 1_000_000),
+            ("1.5m", 3 << 19),
             ("1GiB", 1 << 30),
             ("0", 0),
             ("7b", 7),
         ] {
             assert_eq!(parse_size(text), Ok(expected), "{text}");
         }
-        for text in ["", "m", "-1", "1.5m", "1x", "99999999999999999999", "99999999999999999g", "1 m m"] {
+        for text in ["", "m", "-1", "1x", "99999999999999999999", "99999999999999999g", "1 m m"] {
             assert!(parse_size(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn times() {
+    fn parses_durations() {
         for (text, expected) in
             [("60s", 60_000), ("60", 60_000), ("500ms", 500), ("5m", 300_000), ("2h", 7_200_000)]
         {
@@ -267,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn content_types() {
+    fn guesses_content_type_from_extension_then_contents() {
         assert_eq!(guess_content_type(Path::new("Cat.JPG"), b"x"), "image/jpeg");
         assert_eq!(guess_content_type(Path::new("cat"), b"x"), "text/plain; charset=utf-8");
         assert_eq!(guess_content_type(Path::new("cat"), b"\xff"), "application/octet-stream");
@@ -275,17 +291,17 @@ mod tests {
             guess_content_type(Path::new(""), "é".repeat(SNIFF_LEN).as_bytes()),
             "text/plain; charset=utf-8"
         );
-        let cut = format!("x{}", "é".repeat(SNIFF_LEN / 2));
+        let split = format!("x{}", "é".repeat(SNIFF_LEN / 2));
         assert_eq!(
-            guess_content_type(Path::new(""), &cut.as_bytes()[..SNIFF_LEN]),
+            guess_content_type(Path::new(""), &split.as_bytes()[..SNIFF_LEN]),
             "text/plain; charset=utf-8"
         );
-        assert_eq!(guess_content_type(Path::new(""), &cut.as_bytes()[..10]), "application/octet-stream");
+        assert_eq!(guess_content_type(Path::new(""), &split.as_bytes()[..10]), "application/octet-stream");
     }
 
     proptest! {
         #[test]
-        fn nothing_panics(text: String) {
+        fn parsers_never_panic(text: String) {
             let _ = (parse_size(&text), parse_duration(&text));
         }
     }

@@ -1,4 +1,4 @@
-//! How far something is: bars, and moves of slots that are waited for.
+//! Progress bars and polling for long-running operations.
 
 use super::{output, text};
 use crate::cluster::slot_migration::{MigrationPhase, MigrationStatus, MigrationTask};
@@ -6,66 +6,74 @@ use crate::error::{Result, RetryAdvice};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
 
-/// How often what is waited for is looked at.
+/// Interval between polls of a long-running operation.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the masters may be silent before the user is told.
-const SILENCE: Duration = Duration::from_secs(30);
-/// A shorter value needs no bar.
-const QUICK: u64 = 8 << 20;
+/// How long polls may keep failing with transient errors before the command fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Transfers smaller than this do not show a progress bar.
+const MIN_BAR_BYTES: u64 = 8 << 20;
 
-/// A bar for a value of `length` bytes on its way, which goes away again; nothing where standard error is no terminal.
+/// Returns a progress bar for a transfer of `length` bytes. It is drawn only on a terminal and is erased when
+/// it finishes.
 pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
-    if length < QUICK {
+    if length < MIN_BAR_BYTES {
         return ProgressBar::hidden();
     }
-    let bar = shown("{prefix}: [{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
+    let bar = styled_bar("{prefix}: [{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     bar.set_length(length);
     bar.with_prefix(output::truncate_line(name))
 }
 
-fn shown(template: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template(template).expect("a template of ours");
+fn styled_bar(template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
     ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-/// A migration as a line: where to, how much, how fast, how long yet.
+/// Formats a migration and its progress as one line.
 pub fn format_migration(status: &MigrationStatus) -> String {
     let MigrationTask { id, from, to, slots, cancelled, .. } = &status.task;
-    let how_far = match &status.progress {
-        None => "ordered".to_owned(),
-        Some(facts) => match facts.phase {
+    let progress = match &status.progress {
+        None => "pending".to_owned(),
+        Some(progress) => match progress.phase {
             MigrationPhase::Copy => {
                 let [sent, total, rate] =
-                    [facts.bytes, facts.total_bytes, facts.bytes_per_second].map(text::format_bytes);
+                    [progress.bytes, progress.total_bytes, progress.bytes_per_second].map(text::format_bytes);
                 let left = status.eta_seconds().map(|left| format!(", {} left", text::format_seconds(left)));
                 format!("{sent} of {total}, {rate}/s{}", left.unwrap_or_default())
             }
             MigrationPhase::CatchUp => {
-                format!("copied, {} to follow", text::pluralize(facts.pending_changes, "change"))
+                format!("catching up, {} pending", text::pluralize(progress.pending_changes, "change"))
             }
-            MigrationPhase::Frozen => "changing hands".to_owned(),
-            MigrationPhase::Cleanup => "changed hands; the old copies are removed".to_owned(),
-            MigrationPhase::Abort => "the slots stay; what was copied is removed".to_owned(),
+            MigrationPhase::Frozen => "transferring ownership".to_owned(),
+            MigrationPhase::Cleanup => "ownership transferred; cleaning up the source".to_owned(),
+            MigrationPhase::Abort => "aborting; removing the copied data".to_owned(),
             MigrationPhase::Done => "done".to_owned(),
         },
     };
-    let (slots, off) = (slots.count(), if *cancelled { ", called off" } else { "" });
-    format!("migration {id}: group {from} to {to}, {}: {how_far}{off}", text::pluralize(slots.into(), "slot"))
+    let (slots, suffix) = (slots.count(), if *cancelled { ", cancelled" } else { "" });
+    format!(
+        "migration {id}: group {from} to {to}, {}: {progress}{suffix}",
+        text::pluralize(slots.into(), "slot")
+    )
 }
 
-/// Waits until `look` says that it is over, and shows its lines meanwhile; `look` answers them, or none if it is over. Ctrl-C ends the
-/// command and not what it waits for. A master that does not answer for a while is waited for.
-pub fn poll_until_done(mut look: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
-    let lines = shown("{msg}");
-    let mut heard = Instant::now();
+/// Calls `poll` until it returns `None`, and displays the lines that it returns in the meantime.
+///
+/// Transient errors are retried for [`RETRY_TIMEOUT`]. Ctrl-C stops the command but not the operation.
+pub fn poll_until_done(mut poll: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
+    let lines = styled_bar("{msg}");
+    let mut last_reply = Instant::now();
     loop {
-        match look() {
+        match poll() {
             Ok(None) => return Ok(()),
-            Ok(Some(now)) => {
-                heard = Instant::now();
-                lines.set_message(now.join("\n"));
+            Ok(Some(current)) => {
+                last_reply = Instant::now();
+                lines.set_message(current.join("\n"));
             }
-            Err(error) if error.code().retry_advice() == RetryAdvice::Never || heard.elapsed() > SILENCE => {
+            Err(error)
+                if error.code().retry_advice() == RetryAdvice::Never
+                    || last_reply.elapsed() > RETRY_TIMEOUT =>
+            {
                 return Err(error);
             }
             Err(error) => lines.set_message(error.to_string()),
@@ -103,22 +111,24 @@ mod tests {
             format_migration(&status(MigrationPhase::Copy)),
             "migration 3: group 0 to 1, 8192 slots: 512 bytes of 1.00 KiB, 256 bytes/s, 2 seconds left"
         );
-        assert!(format_migration(&status(MigrationPhase::CatchUp)).ends_with(": copied, 1 change to follow"));
-        let mut called_off = status(MigrationPhase::Abort);
-        called_off.task.cancelled = true;
-        assert!(format_migration(&called_off).ends_with("is removed, called off"));
-        called_off.progress = None;
-        assert!(format_migration(&called_off).ends_with(": ordered, called off"));
+        assert!(
+            format_migration(&status(MigrationPhase::CatchUp)).ends_with(": catching up, 1 change pending")
+        );
+        let mut cancelled = status(MigrationPhase::Abort);
+        cancelled.task.cancelled = true;
+        assert!(format_migration(&cancelled).ends_with("removing the copied data, cancelled"));
+        cancelled.progress = None;
+        assert!(format_migration(&cancelled).ends_with(": pending, cancelled"));
     }
 
     #[test]
-    fn masters_that_are_away_are_waited_for() {
-        let mut looks = vec![
+    fn polling_retries_only_transient_errors() {
+        let mut results = vec![
             Ok(None),
-            Err(Error::new(ErrorCode::NoQuorum, "no master leads")),
+            Err(Error::new(ErrorCode::NoQuorum, "the masters have no leader")),
             Ok(Some(vec!["half".to_owned()])),
         ];
-        assert!(poll_until_done(|| looks.pop().unwrap()).is_ok());
+        assert!(poll_until_done(|| results.pop().unwrap()).is_ok());
         assert!(poll_until_done(|| Err(Error::new(ErrorCode::Conflict, "no"))).is_err());
     }
 }

@@ -12,16 +12,16 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// So much of what can be read only once is held in memory; the rest is kept in a file.
-const SHORT: usize = 1 << 20;
+/// Maximum number of bytes of non-seekable input to buffer in memory before spilling to a temporary file.
+const MAX_SPOOL_MEMORY: usize = 1 << 20;
 
 /// Arguments of `catstore put`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The key, 1 to 4096 bytes
+    /// Key (1 to 4096 bytes)
     #[arg(value_name = "KEY")]
     key: OsString,
-    /// The value; `-` reads standard input, of any size
+    /// Value, or `-` to read it from standard input
     #[arg(value_name = "VALUE", allow_hyphen_values = true)]
     value: OsString,
     #[command(flatten)]
@@ -33,13 +33,13 @@ pub struct Args {
 /// Arguments of `catstore put-file`.
 #[derive(Debug, clap::Args)]
 pub struct FileArgs {
-    /// The key, 1 to 4096 bytes
+    /// Key (1 to 4096 bytes)
     #[arg(value_name = "KEY")]
     key: OsString,
-    /// The file, of any size; or a pipe
+    /// File or pipe to upload
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Goes on where an earlier put of this file broke off, if that is less than an hour ago; so does every put
+    /// Accepted for symmetry with `get`; an upload interrupted within the last hour always resumes
     #[arg(long = "resume")]
     _resume: bool,
     #[command(flatten)]
@@ -48,16 +48,16 @@ pub struct FileArgs {
     client: ClientArgs,
 }
 
-/// When and for how long to store.
+/// Preconditions and expiry of a write.
 #[derive(Debug, clap::Args)]
 struct ConditionArgs {
-    /// Only if the key does not exist
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_version")]
     if_absent: bool,
-    /// Only if the key has this version
+    /// Write only if the key has this version
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
-    /// The key is gone after this time: 60s, 5m, 2h, 1d
+    /// Expire the key after this duration, such as 60s, 5m, 2h or 1d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     ttl: Option<Duration>,
 }
@@ -65,10 +65,10 @@ struct ConditionArgs {
 /// Arguments of `catstore delete`.
 #[derive(Debug, clap::Args)]
 pub struct DeleteArgs {
-    /// The key
+    /// Key to delete
     #[arg(value_name = "KEY")]
     key: OsString,
-    /// Only if the key has this version
+    /// Delete only if the key has this version
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
     #[command(flatten)]
@@ -85,7 +85,7 @@ impl ConditionArgs {
 }
 
 impl DeleteArgs {
-    /// Removes the key.
+    /// Deletes the key.
     pub fn run(self) -> Result<()> {
         let condition = self.if_version.map_or(Condition::Any, Condition::Version);
         if !self.client.connect()?.delete_if(arg_bytes(&self.key), condition)? {
@@ -99,14 +99,14 @@ impl DeleteArgs {
 impl Args {
     /// Stores the value.
     pub fn run(self) -> Result<()> {
-        let put = Destination {
+        let destination = Destination {
             client: self.client.connect()?,
             key: arg_bytes(&self.key),
             condition: &self.condition,
         };
         match arg_bytes(&self.value) {
-            b"-" => put.stream(&mut io::stdin().lock(), Path::new("")),
-            value => put.file(&mut Cursor::new(value), Path::new(""), None),
+            b"-" => destination.put_stream(&mut io::stdin().lock(), Path::new("")),
+            value => destination.put_seekable(&mut Cursor::new(value), Path::new(""), None),
         }
     }
 }
@@ -114,27 +114,27 @@ impl Args {
 impl FileArgs {
     /// Stores the file.
     pub fn run(self) -> Result<()> {
-        let put = Destination {
+        let destination = Destination {
             client: self.client.connect()?,
             key: arg_bytes(&self.key),
             condition: &self.condition,
         };
         let opened = File::open(&self.path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
         let (mut file, metadata) = opened.map_err(|error| {
-            Error::new(ErrorCode::Usage, format!("{} cannot be read", self.path.display())).cause(error)
+            Error::new(ErrorCode::Usage, format!("cannot read {}", self.path.display())).cause(error)
         })?;
-        // Files of the kernel (`/proc`) claim to be empty.
+        // Files in `/proc` report a size of zero.
         if !metadata.is_file() || metadata.len() == 0 {
-            return put.stream(&mut file, &self.path);
+            return destination.put_stream(&mut file, &self.path);
         }
-        // What it is called while it is on its way: another one, or this one once it was changed, is called otherwise.
-        let changed = format!("{:x}.{:x}", metadata.mtime(), metadata.mtime_nsec());
-        let name = format!("{:x}-{:x}-{:x}-{changed}", metadata.dev(), metadata.ino(), metadata.len());
-        put.file(&mut file, &self.path, Some(name))
+        // The ID identifies this version of this file, so an upload resumes only if the file is unchanged.
+        let mtime = format!("{:x}.{:x}", metadata.mtime(), metadata.mtime_nsec());
+        let upload_id = format!("{:x}-{:x}-{:x}-{mtime}", metadata.dev(), metadata.ino(), metadata.len());
+        destination.put_seekable(&mut file, &self.path, Some(upload_id))
     }
 }
 
-/// Where a value goes.
+/// The cluster, key and conditions of a write.
 struct Destination<'a> {
     client: Client,
     key: &'a [u8],
@@ -142,54 +142,59 @@ struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Stores all that `input` gives. It may pause for as long as it likes: it is read to its end before anything is sent.
-    fn stream(&self, input: &mut dyn Read, path: &Path) -> Result<()> {
-        // `/tmp` may be memory.
-        let folder = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
-        let mut file = tempfile::spooled_tempfile_in(SHORT, folder);
+    /// Stores non-seekable input. It is read to the end before anything is sent, so a slow producer cannot
+    /// cause a timeout.
+    fn put_stream(&self, input: &mut dyn Read, path: &Path) -> Result<()> {
+        // Avoid `/tmp`, which may be a tmpfs.
+        let dir = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
+        let mut file = tempfile::spooled_tempfile_in(MAX_SPOOL_MEMORY, dir);
         io::copy(input, &mut file).map_err(|error| {
             Error::new(
                 ErrorCode::Io,
-                "the input cannot be read, or kept in a temporary file; nothing was written",
+                "cannot read the input or buffer it in a temporary file; nothing was written",
             )
-            .hint("TMPDIR=DIR names a folder with more room")
+            .hint("set TMPDIR to a directory with more free space")
             .cause(error)
         })?;
-        self.file(&mut file, path, None)
+        self.put_seekable(&mut file, path, None)
     }
 
-    /// Stores a file, and says on a terminal how safe it is.
-    fn file(&self, file: &mut dyn ReadSeek, path: &Path, upload: Option<String>) -> Result<()> {
-        let mut glance = Vec::new();
+    /// Stores `file` and reports the result on a terminal. `path` is only used to guess the content type.
+    fn put_seekable(&self, file: &mut dyn ReadSeek, path: &Path, upload_id: Option<String>) -> Result<()> {
+        let mut head = Vec::new();
         let length = file.seek(SeekFrom::End(0)).and_then(|length| {
             file.rewind()?;
-            file.take(SNIFF_LEN as u64).read_to_end(&mut glance)?;
+            file.take(SNIFF_LEN as u64).read_to_end(&mut head)?;
             file.rewind().map(|()| length)
         });
         let length =
-            length.map_err(|error| Error::new(ErrorCode::Io, "the file cannot be read").cause(error))?;
+            length.map_err(|error| Error::new(ErrorCode::Io, "cannot read the file").cause(error))?;
         let bar = progress::bytes_bar(&text::escape(self.key), length);
         let progress = |done| bar.set_position(done);
-        let may_go_on = upload.is_some();
-        let options = self.condition.options(guess_content_type(path, &glance));
-        let options = PutOptions { progress: Some(&progress), upload_id: upload, ..options };
+        let is_resumable = upload_id.is_some();
+        let content_type = guess_content_type(path, &head);
+        let options = self.condition.options(&content_type);
+        let options = PutOptions { progress: Some(&progress), upload_id, ..options };
         let stored = self.client.put_file(self.key, file, options);
-        let has_begun = may_go_on && bar.position() > 0;
+        let can_resume = is_resumable && bar.position() > 0;
         bar.finish_and_clear();
         let stored = stored.map_err(|error| match error.code() {
-            ErrorCode::Unreachable | ErrorCode::NoQuorum | ErrorCode::Overloaded if has_begun => {
-                error.hint("the same command sends only what is missing")
+            code if can_resume
+                && (code.is_unavailable()
+                    || matches!(code, ErrorCode::Unreachable | ErrorCode::Overloaded)) =>
+            {
+                error.hint("run the same command again to resume the upload")
             }
             _ => error,
         })?;
         let view = self.client.cached_view();
         let members = view.group_of_key(self.key).map(|group| group.members.as_slice()).unwrap_or_default();
-        let safety = match members.iter().filter(|member| member.voter).count() {
+        let durability = match members.iter().filter(|member| member.voter).count() {
             0 => String::new(),
-            voters => format!(", synced on {} of {voters}", voters / 2 + 1),
+            voters => format!(", durable on at least {} of {voters} voters", voters / 2 + 1),
         };
         let (key, size) = (text::escape(self.key), text::format_bytes(length));
-        output::eprint_if_terminal(format!("{key}: {size}, version {}{safety}", stored.version));
+        output::eprint_if_terminal(format!("{key}: {size}, version {}{durability}", stored.version));
         Ok(())
     }
 }
@@ -201,8 +206,8 @@ mod tests {
     use clap::Parser;
 
     fn args(line: &[&str]) -> Args {
-        let words = ["catstore", "put"].iter().chain(line);
-        let CliCommand::Put(args) = Cli::try_parse_from(words).unwrap().command else { panic!("not a put") };
+        let argv = ["catstore", "put"].iter().chain(line);
+        let CliCommand::Put(args) = Cli::try_parse_from(argv).unwrap().command else { panic!("not a put") };
         args
     }
 

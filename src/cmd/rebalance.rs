@@ -1,5 +1,5 @@
-//! `catstore rebalance` moves slots until every group has its share. `catstore drain --group IDX`: a group gives its slots to the others
-//! and is dissolved; `catstore drain IDX`: a worker leaves its group for good. Both show how far that is.
+//! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
+//! from its group, or moves a group's slots away and removes the group.
 
 use super::options::ClientArgs;
 use super::{output, progress, text};
@@ -9,16 +9,16 @@ use crate::error::{Error, ErrorCode, Result};
 /// Arguments of `catstore rebalance`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Only says what would move where
+    /// Show the planned migrations without starting them
     #[arg(long)]
     dry_run: bool,
-    /// Slots may go to groups with fewer voters, which keep fewer copies
+    /// Allow moving slots to groups with fewer voters, which reduces fault tolerance
     #[arg(long)]
     accept_fewer_copies: bool,
-    /// From now on slots move by themselves (as at first), or only on this command; `off` also calls off what moves
+    /// Enable (the default) or disable automatic rebalancing; `off` also cancels running migrations
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with = "dry_run")]
     auto: Option<String>,
-    /// Does not wait until it is done
+    /// Return without waiting for the migrations to finish
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -28,19 +28,19 @@ pub struct Args {
 /// Arguments of `catstore drain`.
 #[derive(Debug, clap::Args)]
 pub struct DrainArgs {
-    /// The worker that leaves its group; the others hold the same keys
+    /// Worker to remove from its group; the other replicas keep the data
     #[arg(value_name = "IDX", required_unless_present = "group", conflicts_with = "group")]
     index: Option<u32>,
-    /// The group whose slots go to the others
+    /// Group to remove after moving its slots to the other groups
     #[arg(long, value_name = "IDX")]
     group: Option<u32>,
-    /// Only says what would happen
+    /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// With --group: it keeps the slots that it still has
+    /// Cancel the drain of --group; the group keeps its remaining slots
     #[arg(long, requires = "group", conflicts_with = "dry_run")]
     undo: bool,
-    /// Does not wait until it is done
+    /// Return without waiting for the drain to finish
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub struct DrainArgs {
 }
 
 impl Args {
-    /// Says what moves, and waits for it.
+    /// Prints the plan and waits for its migrations to finish.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let auto = self.auto.map(|auto| auto == "on");
@@ -56,24 +56,24 @@ impl Args {
         let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
         let plan = client.rebalance(request)?;
         if auto == Some(false) {
-            return output::write(b"slots do not move by themselves any more\n");
+            return output::write(b"automatic rebalancing is disabled\n");
         }
         output::write(describe(&plan).as_bytes())?;
-        if self.dry_run || self.no_wait || is_over(&plan) {
+        if self.dry_run || self.no_wait || is_complete(&plan) {
             return Ok(());
         }
-        let look = RebalanceRequest { dry_run: true, auto: None, ..request };
+        let poll = RebalanceRequest { dry_run: true, auto: None, ..request };
         progress::poll_until_done(|| {
-            let plan = client.rebalance(look)?;
-            let is_over = is_over(&plan) && plan.leaderless_groups.is_empty();
-            Ok((!is_over).then(|| lines(&plan)))
+            let plan = client.rebalance(poll)?;
+            let is_complete = is_complete(&plan) && plan.leaderless_groups.is_empty();
+            Ok((!is_complete).then(|| progress_lines(&plan)))
         })?;
-        output::write(b"every group has its share\n")
+        output::write(b"slots are balanced\n")
     }
 }
 
 impl DrainArgs {
-    /// Says what happens, and waits for it.
+    /// Prints the plan and waits for the drain to finish.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let DrainArgs { index, group, dry_run, undo, .. } = self;
@@ -83,12 +83,14 @@ impl DrainArgs {
         let (intent, done) = match index {
             _ if undo => return output::write(format!("group {group} keeps its slots\n").as_bytes()),
             Some(index) => (
-                format!("worker {index} leaves group {group} for good; the others hold its keys\n"),
+                format!(
+                    "worker {index} leaves group {group} permanently; the other replicas keep its keys\n"
+                ),
                 format!("worker {index} has left group {group}\n"),
             ),
             None => (
-                format!("{}then group {group} is dissolved, and its workers end\n", describe(&reply.plan)),
-                format!("group {group} is dissolved\n"),
+                format!("{}then group {group} is removed and its workers exit\n", describe(&reply.plan)),
+                format!("group {group} was removed\n"),
             ),
         };
         if !reply.done {
@@ -96,43 +98,43 @@ impl DrainArgs {
             if dry_run || self.no_wait {
                 return Ok(());
             }
-            // To ask again would drain a group again that somebody lets keep its slots.
+            // Poll with dry runs. Repeating the real request would restart a drain that another operator has
+            // cancelled.
             progress::poll_until_done(|| {
-                let now = client.drain(DrainRequest { dry_run: true, ..request })?;
-                if now.keeps_slots && !now.done {
-                    let detail = format!("group {group} keeps its slots: somebody called its drain off");
-                    return Err(
-                        Error::new(ErrorCode::Conflict, detail).hint("the same command drains it again")
-                    );
+                let current = client.drain(DrainRequest { dry_run: true, ..request })?;
+                if current.keeps_slots && !current.done {
+                    let detail = format!("the drain of group {group} was cancelled, so it keeps its slots");
+                    return Err(Error::new(ErrorCode::Conflict, detail)
+                        .hint("run the same command to restart the drain"));
                 }
-                Ok((!now.done).then(|| lines(&now.plan)))
+                Ok((!current.done).then(|| progress_lines(&current.plan)))
             })?;
         }
         output::write(done.as_bytes())
     }
 }
 
-fn is_over(plan: &Plan) -> bool {
+fn is_complete(plan: &Plan) -> bool {
     plan.migrations.is_empty() && plan.running.is_empty()
 }
 
-/// The moves under way, and how many are to come.
-fn lines(plan: &Plan) -> Vec<String> {
-    let to_come = format!("{} to come", text::pluralize(plan.migrations.len() as u64, "migration"));
-    let to_come = Some(to_come).filter(|_| !plan.migrations.is_empty());
+/// Describes the running migrations and counts the pending ones.
+fn progress_lines(plan: &Plan) -> Vec<String> {
+    let pending = format!("{} pending", text::pluralize(plan.migrations.len() as u64, "migration"));
+    let pending = Some(pending).filter(|_| !plan.migrations.is_empty());
     plan.running
         .iter()
         .map(progress::format_migration)
-        .chain(to_come)
-        .chain(plan.leaderless_groups.iter().map(silent))
+        .chain(pending)
+        .chain(plan.leaderless_groups.iter().map(leaderless_note))
         .collect()
 }
 
-fn silent(group: &u32) -> String {
-    format!("group {group} has no leader: nothing moves to it or from it")
+fn leaderless_note(group: &u32) -> String {
+    format!("group {group} has no leader: slots cannot move to or from it")
 }
 
-/// What moves where, who waits, and who is in the way.
+/// Describes the running and planned migrations, and the groups that cannot take part in them.
 fn describe(plan: &Plan) -> String {
     let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
     lines.extend(plan.migrations.iter().map(|PlannedMigration { from, to, slots, keys, bytes }| {
@@ -141,11 +143,14 @@ fn describe(plan: &Plan) -> String {
     }));
     lines.extend(plan.waiting_groups.values().cloned());
     if !plan.waiting_groups.is_empty() {
-        lines.push("(slots go where fewer vote only by `catstore rebalance --accept-fewer-copies`)".into());
+        lines.push(
+            "(to move slots to groups with fewer voters, run `catstore rebalance --accept-fewer-copies`)"
+                .into(),
+        );
     }
-    lines.extend(plan.leaderless_groups.iter().map(silent));
+    lines.extend(plan.leaderless_groups.iter().map(leaderless_note));
     if lines.is_empty() {
-        lines.push("nothing has to move".to_owned());
+        lines.push("no slots need to move".to_owned());
     }
     lines.join("\n") + "\n"
 }
@@ -156,21 +161,24 @@ mod tests {
     use crate::cluster::slot_migration::{SlotSet, SlotSpan};
 
     #[test]
-    fn a_plan_says_what_moves_and_who_waits() {
+    fn plan_lists_migrations_and_blocked_groups() {
         let mut plan = Plan::default();
-        assert_eq!(describe(&plan), "nothing has to move\n");
+        assert_eq!(describe(&plan), "no slots need to move\n");
         let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
         plan.migrations.push(PlannedMigration { from: 0, to: 1, slots, keys: 1000, bytes: 2048 });
-        plan.waiting_groups.insert(3, "group 3 waits for 2 more members".into());
+        plan.waiting_groups.insert(3, "group 3 needs 2 more members".into());
         plan.leaderless_groups.push(5);
-        let said = describe(&plan);
-        assert!(said.starts_with(
-            "8192 slots from group 0 to 1: about 1000 keys, 2.00 KiB\ngroup 3 waits for 2 more members\n"
+        let description = describe(&plan);
+        assert!(description.starts_with(
+            "8192 slots from group 0 to 1: about 1000 keys, 2.00 KiB\ngroup 3 needs 2 more members\n"
         ));
-        assert!(said.ends_with("group 5 has no leader: nothing moves to it or from it\n"), "{said}");
+        assert!(
+            description.ends_with("group 5 has no leader: slots cannot move to or from it\n"),
+            "{description}"
+        );
         assert_eq!(
-            lines(&plan),
-            ["1 migration to come", "group 5 has no leader: nothing moves to it or from it"]
+            progress_lines(&plan),
+            ["1 migration pending", "group 5 has no leader: slots cannot move to or from it"]
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Signals that end a command: one that goes on until Ctrl-C, and one that leaves something behind.
+//! Signal handling for client commands: graceful shutdown and removal of temporary files.
 
 use crate::error::{Error, ErrorCode, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -10,47 +10,49 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// A flag that SIGINT, SIGTERM and SIGHUP raise; a second signal ends the process at once.
+/// Returns a flag that is set by SIGINT, SIGTERM or SIGHUP. A second signal terminates the process
+/// immediately.
 pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
     let raised = Arc::new(AtomicBool::new(false));
-    for signal in ending() {
-        register_conditional_default(signal, raised.clone()).map_err(unwatched)?;
-        register(signal, raised.clone()).map_err(unwatched)?;
+    for signal in termination_signals() {
+        register_conditional_default(signal, raised.clone()).map_err(handler_error)?;
+        register(signal, raised.clone()).map_err(handler_error)?;
     }
     Ok(raised)
 }
 
-/// Removes the file at `path` when a signal ends the process. It ends by that signal all the same, so that a shell ends its loop too.
+/// Removes the file at `path` when a termination signal arrives. The signal is then re-raised, so that a
+/// calling shell sees it and stops its loop or script.
 pub fn remove_on_signal(path: &Path) -> Result<()> {
-    let (path, mut signals) = (path.to_owned(), Signals::new(ending()).map_err(unwatched)?);
+    let (path, mut signals) = (path.to_owned(), Signals::new(termination_signals()).map_err(handler_error)?);
     let watcher = move || {
         if let Some(signal) = signals.forever().next() {
-            // It may have got its name already.
+            // The file may already have been renamed.
             let _ = std::fs::remove_file(&path);
-            // The first process of a container does not end by signals.
+            // Default signal actions do not apply to PID 1, such as the first process in a container.
             if std::process::id() != 1 {
                 let _ = emulate_default_handler(signal);
             }
             std::process::exit(128 + signal);
         }
     };
-    std::thread::Builder::new().name("signals".to_owned()).spawn(watcher).map_err(unwatched)?;
+    std::thread::Builder::new().name("signals".to_owned()).spawn(watcher).map_err(handler_error)?;
     Ok(())
 }
 
-/// The signals that would end the process. One that whoever started it has it ignore (`nohup`; a script, for what it has run in the
-/// background) stays ignored.
-fn ending() -> impl Iterator<Item = i32> {
-    let ignored = ignored(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
-    [SIGINT, SIGTERM, SIGHUP].into_iter().filter(move |signal| ignored >> (signal - 1) & 1 == 0)
+/// Returns the termination signals to handle. Signals that the parent set to be ignored (`nohup`, background
+/// jobs in scripts) stay ignored.
+fn termination_signals() -> impl Iterator<Item = i32> {
+    let mask = ignored_mask(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
+    [SIGINT, SIGTERM, SIGHUP].into_iter().filter(move |signal| mask >> (signal - 1) & 1 == 0)
 }
 
-fn unwatched(error: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "signals cannot be watched").cause(error)
+fn handler_error(error: io::Error) -> Error {
+    Error::new(ErrorCode::Io, "cannot install signal handlers").cause(error)
 }
 
-/// The signals that a process ignores, by what `/proc/PID/status` says of it: signal N is bit N - 1.
-fn ignored(status: &str) -> u64 {
+/// Parses the mask of ignored signals from `/proc/PID/status`. Signal N is bit N - 1.
+fn ignored_mask(status: &str) -> u64 {
     let digits = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or_default()
 }
@@ -60,8 +62,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_ignored_stands_in_the_status() {
-        assert_eq!(ignored("SigBlk:\t0000000000000002\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"), 0x1001);
-        assert_eq!(ignored("Name:\tcatstore\n"), 0);
+    fn parses_the_ignored_signal_mask() {
+        assert_eq!(
+            ignored_mask("SigBlk:\t0000000000000002\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"),
+            0x1001
+        );
+        assert_eq!(ignored_mask("Name:\tcatstore\n"), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! `catstore status`: nodes, groups, and what each group may lose. Any master may be asked, each has heard of every worker.
+//! `catstore status`: shows nodes, groups and their fault tolerance. Workers send heartbeats to every master,
+//! so any master can provide the status.
 
 use super::options::ClientArgs;
 use super::text::or_dash;
@@ -13,32 +14,38 @@ use std::time::Duration;
 /// Arguments of `catstore status`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// One JSON document
+    /// Print the status as JSON
     #[arg(long, conflicts_with = "watch")]
     pub json: bool,
-    /// Shows it again each second, until Ctrl-C
+    /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
+    /// Exit with status 3 if a group that owns slots is unavailable, or if there are no workers
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 impl Args {
-    /// Shows the status.
+    /// Prints the status.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
-        if self.json {
-            let status = fetch(&client)?;
-            let mut document = json!(status);
-            document["master_voters"] = json!(status.voters);
-            document["master_outgoing"] = json!(status.outgoing_voters);
-            return output::write_json(&document);
-        }
         if !self.watch {
-            return output::write(render(&fetch(&client)?).as_bytes());
+            let status = fetch(&client)?;
+            let written = if self.json {
+                let mut document = json!(status);
+                document["master_voters"] = json!(status.voters);
+                document["master_outgoing_voters"] = json!(status.outgoing_voters);
+                output::write_json(&document)
+            } else {
+                output::write(render(&status).as_bytes())
+            };
+            // A failed check takes precedence over a broken pipe, which exits with status 0.
+            return if self.check { check_availability(&status).and(written) } else { written };
         }
         loop {
-            // A user who watches wants to see it come back.
+            // Keep watching through errors, so that the user sees the cluster recover.
             let screen = fetch(&client)
                 .map_or_else(|error| output::format_error(&error) + "\n", |status| render(&status));
             let clear = if output::is_terminal() { "\x1b[H\x1b[2J" } else { "" };
@@ -48,175 +55,229 @@ impl Args {
     }
 }
 
-/// Asks all masters at once, and believes the one that leads, else the one with the highest epoch; what each says of itself is added.
+/// Fails unless there is a group that owns slots and every such group is available.
+fn check_availability(status: &MasterStatus) -> Result<()> {
+    let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.slots > 0).collect();
+    if owners.is_empty() {
+        return Err(Error::new(ErrorCode::NoWorkers, "the cluster has no workers"));
+    }
+    let unavailable = owners.iter().filter(|group| !is_available(status, group));
+    let unavailable: Vec<String> = unavailable.map(|group| group.group.to_string()).collect();
+    let detail = match unavailable.as_slice() {
+        [] => return Ok(()),
+        [group] => format!("group {group} is unavailable"),
+        groups => format!("groups {} are unavailable", groups.join(", ")),
+    };
+    Err(Error::new(ErrorCode::NoQuorum, detail))
+}
+
+/// Returns true if the group's leader and a quorum of its voters are serving, according to their heartbeats.
+fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
+    let serving = |index: u32| {
+        let worker = status.workers.iter().find(|worker| worker.index == index && worker.alive)?;
+        worker.report.as_ref().filter(|report| report.state == "open" && report.has_replica())
+    };
+    let has_quorum =
+        |voters: &[u32]| voters.iter().filter_map(|index| serving(*index)).count() > voters.len() / 2;
+    // A joint configuration needs a quorum of the outgoing voters as well.
+    group.leader.and_then(serving).is_some_and(|leader| {
+        has_quorum(&group.voters)
+            && (leader.outgoing_voters.is_empty() || has_quorum(&leader.outgoing_voters))
+    })
+}
+
+/// Queries all masters concurrently and returns the leader's status, or the one with the highest epoch if
+/// there is no leader. The state of each master is taken from its own reply.
 pub fn fetch(client: &Client) -> Result<MasterStatus> {
     let addresses = client.cluster()?.masters;
-    let answers = client.master_statuses(&addresses);
-    // One that is joining knows nothing.
-    let known = answers.iter().flatten().filter(|answer| !answer.cluster.is_empty());
-    let leads = |answer: &MasterStatus| answer.leader.is_some() && answer.leader == answer.index;
-    let Some(mut status) = known.max_by_key(|answer| (leads(answer), answer.epoch)).cloned() else {
-        let mut errors = answers.into_iter().filter_map(Result::err);
+    let replies = client.master_statuses(&addresses);
+    // A master that is still joining has no topology.
+    let known = replies.iter().flatten().filter(|reply| !reply.cluster.is_empty());
+    let is_leader = |reply: &MasterStatus| reply.leader.is_some() && reply.leader == reply.index;
+    let Some(mut status) = known.max_by_key(|reply| (is_leader(reply), reply.epoch)).cloned() else {
+        let mut errors = replies.into_iter().filter_map(Result::err);
         return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).unwrap_or_else(|| {
-            let detail = format!("no master answers at {}; reads and writes go on", addresses.join(", "));
+            let detail = format!(
+                "no master is reachable at {}; workers continue to serve reads and writes",
+                addresses.join(", ")
+            );
             Error::new(ErrorCode::Unreachable, detail)
-                .hint("start them again, each with the line that it was started with: catstore master PORT")
+                .hint("restart each master with its original command: catstore master PORT")
         }));
     };
     for master in &mut status.masters {
-        let answer = addresses.iter().zip(&answers).find(|(address, _)| **address == master.address);
-        let state = match answer.map(|(_, answer)| answer) {
-            Some(Ok(own)) => {
-                master.role = Some(own.role.clone()).filter(|role| !role.is_empty());
-                master.software_version = Some(own.software_version.clone());
-                if own.cluster.is_empty() { "joining" } else { own.state.as_str() }
+        let reply = addresses.iter().zip(&replies).find(|(address, _)| **address == master.address);
+        let state = match reply.map(|(_, reply)| reply) {
+            Some(Ok(reply)) => {
+                master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
+                master.software_version = Some(reply.software_version.clone());
+                if reply.cluster.is_empty() { "joining" } else { reply.state.as_str() }
             }
             Some(Err(error)) => match error.code() {
                 ErrorCode::Closed => "closed",
-                ErrorCode::StorageFailure | ErrorCode::Corrupt => "failed",
-                ErrorCode::NoQuorum => "starting",
-                _ => "silent",
+                ErrorCode::StorageFailure | ErrorCode::Internal | ErrorCode::Corrupt => "failed",
+                code if code.is_unavailable() => "starting",
+                _ => "unreachable",
             },
-            None => "silent",
+            None => "unreachable",
         };
         master.state = Some(state.to_owned());
-        master.restart_command.take_if(|_| state != "silent");
+        master.restart_command.take_if(|_| state != "unreachable");
     }
     Ok(status)
 }
 
-/// The status as text.
+/// Formats the status as tables with explanatory notes.
 pub fn render(status: &MasterStatus) -> String {
     let mut out = format!("cluster {} epoch {}\n\n{}\n", status.cluster, status.epoch, masters(status));
     let (workers, removed): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
         status.workers.iter().partition(|worker| worker.entry.removal_reason.is_none());
     if workers.is_empty() {
-        return out + "no worker yet: start one with `catstore worker 3001`\n";
+        return out + "no workers yet: start one with `catstore worker 3001`\n";
     }
-    let head = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION";
-    out +=
-        &text::format_table(head, &[0, 1, 5, 6, 7], workers.iter().map(|worker| worker_row(status, worker)));
-    out.extend(workers.iter().map(|worker| remarks(worker)));
+    let header = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION";
+    out += &text::format_table(
+        header,
+        &[0, 1, 5, 6, 7],
+        workers.iter().map(|worker| worker_row(status, worker)),
+    );
+    out.extend(workers.iter().map(|worker| worker_notes(worker)));
     for WorkerStatus { index, entry: NodeEntry { removal_reason: removed, .. }, .. } in removed {
-        out += &format!("removed for good: worker {index} ({})\n", or_dash(removed.as_ref()));
+        out += &format!("removed: worker {index} ({})\n", or_dash(removed.as_ref()));
     }
     out.push('\n');
-    let head = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tMAY LOSE";
-    out += &text::format_table(head, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
-    for GroupStatus { group, draining, waiting_reason: waits_for, .. } in &status.groups {
+    let header = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tFAULT TOLERANCE";
+    out += &text::format_table(header, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
+    for GroupStatus { group, members, draining, waiting_reason, .. } in &status.groups {
         if *draining {
-            out += &format!("group {group} is draining: its slots go to other groups\n");
+            out += &format!("group {group} is draining: its slots are moving to other groups\n");
         }
-        out.extend(waits_for.iter().map(|waits| format!("{waits}\n")));
+        if let Some(reason) = waiting_reason {
+            let (master, member) = (&status.address, members.first().unwrap_or(group));
+            out += &format!(
+                "{reason}\n  \
+                 moving slots to a group with fewer voters would reduce their fault tolerance\n  \
+                 add a replica: catstore worker PORT --master {master} --clone {member}\n  \
+                 or move them anyway: catstore rebalance --accept-fewer-copies\n"
+            );
+        }
     }
     out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
     out
 }
 
-/// The masters, what to do about those that do not serve, and how many may be lost before changes of the topology wait.
+/// Formats the table of masters, advice for those that are not serving, and their fault tolerance.
 fn masters(status: &MasterStatus) -> String {
     let (masters, voters) = (&status.masters, &status.voters);
     let row = |MasterStatusEntry {
-                   index, address, state, role, software_version: software, data, ..
+                   index, address, state, role, software_version, data, ..
                }: &MasterStatusEntry| {
-        let [state, role, software] = [state, role, software].map(|word| or_dash(word.as_ref()));
-        format!("{index}\t{address}\t{state}\t{role}\t{software}\t{data}")
+        let [state, role, software_version] = [state, role, software_version].map(|cell| or_dash(cell.as_ref()));
+        format!("{index}\t{address}\t{state}\t{role}\t{software_version}\t{data}")
     };
     let mut out =
         text::format_table("MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA", &[0], masters.iter().map(row));
-    let is = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
+    let has_state = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
     for master in masters {
-        let MasterStatusEntry { index, address, restart_command: restart, .. } = master;
-        if let Some(restart) = restart {
-            out += &format!("master {index} does not answer\n  start it again: {restart}\n");
+        let MasterStatusEntry { index, address, restart_command, .. } = master;
+        if let Some(restart_command) = restart_command {
+            out += &format!("master {index} is unreachable\n  restart it: {restart_command}\n");
         }
-        if is(master, "stalled") {
+        if has_state(master, "stalled") {
             out += &format!("master {index} is stalled: check its disk\n");
         }
-        if is(master, "closed") {
+        if has_state(master, "closed") {
             out += &format!("master {index} is closed: catstore open --master {address}\n");
         }
     }
-    let up = masters.iter().filter(|master| voters.contains(&master.index) && is(master, "open")).count();
+    let up =
+        masters.iter().filter(|master| voters.contains(&master.index) && has_state(master, "open")).count();
     if !masters.iter().any(|master| master.leader) {
-        out += "no master leads: reads and writes go on, new workers and other changes wait\n";
+        out += "the masters have no leader: reads and writes continue, but the topology cannot change\n";
     } else if masters.len() > 1 {
-        let any = match up.saturating_sub(voters.len() / 2 + 1) {
-            0 => "none".to_owned(),
-            spare => format!("any {spare}"),
-        };
-        out += &format!("{any} of {} masters may be lost\n", masters.len());
+        let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
+        out += &format!("the {} masters tolerate {tolerated}\n", masters.len());
     }
     out
 }
 
 fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
-    let facts = worker.report.as_ref();
-    let live = facts.filter(|_| worker.alive);
-    // One that is closed does not count its keys.
-    let held = facts.filter(|facts| facts.state == "open");
-    let state = match facts {
+    let report = worker.report.as_ref();
+    let live_report = report.filter(|_| worker.alive);
+    // A closed worker does not report its keys.
+    let open_report = report.filter(|report| report.state == "open");
+    let state = match report {
         _ if !worker.alive => "down",
-        Some(facts) => &facts.state,
-        // It answered that it does not serve.
+        Some(report) => &report.state,
+        // The worker responded, but only to say that it is not serving.
         None => "not open",
     };
-    let (role, lag) = (or_dash(live.map(role)), or_dash(live.and_then(|facts| lag(status, facts))));
-    let (keys, size) =
-        (or_dash(held.map(|facts| facts.keys)), or_dash(held.map(|facts| text::format_bytes(facts.bytes))));
-    let software = or_dash(facts.map(|facts| &facts.software_version));
-    format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software}")
+    let (role, lag) =
+        (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
+    let (keys, size) = (
+        or_dash(open_report.map(|report| report.keys)),
+        or_dash(open_report.map(|report| text::format_bytes(report.bytes))),
+    );
+    let software_version = or_dash(report.map(|report| &report.software_version));
+    format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software_version}")
 }
 
-/// `leader`, `follower`, `learner`; `copying 45 %` for a member that does not hold what the others do.
-fn role(facts: &WorkerReport) -> String {
-    match facts.snapshot.filter(|copy| !copy.done) {
-        Some(copy) => format!("copying {} %", 100 * copy.bytes / copy.total_bytes.max(copy.bytes).max(1)),
-        None if facts.state == "open" && facts.voters.is_empty() => "joining".to_owned(),
-        None => facts.role.clone(),
+/// Returns the Raft role, or the progress of a member that has not yet received the group's data.
+fn role(report: &WorkerReport) -> String {
+    match report.snapshot.filter(|snapshot| !snapshot.done) {
+        Some(snapshot) => {
+            format!("copying {}%", 100 * snapshot.bytes / snapshot.total_bytes.max(snapshot.bytes).max(1))
+        }
+        None if report.state == "open" && report.voters.is_empty() => "joining".to_owned(),
+        None => report.role.clone(),
     }
 }
 
-/// How many entries of the leader's log a member has not applied, by the last heartbeats of both; none while it copies.
-fn lag(status: &MasterStatus, facts: &WorkerReport) -> Option<u64> {
-    let group = status.groups.iter().find(|group| group.group == facts.group)?;
-    let leader = group.leader.filter(|leader| *leader != facts.index && facts.has_replica())?;
+/// Returns the number of the leader's log entries that a member has not applied, according to their last
+/// heartbeats. Returns `None` for the leader and for members without a replica.
+fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
+    let group = status.groups.iter().find(|group| group.group == report.group)?;
+    let leader = group.leader.filter(|leader| *leader != report.index && report.has_replica())?;
     let leader = status.workers.iter().find(|worker| worker.index == leader)?.report.as_ref()?;
-    Some(leader.last_index.saturating_sub(facts.applied))
+    Some(leader.last_index.saturating_sub(report.applied))
 }
 
-/// What to know and to do about a worker that is down, or whose values were not as they must be.
-fn remarks(worker: &WorkerStatus) -> String {
+/// Formats advice for a worker that is down or has found corrupt values.
+fn worker_notes(worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { data, .. }, .. } = worker;
     let mut text = String::new();
     if !worker.alive {
         let seen = worker
             .heartbeat_age_ms
             .map(|ms| format!("was last seen {} ago", text::format_seconds(ms / 1000)));
-        let seen = seen.unwrap_or_else(|| "does not answer".to_owned());
-        text += &format!("worker {index} {seen}; its folder on its machine: {data}\n");
-        text.extend(worker.restart_command.iter().map(|restart| format!("  start it again: {restart}\n")));
-    } else if let Some(facts) = &worker.report {
-        let [mended, hurt] = [facts.repaired_values, facts.unrecoverable_values]
-            .map(|count| text::pluralize(count, "damaged value"));
-        if facts.repaired_values > 0 {
-            text += &format!("worker {index} had {mended}, which another member gave\n");
+        let seen = seen.unwrap_or_else(|| "is unreachable".to_owned());
+        text += &format!("worker {index} {seen}; data directory: {data}\n");
+        text.extend(
+            worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
+        );
+    } else if let Some(report) = &worker.report {
+        let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
+            .map(|count| text::pluralize(count, "corrupt value"));
+        if report.repaired_values > 0 {
+            text += &format!("worker {index} repaired {repaired} from other replicas\n");
         }
-        if facts.unrecoverable_values > 0 {
-            text += &format!("worker {index} has {hurt}, which no member gives: catstore verify {index}\n");
+        if report.unrecoverable_values > 0 {
+            text += &format!(
+                "worker {index} has {unrecoverable} with no intact replica: run catstore verify {index}\n"
+            );
         }
     }
     text
 }
 
 fn group_row(status: &GroupStatus) -> String {
-    let GroupStatus { group, slots, fault_tolerance: may_lose, .. } = status;
+    let GroupStatus { group, slots, fault_tolerance, .. } = status;
     let [voters, learners] = [&status.voters, &status.learners]
         .map(|members| or_dash(Some(members.iter().map(u32::to_string).collect::<Vec<_>>().join(" "))));
     let (leader, keys) = (or_dash(status.leader), or_dash(status.keys));
     let size = or_dash(status.bytes.map(text::format_bytes));
-    format!("{group}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{may_lose}")
+    format!("{group}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}")
 }
 
 #[cfg(test)]
@@ -225,7 +286,7 @@ mod tests {
     use crate::cluster::view::SnapshotProgress;
 
     fn worker(index: u32, role: &str, alive: bool) -> WorkerStatus {
-        let facts = WorkerReport {
+        let report = WorkerReport {
             index,
             state: "open".into(),
             role: role.into(),
@@ -246,7 +307,7 @@ mod tests {
             },
             alive,
             heartbeat_age_ms: Some(5000),
-            report: Some(facts),
+            report: Some(report),
             restart_command: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
         }
     }
@@ -274,7 +335,7 @@ mod tests {
             voters: vec![0, 1, 2],
             learners: Vec::new(),
             incarnation: 1,
-            fault_tolerance: "no further loss".into(),
+            fault_tolerance: "degraded".into(),
             draining: false,
             waiting_reason: None,
             migration: None,
@@ -283,6 +344,7 @@ mod tests {
         removed.entry.removal_reason = Some("replaced by worker 2".into());
         MasterStatus {
             cluster: "c0ffee".into(),
+            address: "127.0.0.1:3000".into(),
             epoch: 3,
             masters: vec![master(0, "leader")],
             voters: vec![0],
@@ -298,22 +360,40 @@ mod tests {
     }
 
     #[test]
-    fn moves_and_those_who_wait_stand_below_the_groups() {
+    fn check_requires_a_leader_and_a_quorum() {
+        let code = |status: &MasterStatus| check_availability(status).map_err(|error| error.code());
+        let mut status = status();
+        assert_eq!(code(&status), Ok(()), "two of three voters are up");
+        status.groups[0].leader = Some(2);
+        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "the leader is down");
+        status.groups[0].leader = Some(0);
+        status.workers[1].alive = false;
+        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "only the leader is up");
+        status.groups.clear();
+        assert_eq!(code(&status), Err(ErrorCode::NoWorkers));
+    }
+
+    #[test]
+    fn draining_waiting_and_migrations_follow_the_group_table() {
         let mut status = status();
         status.groups[0].draining = true;
-        status.groups[0].waiting_reason = Some("group 0 waits for 2 more members".into());
-        let order =
+        status.groups[0].waiting_reason =
+            Some("group 0 needs 2 more members before it receives slots".into());
+        let task =
             r#"{"id":7,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":false,"switched":false}"#;
-        status.migrations.push(serde_json::from_str(order).unwrap());
+        status.migrations.push(serde_json::from_str(task).unwrap());
         assert!(render(&status).ends_with(
-            "group 0 is draining: its slots go to other groups\n\
-             group 0 waits for 2 more members\n\
-             migration 7: group 0 to 3, 10 slots: ordered\n"
+            "group 0 is draining: its slots are moving to other groups\n\
+             group 0 needs 2 more members before it receives slots\n  \
+             moving slots to a group with fewer voters would reduce their fault tolerance\n  \
+             add a replica: catstore worker PORT --master 127.0.0.1:3000 --clone 0\n  \
+             or move them anyway: catstore rebalance --accept-fewer-copies\n\
+             migration 7: group 0 to 3, 10 slots: pending\n"
         ));
     }
 
     #[test]
-    fn the_status_as_text() {
+    fn renders_masters_workers_and_groups() {
         assert_eq!(
             render(&status()),
             "cluster c0ffee epoch 3\n\
@@ -325,58 +405,55 @@ mod tests {
              \x20    0      0  127.0.0.1:3001  open   leader      -    12  2.00 KiB  0.1.0\n\
              \x20    1      0  127.0.0.1:3002  open   follower    1    12  2.00 KiB  0.1.0\n\
              \x20    2      0  127.0.0.1:3003  down   -           -    12  2.00 KiB  0.1.0\n\
-             worker 2 was last seen 5 seconds ago; its folder on its machine: /data/2\n\
-             \x20 start it again: catstore worker 3003\n\
-             removed for good: worker 3 (replaced by worker 2)\n\
+             worker 2 was last seen 5 seconds ago; data directory: /data/2\n\
+             \x20 restart it: catstore worker 3003\n\
+             removed: worker 3 (replaced by worker 2)\n\
              \n\
-             GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  MAY LOSE\n\
-             \x20   0       0  0 1 2   -         16384    12  2.00 KiB  no further loss\n"
+             GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
+             \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
         );
     }
 
     #[test]
-    fn damaged_values_are_told() {
+    fn reports_repaired_and_unrecoverable_values() {
         let mut worker = worker(1, "follower", true);
-        assert_eq!(remarks(&worker), "");
-        let facts = worker.report.as_mut().unwrap();
-        (facts.repaired_values, facts.unrecoverable_values) = (1, 2);
+        assert_eq!(worker_notes(&worker), "");
+        let report = worker.report.as_mut().unwrap();
+        (report.repaired_values, report.unrecoverable_values) = (1, 2);
         assert_eq!(
-            remarks(&worker),
-            "worker 1 had 1 damaged value, which another member gave\n\
-             worker 1 has 2 damaged values, which no member gives: catstore verify 1\n"
+            worker_notes(&worker),
+            "worker 1 repaired 1 corrupt value from other replicas\n\
+             worker 1 has 2 corrupt values with no intact replica: run catstore verify 1\n"
         );
     }
 
     #[test]
-    fn masters_that_do_not_serve_are_named_with_what_to_do() {
+    fn unavailable_masters_are_listed_with_advice() {
         let mut status = status();
         status.masters.extend([master(1, "follower"), master(2, "follower")]);
         status.voters = vec![0, 1, 2];
-        assert!(render(&status).contains("\nany 1 of 3 masters may be lost\n"));
-        status.masters[1].state = Some("silent".into());
+        assert!(render(&status).contains("\nthe 3 masters tolerate 1 failure\n"));
+        status.masters[1].state = Some("unreachable".into());
         status.masters[1].restart_command = Some("catstore master 3010".into());
         let text = render(&status);
-        assert!(
-            text.contains("master 1 does not answer\n  start it again: catstore master 3010\n"),
-            "{text}"
-        );
-        assert!(text.contains("\nnone of 3 masters may be lost\n"), "{text}");
+        assert!(text.contains("master 1 is unreachable\n  restart it: catstore master 3010\n"), "{text}");
+        assert!(text.contains("\nthe 3 masters tolerate 0 failures\n"), "{text}");
         status.masters[2].state = Some("closed".into());
         assert!(render(&status).contains("master 2 is closed: catstore open --master 127.0.0.1:3020\n"));
         status.masters[0].leader = false;
-        assert!(render(&status).contains("\nno master leads: reads and writes go on"));
+        assert!(render(&status).contains("\nthe masters have no leader: reads and writes continue"));
         status.workers.clear();
-        assert!(render(&status).contains("no worker yet"));
+        assert!(render(&status).contains("no workers yet"));
     }
 
     #[test]
-    fn a_copy_under_way_shows_how_far_it_is() {
-        let mut facts = worker(1, "learner", true).report.unwrap();
-        facts.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
-        assert_eq!(role(&facts), "copying 45 %");
-        facts.snapshot = None;
-        assert_eq!(role(&facts), "learner");
-        facts.voters.clear();
-        assert_eq!(role(&facts), "joining");
+    fn role_shows_snapshot_progress() {
+        let mut report = worker(1, "learner", true).report.unwrap();
+        report.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
+        assert_eq!(role(&report), "copying 45%");
+        report.snapshot = None;
+        assert_eq!(role(&report), "learner");
+        report.voters.clear();
+        assert_eq!(role(&report), "joining");
     }
 }

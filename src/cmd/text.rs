@@ -1,10 +1,10 @@
-//! How bytes, numbers and tables look to people.
+//! Formatting of keys, sizes, durations and tables for terminal output.
 
 use indicatif::{BinaryBytes, HumanDuration};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// A key as one printable word: text stays, backslashes, control characters and what is not UTF-8 are escaped.
+/// Formats arbitrary bytes as printable text, escaping backslashes, control characters and invalid UTF-8.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -16,23 +16,23 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\t' => text.push_str("\\t"),
                 c if c.is_control() || is_invisible(c) => {
                     let mut buffer = [0; 4];
-                    hex(&mut text, c.encode_utf8(&mut buffer).as_bytes());
+                    push_hex(&mut text, c.encode_utf8(&mut buffer).as_bytes());
                 }
                 c => text.push(c),
             }
         }
-        hex(&mut text, chunk.invalid());
+        push_hex(&mut text, chunk.invalid());
     }
     text
 }
 
-/// Escapes the characters of `line` that a terminal would interpret, including line breaks. Unlike [`escape`] it leaves
-/// backslashes alone, so it can be applied to a message whose parts are already escaped.
+/// Escapes the characters of `line` that a terminal would interpret, including line breaks. Unlike [`escape`]
+/// it leaves backslashes alone, so it can be applied to a message whose parts are already escaped.
 pub fn sanitize(line: &str) -> String {
     let mut text = String::with_capacity(line.len());
     for c in line.chars() {
         if c.is_control() || is_invisible(c) {
-            hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes());
+            push_hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes());
         } else {
             text.push(c);
         }
@@ -40,7 +40,8 @@ pub fn sanitize(line: &str) -> String {
     text
 }
 
-/// Escapes the characters that JSON allows in strings but a terminal would interpret. The document's value is unchanged.
+/// Escapes the characters that JSON allows in strings but a terminal would interpret.
+/// The document's value is unchanged.
 pub fn sanitize_json(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for c in json.chars() {
@@ -54,47 +55,47 @@ pub fn sanitize_json(json: &str) -> String {
     text
 }
 
-/// Characters that reorder or hide text on a terminal.
+/// Returns true for characters that reorder or hide text on a terminal.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
-fn hex(text: &mut String, bytes: &[u8]) {
+fn push_hex(text: &mut String, bytes: &[u8]) {
     for byte in bytes {
         // Writing to a String cannot fail.
         let _ = write!(text, "\\x{byte:02X}");
     }
 }
 
-/// True for bytes that a terminal can show: UTF-8 without control characters other than white space.
+/// Returns true if `bytes` is UTF-8 without control characters other than line breaks and tabs.
 pub fn is_text(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes)
         .is_ok_and(|text| text.chars().all(|c| !c.is_control() || matches!(c, '\n' | '\r' | '\t')))
 }
 
-/// `5 bytes`, `1 byte`, `12.30 MiB`.
+/// Formats a size, for example `1 byte`, `5 bytes` or `12.30 MiB`.
 pub fn format_bytes(count: u64) -> String {
     if count < 1024 { pluralize(count, "byte") } else { BinaryBytes(count).to_string() }
 }
 
-/// `59 seconds`, `3 minutes`.
+/// Formats an approximate duration, for example `59 seconds` or `3 minutes`.
 pub fn format_seconds(count: u64) -> String {
     HumanDuration(Duration::from_secs(count)).to_string()
 }
 
-/// A number or a word, or `-` where there is none.
+/// Formats `value`, or returns `-` if it is absent or empty.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
-/// `1 key`, `2 keys`.
-pub fn pluralize(count: u64, word: &str) -> String {
-    if count == 1 { format!("1 {word}") } else { format!("{count} {word}s") }
+/// Formats a count with a regular noun, for example `1 key` or `2 keys`.
+pub fn pluralize(count: u64, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// Rows under a head, all with tabs between their cells, in aligned columns; those named in `right` are flush right.
-pub fn format_table(head: &str, right: &[usize], rows: impl IntoIterator<Item = String>) -> String {
-    let rows: Vec<String> = std::iter::once(head.to_owned()).chain(rows).collect();
+/// Aligns a header and rows of tab-separated cells. `right_aligned` holds zero-based column numbers.
+pub fn format_table(header: &str, right_aligned: &[usize], rows: impl IntoIterator<Item = String>) -> String {
+    let rows: Vec<String> = std::iter::once(header.to_owned()).chain(rows).collect();
     let rows: Vec<Vec<&str>> = rows.iter().map(|row| row.split('\t').collect()).collect();
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
@@ -102,7 +103,11 @@ pub fn format_table(head: &str, right: &[usize], rows: impl IntoIterator<Item = 
     let mut text = String::new();
     for row in &rows {
         let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, width))| {
-            if right.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+            if right_aligned.contains(&column) {
+                format!("{cell:>width$}")
+            } else {
+                format!("{cell:<width$}")
+            }
         });
         text += cells.collect::<Vec<_>>().join("  ").trim_end();
         text.push('\n');
@@ -125,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers() {
+    fn formats_sizes_and_counts() {
         assert_eq!(format_bytes(0), "0 bytes");
         assert_eq!(format_bytes(1), "1 byte");
         assert_eq!(format_bytes(1023), "1023 bytes");

@@ -1,8 +1,10 @@
-//! The tests with real processes: the built binary on free ports in temporary folders, killed with -9, stopped, cut
-//! off and restarted. Each file is named after what a user fears; together they are one program, which is linked once
-//! and keeps its threads busy to the end. `cargo test --test processes members_killed` runs one file.
+//! Integration tests that run the `catstore` binary as real processes, and kill, pause, partition and restart
+//! them.
+//!
+//! The modules form one test binary, so that it is linked only once and all tests share one thread pool. To
+//! run a single module: `cargo test --test processes replica_failures`.
 
-// A test stops at the first surprise, in its helpers too.
+// Helper functions may panic too.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -18,6 +20,7 @@ mod certificate_validation;
 mod cgroup_memory_limit;
 mod clear_command;
 mod cli_interrupt;
+mod cli_operations;
 mod clone_under_load;
 mod close_and_open;
 mod cluster_scaling;
@@ -56,6 +59,7 @@ mod port_mapping;
 mod put_file_secrets;
 mod quick_start;
 mod quorum_loss;
+mod readme;
 mod redis_keyspace;
 mod redis_limits;
 mod redis_linearizability;

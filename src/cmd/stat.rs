@@ -1,0 +1,61 @@
+//! `catstore stat KEY`: shows the metadata of a key.
+
+use super::get::key_not_found;
+use super::options::{ClientArgs, arg_bytes};
+use super::{output, text};
+use crate::cluster::view::JsonBytes;
+use crate::error::Result;
+use serde_json::json;
+use std::ffi::OsString;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// The Redis data type of a key. Strings are the only type that catstore stores.
+const KEY_TYPE: &str = "string";
+
+/// Arguments of `catstore stat`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Key to inspect
+    #[arg(value_name = "KEY")]
+    key: OsString,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Args {
+    /// Prints the metadata of the key.
+    pub fn run(self) -> Result<()> {
+        let key = arg_bytes(&self.key);
+        let stat = self.client.connect()?.stat(key)?.ok_or_else(|| key_not_found(key))?;
+        let modified = stat.last_modified.as_deref().and_then(http_date_to_rfc3339);
+        if self.json {
+            return output::write_json(&json!({
+                "key": JsonBytes(key.to_vec()),
+                "type": KEY_TYPE,
+                "size": stat.size,
+                "version": stat.version,
+                "content_type": stat.content_type,
+                "modified": modified,
+                "ttl_ms": stat.ttl.map(|ttl| ttl.as_millis() as u64),
+            }));
+        }
+        let fields = [
+            ("Key:", text::escape(key)),
+            ("Type:", KEY_TYPE.to_owned()),
+            ("Size:", text::format_bytes(stat.size)),
+            ("Version:", stat.version.to_string()),
+            ("Content type:", text::escape(stat.content_type.as_bytes())),
+            ("Modified:", text::or_dash(modified)),
+            ("TTL:", stat.ttl.map_or_else(|| "none".to_owned(), |ttl| format!("{:.1}s", ttl.as_secs_f64()))),
+        ];
+        output::write(fields.map(|(label, value)| format!("{label:<14}{value}\n")).concat().as_bytes())
+    }
+}
+
+fn http_date_to_rfc3339(date: &str) -> Option<String> {
+    OffsetDateTime::from(httpdate::parse_http_date(date).ok()?).format(&Rfc3339).ok()
+}

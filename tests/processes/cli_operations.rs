@@ -1,0 +1,189 @@
+//! Operational features of the command line: JSON logs, configuration through the environment, `stat`,
+//! `status --check`, offline verification, token files, and the advice that commands print.
+
+use crate::common::{BINARY, Cluster, Group, TestEnv, free_port, run_command, wait_until};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+/// Parses a JSON log and checks that every line is a complete record.
+#[track_caller]
+fn json_records(log: &str) -> Vec<Value> {
+    let parse = |line| {
+        let record: Value = serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"));
+        assert!(["time", "level", "target", "message"].iter().all(|name| record[name].is_string()), "{line}");
+        record
+    };
+    log.lines().map(parse).collect()
+}
+
+#[test]
+fn json_logs_include_progress_messages_and_fatal_errors() {
+    let cluster = Cluster::start();
+    let mut clone = cluster.env.worker_with(&cluster.master, &["--clone", "0", "--log-format", "json"]);
+    let duplicate = clone.spec.clone().port(free_port()).expect_failure();
+    let fatal = json_records(&duplicate.stderr).pop().unwrap();
+    assert!(fatal["level"] == "ERROR" && fatal["code"].is_string(), "{fatal}");
+    assert!(fatal["message"].as_str().unwrap().contains("in use"), "{fatal}");
+    clone.stop();
+    assert!(!json_records(&clone.log()).is_empty());
+
+    let usage = cluster.env.run(&["worker", "not-a-port", "--log-format", "json"]).assert_exit(2);
+    assert_eq!(json_records(&usage.stderr)[0]["code"], "usage");
+}
+
+#[test]
+fn node_options_are_read_from_the_environment() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let worker = |variables: &[(&str, &str)]| {
+        let spec = env.node_spec("worker", free_port(), &[]).env("MASTER", &master.port.to_string());
+        variables.iter().fold(spec, |spec, (name, value)| spec.env(name, value))
+    };
+    let first = worker(&[
+        ("CATSTORE_MAX_VALUE", "1k"),
+        ("CATSTORE_ALLOW_HOST", "a.example,b.example"),
+        ("CATSTORE_INSECURE", "1"),
+        // Empty and false variables count as unset, so this one does not require --replace.
+        ("CATSTORE_ACCEPT_DATA_LOSS", "false"),
+        ("CATSTORE_THREADS", ""),
+    ])
+    .spawn();
+    first.put("A", [0; 1024]).assert_status(201);
+    first.put("B", [0; 1025]).assert_problem(413, "value_too_large");
+    let request = b"GET /kv/A HTTP/1.1\r\nHost: b.example\r\nConnection: close\r\n\r\n";
+    first.send_raw(request).unwrap().assert_status(200);
+
+    let _legacy = worker(&[("CLONE", "0")]).spawn();
+    let _current = worker(&[("CATSTORE_CLONE", "0"), ("CLONE", "9")]).spawn();
+    assert_eq!(env.status(&master)["groups"][0]["members"], serde_json::json!([0, 1, 2]));
+
+    let rejected = worker(&[("CATSTORE_ACCEPT_DATA_LOSS", "true")]).expect_failure().assert_exit(2);
+    assert!(rejected.stderr.contains("--replace"), "{}", rejected.stderr);
+    assert!(env.run(&["worker", "--help"]).assert_exit(0).text().contains("CATSTORE_MAX_VALUE"));
+}
+
+#[test]
+fn stat_reports_the_metadata_of_a_key() {
+    let cluster = Cluster::start();
+    let stat = |key| cluster.run(&["stat", key, "--json"]).assert_exit(0).json();
+    cluster.run(&["set", "A", "happy", "--ttl", "1h"]).assert_exit(0);
+    let small = stat("A");
+    assert!(small["type"] == "string" && small["size"] == 5 && small["version"].is_u64(), "{small}");
+    assert_eq!(small["content_type"], "text/plain; charset=utf-8");
+    assert!(small["modified"].as_str().unwrap().ends_with('Z'), "{small}");
+    assert!((3_500_000..=3_600_000).contains(&small["ttl_ms"].as_u64().unwrap()), "{small}");
+    let forwarded = cluster.master.get("/kv/A").assert_status(200);
+    assert!(forwarded.header("catstore-ttl-ms").is_some());
+
+    let value = vec![0; 9 << 20];
+    cluster.env.run_with_input(&cluster.master, &["put", "B", "-", "--ttl", "1h"], &value).assert_exit(0);
+    let chunked = stat("B");
+    assert!(chunked["size"] == value.len() && chunked["ttl_ms"].is_u64(), "{chunked}");
+
+    cluster.run(&["put", "C", ""]).assert_exit(0);
+    let text = cluster.run(&["stat", "C"]).assert_exit(0).text();
+    assert!(text.contains("Size:         0 bytes\n") && text.contains("TTL:          none\n"), "{text}");
+    assert_eq!(cluster.run(&["stat", "D", "--json"]).assert_exit(1).json()["type"], "not_found");
+}
+
+#[test]
+fn status_check_fails_only_without_a_quorum() {
+    let mut group = Group::start(3, &[]);
+    let check = || group.env.run_at(&group.master, &["status", "--check", "--json"]);
+    group.workers[2].kill();
+    wait_until("the degraded group passes the check", || {
+        let output = check();
+        (output.json()["workers"][2]["alive"] == false && output.code == 0).then_some(())
+    });
+    group.workers[1].kill();
+    let failed = wait_until("the check fails", || Some(check()).filter(|output| output.code != 0));
+    assert!(failed.stderr.contains("group 0 is unavailable"), "{}", failed.stderr);
+    assert!(failed.assert_exit(3).json()["groups"].is_array());
+    group.env.run_at(&group.master, &["status"]).assert_exit(0);
+}
+
+#[test]
+fn new_group_without_slots_explains_what_to_do() {
+    let group = Group::start(3, &[]);
+    let worker = group.env.worker(&group.master);
+    worker.wait_for_log("group 3 receives no slots until it has 3 voters");
+    worker.wait_for_log("--clone 3");
+    wait_until("status explains how to give the group slots", || {
+        let text = group.env.run_at(&group.master, &["status"]).text();
+        (text.contains("--clone 3") && text.contains("rebalance --accept-fewer-copies")).then_some(())
+    });
+}
+
+#[test]
+fn clearing_a_replica_suggests_the_command_for_its_group() {
+    let group = Group::start(2, &[]);
+    let stderr = group.env.run_at(&group.master, &["clear", "1", "--yes"]).assert_exit(4).stderr;
+    assert!(stderr.contains("catstore clear 0") && !stderr.contains("/clear/"), "{stderr}");
+}
+
+#[test]
+fn demo_prints_commands_that_work_in_any_directory() {
+    let env = TestEnv::new();
+    symlink(BINARY, env.path("here/catstore")).unwrap();
+    let mut command = env.command("./catstore");
+    command.args(["demo", "--exit"]);
+    let text = run_command(command, &[]).assert_exit(0).text();
+    let program = env.path("here").canonicalize().unwrap().join("catstore");
+    assert!(text.contains(&format!("$ {} master", program.display())), "{text}");
+}
+
+#[test]
+fn help_fits_in_80_columns() {
+    let env = TestEnv::new();
+    let mut command = env.command(BINARY);
+    command.arg("help").env("COLUMNS", "80");
+    let help = run_command(command, &[]).assert_exit(0).text();
+    assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
+    assert!(help.contains(include_str!("../../src/cmd/manual.txt")), "the examples were wrapped:\n{help}");
+}
+
+#[test]
+fn closed_worker_can_be_verified_but_not_taken_over() {
+    let cluster = Cluster::start();
+    cluster.run(&["put", "A", "happy"]).assert_exit(0);
+    let verify = || cluster.run(&["verify", "--data", cluster.worker.data.to_str().unwrap(), "--json"]);
+    assert!(verify().stderr.contains("in use"));
+
+    cluster.run(&["close", "0"]).assert_exit(0);
+    assert_eq!(verify().assert_exit(0).json()["values"]["keys"], 1);
+    let second = cluster.worker.spec.clone().port(free_port()).expect_failure();
+    assert!(second.stderr.contains("in use by process"), "{}", second.stderr);
+
+    // Hold the lock that a running verification holds.
+    let verification = File::open(&cluster.worker.data).unwrap();
+    verification.try_lock_shared().unwrap();
+    let rejected = cluster.run(&["open", "0"]);
+    assert!(rejected.code != 0 && rejected.stderr.contains("verify --data"), "{}", rejected.stderr);
+    cluster.worker.get("/kv/A").assert_problem(503, "closed");
+    verification.unlock().unwrap();
+
+    cluster.run(&["open", "0"]).assert_exit(0);
+    cluster.worker.assert_value("A", "happy");
+    assert!(verify().stderr.contains("in use"));
+}
+
+#[test]
+fn client_token_files_are_private() {
+    let env = TestEnv::new();
+    let mut command = env.command("sh");
+    command.args(["-c", "umask 022 && \"$0\" token --role read > redirected.token", BINARY]);
+    run_command(command, &[]).assert_exit(0);
+    let write_token = || env.run(&["token", "--role", "write", "-o", "written.token"]);
+    assert_eq!(write_token().assert_exit(0).text(), "");
+    write_token().assert_exit(4);
+
+    let tokens = fs::read_to_string(env.path("here/catstore-token")).unwrap();
+    assert_eq!(tokens.lines().count(), 3, "the rejected command must not add a token");
+    for name in ["redirected.token", "written.token"] {
+        let path = env.path("here").join(name);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
+        let line = fs::read_to_string(&path).unwrap();
+        assert!(tokens.lines().any(|token| token == line.trim_end()), "{name}");
+    }
+}
