@@ -1,49 +1,50 @@
-//! Control groups, which leave a process few threads or little memory.
+//! Temporary cgroups that limit a node's threads or memory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A control group (cgroups(7)) of its own, gone when it is dropped. Its processes must have ended by then.
+/// A cgroup (see cgroups(7)) that is removed on drop. Its processes must have exited by then.
 pub struct Cgroup {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Cgroup {
-    /// One that counts `what` (`pids` or `memory`). Nothing if this user may not make one; the reason is printed.
-    pub fn new(what: &str) -> Option<Cgroup> {
-        let first = Path::new("/sys/fs/cgroup").join(what);
-        let root = if first.is_dir() { first } else { PathBuf::from("/sys/fs/cgroup") };
-        // Version 2 has to be told; version 1 has no such file.
-        let _ = fs::write(root.join("cgroup.subtree_control"), format!("+{what}"));
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let folder = root.join(format!("catstore-test-{}-{what}-{number}", std::process::id()));
-        let limit = [format!("{what}.max"), format!("{what}.limit_in_bytes")];
-        let made = fs::create_dir(&folder);
-        let group = Cgroup { folder };
-        if made.is_ok() && limit.iter().any(|file| group.folder.join(file).exists()) {
-            return Some(group);
+    /// Creates a cgroup with the given controller (`pids` or `memory`). If that is not permitted, prints the
+    /// reason and returns `None`.
+    pub fn new(controller: &str) -> Option<Cgroup> {
+        let v1_root = Path::new("/sys/fs/cgroup").join(controller);
+        let root = if v1_root.is_dir() { v1_root } else { PathBuf::from("/sys/fs/cgroup") };
+        // cgroup v2 requires enabling the controller; v1 has no such file.
+        let _ = fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let dir = root.join(format!("catstore-test-{}-{controller}-{id}", std::process::id()));
+        let limit_files = [format!("{controller}.max"), format!("{controller}.limit_in_bytes")];
+        let created = fs::create_dir(&dir);
+        let cgroup = Cgroup { dir };
+        if created.is_ok() && limit_files.iter().any(|file| cgroup.dir.join(file).exists()) {
+            return Some(cgroup);
         }
-        println!("skipped: no control group for {what} can be made: {made:?}");
+        println!("skipped: cannot create a {controller} cgroup: {created:?}");
         None
     }
 
-    /// The file to which a process writes its id to join.
+    /// The file to which a process writes its PID to join the cgroup.
     pub fn procs_file(&self) -> PathBuf {
-        self.folder.join("cgroup.procs")
+        self.dir.join("cgroup.procs")
     }
 
-    /// Sets a limit, whatever its file is called.
+    /// Sets the controller's limit, under either cgroup v1 or v2.
     pub fn set_limit(&self, value: &str) {
-        let files = ["pids.max", "memory.max", "memory.limit_in_bytes"].map(|file| self.folder.join(file));
-        let file = files.iter().find(|file| file.exists()).expect("a limit");
-        fs::write(file, value).expect("a limit that is set");
+        let files = ["pids.max", "memory.max", "memory.limit_in_bytes"].map(|file| self.dir.join(file));
+        let file = files.iter().find(|file| file.exists()).expect("find the limit file");
+        fs::write(file, value).expect("set the cgroup limit");
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.folder);
+        let _ = fs::remove_dir(&self.dir);
     }
 }

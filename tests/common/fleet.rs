@@ -1,4 +1,4 @@
-//! A fleet: masters and the workers of one group, as processes that can be killed, stopped and cut off.
+//! A cluster of masters and one replica group whose nodes can be killed, paused and partitioned.
 
 use super::http_client::{Reply, Session};
 use super::net::{LinkState, Net};
@@ -6,114 +6,114 @@ use super::{Node, TestEnv, wait_until};
 use serde_json::Value;
 use std::time::Duration;
 
-/// A node that says nothing for so long about itself is taken for one that cannot.
-const SILENCE: Duration = Duration::from_secs(2);
+/// A node that does not reply to a status request within this time is treated as down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a group begins.
+/// The initial shape of a [`Fleet`].
 #[derive(Debug, Clone, Copy)]
 pub struct FleetConfig {
-    /// How many masters.
+    /// Number of masters.
     pub masters: usize,
-    /// How many workers.
+    /// Number of workers.
     pub workers: usize,
-    /// Links between nodes can be cut.
+    /// Whether to route node-to-node traffic through [`Net`], so that links can be cut.
     pub proxied: bool,
-    /// More words for each worker.
+    /// Extra command-line arguments for each worker.
     pub worker_args: &'static [&'static str],
 }
 
-/// Masters, and the workers of group 0; worker *i* has the index *i*.
+/// The masters and the workers of group 0. `workers[i]` is the worker with index `i`.
 pub struct Fleet {
-    // Dropped in this order: the processes first, then their folders.
+    // Field order matters: the processes must be dropped before their directories.
     pub workers: Vec<Node>,
     pub masters: Vec<Node>,
     pub net: Option<Net>,
     pub env: TestEnv,
-    words: &'static [&'static str],
+    worker_args: &'static [&'static str],
 }
 
 impl Fleet {
-    /// A group whose members all serve and vote as they should.
+    /// Starts a fleet and waits until the group has all its voters.
     pub fn new(masters: usize, workers: usize) -> Fleet {
         Fleet::start(FleetConfig { masters, workers, proxied: false, worker_args: &[] })
     }
 
-    /// The same, with links that can be cut.
+    /// Like [`Fleet::new`], but with links that can be cut.
     pub fn with_proxies(masters: usize, workers: usize) -> Fleet {
         Fleet::start(FleetConfig { masters, workers, proxied: true, worker_args: &[] })
     }
 
-    /// Starts what `plan` says, and waits until it is complete.
-    pub fn start(plan: FleetConfig) -> Fleet {
-        let net = plan.proxied.then(Net::new);
+    /// Starts the nodes in `config` and waits until the group has all its voters.
+    pub fn start(config: FleetConfig) -> Fleet {
+        let net = config.proxied.then(Net::new);
         let mut fleet = Fleet {
             workers: Vec::new(),
             masters: Vec::new(),
             net,
             env: TestEnv::new(),
-            words: plan.worker_args,
+            worker_args: config.worker_args,
         };
-        for _ in 0..plan.masters {
+        for _ in 0..config.masters {
             fleet.add_master();
         }
-        for _ in 0..plan.workers {
+        for _ in 0..config.workers {
             fleet.add_worker();
         }
-        fleet.wait_for_voters(voter_count(plan.workers));
+        fleet.wait_for_voters(voter_count(config.workers));
         fleet
     }
 
-    /// One more master.
+    /// Starts another master.
     pub fn add_master(&mut self) -> &mut Node {
         let first = self.masters.first().map(|master| self.address(master.port));
-        let words: Vec<&str> = first.iter().flat_map(|first| ["--join", first]).collect();
-        let node = self.launch("master", &words);
+        let args: Vec<&str> = first.iter().flat_map(|first| ["--join", first]).collect();
+        let node = self.spawn_node("master", &args);
         self.masters.push(node);
-        self.masters.last_mut().expect("the new master")
+        self.masters.last_mut().expect("a master was just added")
     }
 
-    /// One more worker; all but the first clone worker 0.
+    /// Starts another worker. All but the first clone worker 0.
     pub fn add_worker(&mut self) -> &mut Node {
         self.add_clone_of(0)
     }
 
-    /// One more worker, which clones worker `source` unless it is the first.
+    /// Starts another worker that clones worker `source`, unless it is the first worker.
     pub fn add_clone_of(&mut self, source: usize) -> &mut Node {
         let index = self.workers.len();
-        let node = self.worker(source);
+        let node = self.spawn_worker(source);
         assert!(node.ready_line.starts_with(&format!("ready worker {index} ")), "{}", node.ready_line);
         self.workers.push(node);
-        self.workers.last_mut().expect("the new worker")
+        self.workers.last_mut().expect("a worker was just added")
     }
 
-    fn worker(&self, source: usize) -> Node {
+    fn spawn_worker(&self, source: usize) -> Node {
         let (source, masters) = (source.to_string(), self.master_list());
-        let mut words = vec!["--master", masters.as_str()];
+        let mut args = vec!["--master", masters.as_str()];
         if !self.workers.is_empty() {
-            words.extend(["--clone", &source]);
+            args.extend(["--clone", &source]);
         }
-        words.extend(self.words);
-        self.launch("worker", &words)
+        args.extend(self.worker_args);
+        self.spawn_node("worker", &args)
     }
 
-    /// The addresses of all masters, as `--master` takes them.
+    /// The addresses of all masters, in the format of `--master`.
     pub fn master_list(&self) -> String {
         self.masters.iter().map(|master| self.address(master.port)).collect::<Vec<_>>().join(",")
     }
 
-    fn launch(&self, role: &str, words: &[&str]) -> Node {
-        let Some(net) = &self.net else { return self.env.start(role, words) };
+    fn spawn_node(&self, role: &str, args: &[&str]) -> Node {
+        let Some(net) = &self.net else { return self.env.start(role, args) };
         let port = super::free_port();
         let address = net.add_proxy(port);
-        let words: Vec<&str> = words.iter().copied().chain(["--advertise", &address]).collect();
-        self.env.node_spec(role, port, &words).spawn()
+        let args: Vec<&str> = args.iter().copied().chain(["--advertise", &address]).collect();
+        self.env.node_spec(role, port, &args).spawn()
     }
 
-    /// Where the other nodes reach the one that listens on `port`.
+    /// The advertised address of the node that listens on `port`.
     fn address(&self, port: u16) -> String {
         let nodes = self.masters.iter().chain(&self.workers);
-        let words = nodes.filter(|node| node.port == port).flat_map(|node| &node.spec.args);
-        let advertised = words.skip_while(|word| *word != "--advertise").nth(1).cloned();
+        let args = nodes.filter(|node| node.port == port).flat_map(|node| &node.spec.args);
+        let advertised = args.skip_while(|arg| *arg != "--advertise").nth(1).cloned();
         advertised.unwrap_or_else(|| format!("127.0.0.1:{port}"))
     }
 
@@ -127,53 +127,53 @@ impl Fleet {
         self.workers.iter().map(|node| node.port).collect()
     }
 
-    /// All links are whole again.
+    /// Restores all links.
     pub fn heal(&self) {
-        self.net.as_ref().expect("links that can be cut").heal();
+        self.net.as_ref().expect("the fleet has proxies").heal();
     }
 
-    /// What worker `index` says of itself, if it says anything.
+    /// The reply of worker `index` to `GET /worker`, or `None` if the request fails.
     pub fn worker_status(&self, index: usize) -> Option<Value> {
         let reply = try_get(self.workers[index].port, "/worker")?;
         (reply.status == 200).then(|| reply.json())
     }
 
-    /// The worker that leads, of those that answer: the others that answer follow it.
+    /// Waits until all reachable workers agree on a leader, and returns its index.
     pub fn leader(&self) -> usize {
-        wait_until("one worker leads", || self.try_leader())
+        wait_until("the workers agree on a leader", || self.try_leader())
     }
 
-    /// The same, if there is one at this moment.
+    /// The leader's index, if all reachable workers currently agree on one.
     pub fn try_leader(&self) -> Option<usize> {
-        let facts: Vec<Value> =
+        let statuses: Vec<Value> =
             (0..self.workers.len()).filter_map(|index| self.worker_status(index)).collect();
-        let leads = |facts: &&Value| facts["role"] == "leader";
-        let leader = facts.iter().filter(leads).max_by_key(|facts| facts["term"].as_u64())?;
-        let agreed = facts.iter().all(|facts| facts["leader"] == leader["index"]);
-        agreed.then(|| leader["index"].as_u64().expect("an index") as usize)
+        let is_leader = |status: &&Value| status["role"] == "leader";
+        let leader = statuses.iter().filter(is_leader).max_by_key(|status| status["term"].as_u64())?;
+        let agreed = statuses.iter().all(|status| status["leader"] == leader["index"]);
+        agreed.then(|| leader["index"].as_u64().expect("the index is a number") as usize)
     }
 
-    /// The members that do not lead, by ascending index.
+    /// The indexes of all workers except `leader`, in ascending order.
     pub fn followers(&self, leader: usize) -> Vec<usize> {
         (0..self.workers.len()).filter(|index| *index != leader).collect()
     }
 
-    /// Waits until the leader counts `count` voters and no change is under way.
+    /// Waits until the leader reports `count` voters and no membership change is in progress.
     pub fn wait_for_voters(&self, count: usize) {
-        wait_until(&format!("{count} workers vote"), || {
-            let facts = self.worker_status(self.try_leader()?)?;
-            let length = |name: &str| facts[name].as_array().map_or(0, Vec::len);
-            (length("voters") == count && length("outgoing") == 0).then_some(())
+        wait_until(&format!("the group has {count} voters"), || {
+            let status = self.worker_status(self.try_leader()?)?;
+            let length = |name: &str| status[name].as_array().map_or(0, Vec::len);
+            (length("voters") == count && length("outgoing_voters") == 0).then_some(())
         });
     }
 
-    /// Waits until every worker that runs has applied what the leader has applied now.
+    /// Waits until every worker has reached the leader's current applied index.
     pub fn wait_for_catch_up(&self) {
-        let applied = |facts: &Value| facts["applied"].as_u64().expect("an index");
-        let goal = applied(&self.worker_status(self.leader()).expect("the facts of the leader"));
+        let applied = |status: &Value| status["applied"].as_u64().expect("the index is a number");
+        let target = applied(&self.worker_status(self.leader()).expect("get the leader's status"));
         for index in 0..self.workers.len() {
-            wait_until(&format!("worker {index} has entry {goal}"), || {
-                (applied(&self.worker_status(index)?) >= goal).then_some(())
+            wait_until(&format!("worker {index} has applied entry {target}"), || {
+                (applied(&self.worker_status(index)?) >= target).then_some(())
             });
         }
     }
@@ -194,22 +194,22 @@ impl Fleet {
         self.masters.iter_mut().chain(&mut self.workers)
     }
 
-    /// Asserts that nobody has ended.
+    /// Asserts that no node has exited.
     #[track_caller]
     pub fn assert_running(&mut self) {
         for node in self.nodes() {
             let code = node.exit_code();
-            assert_eq!(code, None, "{:?} ended by itself:\n{}", node.spec.args, node.log());
+            assert_eq!(code, None, "{:?} exited unexpectedly:\n{}", node.spec.args, node.log());
         }
     }
 }
 
-/// The largest odd number up to `members`: so many of them vote.
+/// The number of voters in a group of `members`: the largest odd number that does not exceed it.
 pub fn voter_count(members: usize) -> usize {
     members - (members + 1) % 2
 }
 
-/// `GET path` of a node that may be dead or silent.
+/// Sends `GET path` to a node that may be down or unresponsive.
 pub fn try_get(port: u16, path: &str) -> Option<Reply> {
-    Session::with_timeout(port, SILENCE).send("GET", path, &[], None).ok()
+    Session::with_timeout(port, STATUS_TIMEOUT).send("GET", path, &[], None).ok()
 }

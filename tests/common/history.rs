@@ -1,4 +1,6 @@
-//! What clients asked for and what they were told, and whether there is any order of events that explains it.
+//! Records client operations and checks that the history of each key is linearizable.
+//!
+//! Every written value starts with a *stamp*, a number that identifies the write.
 
 use super::linearizability::{self, Effect, Op, Precondition, Verdict};
 use super::node_process::kv;
@@ -9,48 +11,48 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Instant;
 
-/// What was asked for.
+/// An operation requested by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
-    /// The value.
+    /// Reads the value.
     Get,
-    /// To store the value with this stamp.
+    /// Stores the value with this stamp.
     Put(u64, Condition),
-    /// To remove the value.
+    /// Deletes the value.
     Delete(Condition),
 }
 
-/// A condition of a write.
+/// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// None.
+    /// The write is unconditional.
     Always,
-    /// The key holds nothing.
+    /// The key must not exist.
     Absent,
-    /// The key holds the value with this stamp.
+    /// The key must hold the value with this stamp.
     Equals(u64),
 }
 
-/// What the answer said.
+/// The result that the client observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
-    /// The value with this stamp and version; or none.
+    /// The stamp and version of the value, or `None` if the key does not exist.
     Found(Option<(u64, u64)>),
-    /// Stored where nothing was, in this version.
+    /// The put created the key, with this version.
     Created(u64),
-    /// Stored over another value, in this version.
+    /// The put replaced a value, and the key now has this version.
     Replaced(u64),
-    /// Removed.
+    /// The delete removed the key.
     Removed,
-    /// There was nothing to remove.
+    /// The delete found no key.
     Missing,
     /// The condition did not hold.
     ConditionFailed,
-    /// Nothing: it may have been done, or be done at any time from now on.
+    /// The outcome is unknown: the operation may have taken effect, or may do so at any later time.
     Unknown,
 }
 
-/// One operation. Times are nanoseconds since the history began.
+/// One operation. Times are in nanoseconds since the start of the history.
 #[derive(Debug, Clone)]
 pub struct Event {
     pub key: String,
@@ -59,7 +61,7 @@ pub struct Event {
     pub response: Response,
     pub invoked: u64,
     pub returned: u64,
-    /// The port of the node that answered last, and how many attempts there were.
+    /// The port of the node that received the last attempt.
     pub port: u16,
     pub attempts: u32,
 }
@@ -77,25 +79,25 @@ impl Default for History {
 }
 
 impl History {
-    /// Nanoseconds since it began.
+    /// Nanoseconds since the start of the history.
     pub fn now(&self) -> u64 {
         self.start.elapsed().as_nanos() as u64
     }
 
     /// Adds operations.
     pub fn add(&self, events: impl IntoIterator<Item = Event>) {
-        self.events.lock().expect("the history").extend(events);
+        self.events.lock().expect("lock the history").extend(events);
     }
 
-    /// How many operations it holds.
+    /// The number of recorded operations.
     pub fn len(&self) -> usize {
-        self.events.lock().expect("the history").len()
+        self.events.lock().expect("lock the history").len()
     }
 
-    /// Reads every key through each of `ports`; the answers join the history.
+    /// Reads every key through each of `ports` and records the reads.
     pub fn read_all(&self, ports: &[u16]) {
         let keys: BTreeSet<String> =
-            self.events.lock().expect("the history").iter().map(|event| event.key.clone()).collect();
+            self.events.lock().expect("lock the history").iter().map(|event| event.key.clone()).collect();
         for port in ports {
             let mut session = Session::new(*port);
             let events: Vec<Event> = keys.iter().map(|key| self.read(key, &mut session, *port)).collect();
@@ -113,79 +115,71 @@ impl History {
                 503 => return None,
                 status => panic!("{status} for {key}: {}", reply.text()),
             };
-            let (ask, told, returned) = (Request::Get, Response::Found(found), self.now());
-            let (client, through, attempts) = (usize::MAX, port, 1);
-            Some(Event {
-                key: key.to_owned(),
-                client,
-                request: ask,
-                response: told,
-                invoked,
-                returned,
-                port: through,
-                attempts,
-            })
+            let (request, response, returned) = (Request::Get, Response::Found(found), self.now());
+            let (client, attempts) = (usize::MAX, 1);
+            Some(Event { key: key.to_owned(), client, request, response, invoked, returned, port, attempts })
         })
     }
 
-    /// Asserts that every key's operations are linearizable; writes the history to `file` if they are not.
+    /// Asserts that the history of every key is linearizable. On failure, writes the full history to `file`.
     pub fn check(&self, file: &Path) {
-        let events = self.events.lock().expect("the history").clone();
+        let events = self.events.lock().expect("lock the history").clone();
         let mut keys: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for event in &events {
             keys.entry(&event.key).or_default().push(event);
         }
-        let mut wrong = Vec::new();
-        let mut given_up = 0;
+        let mut violations = Vec::new();
+        let mut inconclusive = 0;
         for (key, events) in &keys {
-            check_versions(key, events, &mut wrong);
-            match linearizability::check(&ops(events, u64::MAX)) {
+            check_versions(key, events, &mut violations);
+            match linearizability::check(&checker_ops(events, u64::MAX)) {
                 Verdict::Linearizable => {}
-                Verdict::NotLinearizable => wrong.push(explain(key, events)),
-                Verdict::Inconclusive => given_up += 1,
+                Verdict::NotLinearizable => violations.push(explain(key, events)),
+                Verdict::Inconclusive => inconclusive += 1,
             }
         }
-        println!("checked {} operations on {} keys; gave up on {given_up}", events.len(), keys.len());
-        if wrong.is_empty() && given_up == 0 {
+        println!("checked {} operations on {} keys; {inconclusive} inconclusive", events.len(), keys.len());
+        if violations.is_empty() && inconclusive == 0 {
             return;
         }
-        let mut all = String::new();
+        let mut dump = String::new();
         for event in keys.values().flatten() {
-            let _ = writeln!(all, "{}", line(event));
+            let _ = writeln!(dump, "{}", format_event(event));
         }
-        std::fs::write(file, all).expect("a file for the history");
-        let shown = wrong.iter().take(3).cloned().collect::<Vec<_>>().join("\n");
+        std::fs::write(file, dump).expect("write the history file");
+        let shown = violations.iter().take(3).cloned().collect::<Vec<_>>().join("\n");
         panic!(
-            "{} keys are wrong, {given_up} were not decided; everything is in {}\n{shown}",
-            wrong.len(),
+            "{} violations, {inconclusive} inconclusive keys; the full history is in {}\n{shown}",
+            violations.len(),
             file.display()
         );
     }
 }
 
-/// The stamp at the beginning of a value.
+/// Parses the stamp at the start of a value.
 pub fn parse_stamp(value: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(value);
-    let word = text.split(' ').next().unwrap_or_default();
-    word.parse().unwrap_or_else(|_| panic!("a value that nobody wrote: {:?}", &text[..text.len().min(60)]))
+    let stamp = text.split(' ').next().unwrap_or_default();
+    stamp.parse().unwrap_or_else(|_| panic!("value has no stamp: {:?}", &text[..text.len().min(60)]))
 }
 
-/// The operations up to the moment `until` as the checker takes them; what returned later is unknown.
-fn ops(events: &[&Event], until: u64) -> Vec<Op> {
-    let known = events.iter().filter(|event| event.invoked <= until);
-    known.filter_map(|event| op(event, event.returned <= until)).collect()
+/// Converts the history up to time `until` for the checker. Operations that returned later are treated as
+/// having an unknown outcome.
+fn checker_ops(events: &[&Event], until: u64) -> Vec<Op> {
+    let invoked = events.iter().filter(|event| event.invoked <= until);
+    invoked.filter_map(|event| checker_op(event, event.returned <= until)).collect()
 }
 
-fn op(event: &Event, in_time: bool) -> Option<Op> {
-    let told = if in_time { event.response } else { Response::Unknown };
+fn checker_op(event: &Event, has_returned: bool) -> Option<Op> {
+    let response = if has_returned { event.response } else { Response::Unknown };
     let condition = match event.request {
         Request::Get => None,
         Request::Put(_, condition) | Request::Delete(condition) => Some(condition),
     };
-    let need = match (condition, told) {
+    let precondition = match (condition, response) {
         (_, Response::Found(None) | Response::Created(_) | Response::Missing) => Precondition::Absent,
         (_, Response::Found(Some((stamp, _)))) => Precondition::Equals(stamp),
-        // It cannot tell anything: it need not be explained.
+        // A read without a result constrains nothing.
         (None, _) => return None,
         (Some(Condition::Equals(stamp)), Response::ConditionFailed) => Precondition::NotEquals(stamp),
         (Some(Condition::Equals(stamp)), _) => Precondition::Equals(stamp),
@@ -194,17 +188,17 @@ fn op(event: &Event, in_time: bool) -> Option<Op> {
         (Some(Condition::Always), Response::Replaced(_) | Response::Removed) => Precondition::Present,
         (Some(Condition::Always), _) => Precondition::Any,
     };
-    let effect = match (event.request, told) {
+    let effect = match (event.request, response) {
         (Request::Get, _) | (_, Response::ConditionFailed | Response::Missing) => Effect::Keep,
         (Request::Put(stamp, _), _) => Effect::Set(stamp),
         (Request::Delete(_), _) => Effect::Remove,
     };
-    let returned = (told != Response::Unknown).then_some(event.returned);
-    Some(Op { invoked: event.invoked, returned, precondition: need, effect })
+    let returned = (response != Response::Unknown).then_some(event.returned);
+    Some(Op { invoked: event.invoked, returned, precondition, effect })
 }
 
-/// A version belongs to one value, and a value that was stored later has a higher one.
-fn check_versions(key: &str, events: &[&Event], wrong: &mut Vec<String>) {
+/// Checks that each version identifies one value, and that later writes get higher versions.
+fn check_versions(key: &str, events: &[&Event], violations: &mut Vec<String>) {
     let mut stamps: BTreeMap<u64, u64> = BTreeMap::new();
     let mut stored: Vec<(u64, u64, u64)> = Vec::new();
     for event in events {
@@ -217,7 +211,11 @@ fn check_versions(key: &str, events: &[&Event], wrong: &mut Vec<String>) {
             _ => continue,
         };
         if *stamps.entry(pair.1).or_insert(pair.0) != pair.0 {
-            wrong.push(format!("{key}: version {} is of two values: {}", pair.1, line(event)));
+            violations.push(format!(
+                "{key}: version {} has two different values: {}",
+                pair.1,
+                format_event(event)
+            ));
         }
     }
     stored.sort_by_key(|(_, returned, _)| *returned);
@@ -225,30 +223,31 @@ fn check_versions(key: &str, events: &[&Event], wrong: &mut Vec<String>) {
     for (invoked, returned, version) in stored {
         let before = highest.partition_point(|(earlier, _)| *earlier < invoked);
         if before > 0 && highest[before - 1].1 >= version {
-            wrong.push(format!("{key}: version {version} came after {}", highest[before - 1].1));
+            violations.push(format!("{key}: version {version} came after {}", highest[before - 1].1));
         }
         let top = highest.last().map_or(version, |(_, top)| version.max(*top));
         highest.push((returned, top));
     }
 }
 
-/// The last operations before the first moment at which nothing explains the answers any more.
+/// Finds the shortest prefix of the history that is not linearizable, and formats its last operations.
 fn explain(key: &str, events: &[&Event]) -> String {
     let mut ends: Vec<u64> = events.iter().map(|event| event.returned).collect();
     ends.sort_unstable();
-    let good = |end: &u64| linearizability::check(&ops(events, *end)) == Verdict::Linearizable;
-    let first = ends.partition_point(good);
+    let is_linearizable =
+        |end: &u64| linearizability::check(&checker_ops(events, *end)) == Verdict::Linearizable;
+    let first = ends.partition_point(is_linearizable);
     let end = ends.get(first).copied().unwrap_or(u64::MAX);
     let mut shown: Vec<&&Event> = events.iter().filter(|event| event.invoked <= end).collect();
     shown.sort_by_key(|event| event.invoked);
-    let tail = shown[shown.len().saturating_sub(40)..].iter().map(|event| line(event));
-    format!("{key}: no order explains what was told up to {end}:\n{}", tail.collect::<Vec<_>>().join("\n"))
+    let tail = shown[shown.len().saturating_sub(40)..].iter().map(|event| format_event(event));
+    format!("{key}: not linearizable up to time {end}:\n{}", tail.collect::<Vec<_>>().join("\n"))
 }
 
-fn line(event: &Event) -> String {
-    let Event { key, client, request: ask, response: told, invoked, returned, port: through, attempts } =
-        event;
+fn format_event(event: &Event) -> String {
+    let Event { key, client, request, response, invoked, returned, port, attempts } = event;
     format!(
-        "{key} {invoked}..{returned} client {client} {ask:?} -> {told:?} (port {through}, attempt {attempts})"
+        "{key} {invoked}..{returned} client {client} {request:?} -> {response:?} \
+         (port {port}, attempt {attempts})"
     )
 }

@@ -1,15 +1,15 @@
-//! HTTP/1.1 over a plain socket, as little as the tests need: what is sent is exactly what a test wrote, malformed
-//! requests included, and what comes back is taken apart without mercy.
+//! A minimal HTTP/1.1 client over a plain socket. It sends exactly what a test specifies, including malformed
+//! requests, and parses replies strictly.
 
 use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// A silent server fails a test after this long; a node answers within 10 s.
-const SILENCE: Duration = Duration::from_secs(40);
+/// Socket timeout. Well above the 10 s within which a node must reply.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// One answer.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Reply {
     pub status: u16,
@@ -49,9 +49,9 @@ impl Reply {
         self
     }
 
-    /// Asserts a problem document of this status and kind, complete in its parts.
+    /// Asserts that the reply is a complete problem document with this status and error code.
     #[track_caller]
-    pub fn assert_problem(self, status: u16, word: &str) -> Reply {
+    pub fn assert_problem(self, status: u16, error_code: &str) -> Reply {
         let reply = self.assert_status(status);
         assert!(
             reply.header("content-type").is_some_and(|kind| kind.starts_with("application/problem+json")),
@@ -60,14 +60,14 @@ impl Reply {
             reply.text()
         );
         let problem = reply.json();
-        assert_eq!(problem["type"], word, "{problem}");
-        for part in ["title", "detail"] {
-            assert!(problem[part].as_str().is_some_and(|text| !text.is_empty()), "no {part}: {problem}");
+        assert_eq!(problem["type"], error_code, "{problem}");
+        for field in ["title", "detail"] {
+            assert!(problem[field].as_str().is_some_and(|text| !text.is_empty()), "no {field}: {problem}");
         }
         reply
     }
 
-    /// The word of a problem document, or nothing.
+    /// The error code of a problem document, or an empty string for any other reply.
     pub fn error_code(&self) -> String {
         serde_json::from_slice::<Value>(&self.body)
             .ok()
@@ -76,22 +76,22 @@ impl Reply {
     }
 }
 
-/// A kept-alive connection to one node; it is made anew after a failure.
+/// A keep-alive connection to one node that reconnects after a failure.
 pub struct Session {
     port: u16,
-    silence: Duration,
+    timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
 }
 
 impl Session {
-    /// A session with the node on `port`; nothing is sent yet.
+    /// Creates a session for the node on `port`. It connects on the first request.
     pub fn new(port: u16) -> Session {
-        Session::with_timeout(port, SILENCE)
+        Session::with_timeout(port, DEFAULT_TIMEOUT)
     }
 
-    /// The same, of a client that gives a silent node up after `silence`.
-    pub fn with_timeout(port: u16, silence: Duration) -> Session {
-        Session { port, silence, stream: None }
+    /// Like [`Session::new`], with a custom socket timeout.
+    pub fn with_timeout(port: u16, timeout: Duration) -> Session {
+        Session { port, timeout, stream: None }
     }
 
     /// Sends one request and reads its reply. `ConnectionRefused` means that nothing was sent.
@@ -104,7 +104,7 @@ impl Session {
     ) -> io::Result<Reply> {
         let mut stream = match self.stream.take().filter(is_open) {
             Some(stream) => stream,
-            None => BufReader::new(connect_with_timeout(self.port, self.silence)?),
+            None => BufReader::new(connect_with_timeout(self.port, self.timeout)?),
         };
         stream.get_mut().write_all(&encode_request(self.port, method, path, headers, body))?;
         let reply = read_reply(&mut stream, method == "HEAD")?;
@@ -114,7 +114,7 @@ impl Session {
         Ok(reply)
     }
 
-    /// Like [`Session::send`], for requests that must get through.
+    /// Like [`Session::send`], but panics on I/O errors.
     #[track_caller]
     pub fn request(
         &mut self,
@@ -133,37 +133,37 @@ impl Session {
     }
 }
 
-/// False if the node has closed that idle connection meanwhile: it may have stopped and started since.
+/// Whether an idle connection is still usable. The node may have restarted since the last request.
 fn is_open(stream: &BufReader<TcpStream>) -> bool {
-    let idle = |stream: &TcpStream| {
+    let try_peek = |stream: &TcpStream| {
         stream.set_nonblocking(true)?;
         let peeked = stream.peek(&mut [0]);
         stream.set_nonblocking(false)?;
         peeked
     };
-    matches!(idle(stream.get_ref()), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+    matches!(try_peek(stream.get_ref()), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// A connection to a node on this machine.
+/// Connects to `port` on localhost.
 pub fn connect(port: u16) -> io::Result<TcpStream> {
-    connect_with_timeout(port, SILENCE)
+    connect_with_timeout(port, DEFAULT_TIMEOUT)
 }
 
-/// The same; whatever the node does may take as long as `silence`.
-pub fn connect_with_timeout(port: u16, silence: Duration) -> io::Result<TcpStream> {
+/// Like [`connect`], with a custom timeout for connecting, reading and writing.
+pub fn connect_with_timeout(port: u16, timeout: Duration) -> io::Result<TcpStream> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let stream = TcpStream::connect_timeout(&address, silence).map_err(|error| match error.kind() {
+    let stream = TcpStream::connect_timeout(&address, timeout).map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => error,
-        // A connection that was never made sent nothing either.
+        // Callers rely on `ConnectionRefused` to mean that nothing was sent.
         _ => io::Error::new(io::ErrorKind::ConnectionRefused, error),
     })?;
-    stream.set_read_timeout(Some(silence))?;
-    stream.set_write_timeout(Some(silence))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// The bytes of a request. `Host` and `Content-Length` are added unless the test gives its own.
+/// Encodes a request, adding `Host` and `Content-Length` unless `headers` overrides them.
 pub fn encode_request(
     port: u16,
     method: &str,
@@ -187,8 +187,8 @@ pub fn encode_request(
     bytes
 }
 
-/// Sends bytes as they are on a connection of their own and reads one reply. A server may answer and close before
-/// it has read everything, so a failure to send is not yet one.
+/// Sends raw bytes on a new connection and reads one reply. A write error is ignored if a reply arrives,
+/// because the server may reply and close the connection before it has read everything.
 pub fn send_raw(port: u16, bytes: &[u8]) -> io::Result<Reply> {
     let mut stream = BufReader::new(connect(port)?);
     let sent = stream.get_mut().write_all(bytes);
@@ -198,7 +198,7 @@ pub fn send_raw(port: u16, bytes: &[u8]) -> io::Result<Reply> {
     }
 }
 
-/// Reads one reply; interim (1xx) ones are skipped.
+/// Reads one reply, skipping interim (1xx) responses.
 pub fn read_reply(stream: &mut impl BufRead, is_head: bool) -> io::Result<Reply> {
     loop {
         let (status, headers) = read_head(stream)?;
@@ -222,7 +222,7 @@ pub fn read_reply(stream: &mut impl BufRead, is_head: bool) -> io::Result<Reply>
     }
 }
 
-/// A status and the headers that came with it.
+/// The status code and headers of a response.
 type Head = (u16, Vec<(String, String)>);
 
 fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
@@ -241,12 +241,15 @@ fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
     }
 }
 
-/// A line without its end.
+/// Reads a line and strips its CRLF.
 pub fn read_line(stream: &mut impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     stream.read_until(b'\n', &mut line)?;
     if line.pop() != Some(b'\n') || line.pop() != Some(b'\r') {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection ended within a reply"));
+        return Err(io::Error::new(
+            io::ErrorKind::UnexpectedEof,
+            "connection closed in the middle of a reply",
+        ));
     }
     Ok(String::from_utf8_lossy(&line).into_owned())
 }
@@ -257,12 +260,12 @@ fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
         let line = read_line(stream)?;
         let digits = line.split(';').next().unwrap_or_default();
         let size =
-            usize::from_str_radix(digits.trim(), 16).map_err(|_| invalid_data("a chunk without a size"))?;
+            usize::from_str_radix(digits.trim(), 16).map_err(|_| invalid_data("invalid chunk size"))?;
         let start = body.len();
         body.resize(start + size, 0);
         stream.read_exact(&mut body[start..])?;
         if !read_line(stream)?.is_empty() {
-            return Err(invalid_data("a chunk that is longer than it says"));
+            return Err(invalid_data("chunk exceeds its declared size"));
         }
         if size == 0 {
             return Ok(body);
@@ -270,12 +273,12 @@ fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The error for bytes that make no sense.
-pub fn invalid_data(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+/// An error for a malformed reply.
+pub fn invalid_data(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
-/// Percent-encodes everything that is not a letter, a digit or one of `-_.~`: a key as one path segment.
+/// Encodes a key as one path segment by escaping everything except letters, digits and `-_.~`.
 pub fn percent_encode(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::new();
     for byte in bytes.as_ref() {

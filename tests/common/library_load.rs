@@ -1,4 +1,4 @@
-//! Programs that use the client library.
+//! Background load through the Rust client library.
 
 use catstore::client::Client;
 use std::sync::Arc;
@@ -6,50 +6,50 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Threads that write and read through one client of the library, without a pause worth the name.
+/// Threads that continuously write and read through one shared [`Client`].
 pub struct LibraryLoad {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<LoadReport>>,
 }
 
-/// What came of it.
+/// The results of a [`LibraryLoad`].
 #[derive(Debug, Default)]
 pub struct LoadReport {
-    /// Writes, each with a read after it.
+    /// The number of writes. Each is followed by a read of the same key.
     pub writes: u64,
-    /// Requests that failed.
+    /// A description of each failed request.
     pub errors: Vec<String>,
-    /// The longest that one request took.
+    /// The latency of the slowest request.
     pub max_latency: Duration,
 }
 
 impl LibraryLoad {
-    /// Starts three of them, which know the nodes at `ports`.
+    /// Starts three threads, using the nodes at `ports` as seeds.
     pub fn start(ports: &[u16]) -> LibraryLoad {
         let stop = Arc::new(AtomicBool::new(false));
         let seeds: Vec<String> = ports.iter().map(u16::to_string).collect();
         let client = Client::builder(&seeds.join(",")).timeout(Duration::from_secs(60)).connect();
-        let client = Arc::new(client.expect("a client"));
+        let client = Arc::new(client.expect("connect the client"));
         let threads = (0..3)
             .map(|number| {
                 let (client, stop) = (client.clone(), stop.clone());
-                std::thread::spawn(move || work(number, &client, &stop))
+                std::thread::spawn(move || run_client(number, &client, &stop))
             })
             .collect();
         LibraryLoad { stop, threads }
     }
 
-    /// Stops them.
+    /// Stops the threads and returns their combined results.
     pub fn finish(self) -> LoadReport {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = LoadReport::default();
+        let mut total = LoadReport::default();
         for thread in self.threads {
-            let done = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            all.writes += done.writes;
-            all.errors.extend(done.errors);
-            all.max_latency = all.max_latency.max(done.max_latency);
+            let report = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            total.writes += report.writes;
+            total.errors.extend(report.errors);
+            total.max_latency = total.max_latency.max(report.max_latency);
         }
-        all
+        total
     }
 }
 
@@ -58,28 +58,28 @@ impl LoadReport {
     #[track_caller]
     pub fn assert_no_errors(&self) {
         assert!(self.errors.is_empty(), "requests through the library failed: {:?}", self.errors);
-        assert!(self.writes > 10, "{} writes through the library", self.writes);
+        assert!(self.writes > 10, "only {} writes through the library", self.writes);
     }
 }
 
-fn work(number: usize, client: &Client, stop: &AtomicBool) -> LoadReport {
-    let mut done = LoadReport::default();
+fn run_client(number: usize, client: &Client, stop: &AtomicBool) -> LoadReport {
+    let mut report = LoadReport::default();
     let key = format!("library/{number}");
     while !stop.load(Ordering::Relaxed) {
-        let value = done.writes.to_string();
+        let value = report.writes.to_string();
         let start = Instant::now();
         if let Err(error) = client.put(&key, &value) {
-            done.errors.push(format!("put {value} of {key}: {error}"));
+            report.errors.push(format!("put {value} of {key}: {error}"));
         }
-        done.max_latency = done.max_latency.max(start.elapsed());
+        report.max_latency = report.max_latency.max(start.elapsed());
         let start = Instant::now();
         match client.get(&key) {
             Ok(read) if read.as_ref().is_some_and(|read| read.bytes == value.as_bytes()) => {}
-            other => done.errors.push(format!("get {key} instead of {value}: {other:?}")),
+            other => report.errors.push(format!("get {key}: expected {value}, got {other:?}")),
         }
-        done.max_latency = done.max_latency.max(start.elapsed());
-        done.writes += 1;
+        report.max_latency = report.max_latency.max(start.elapsed());
+        report.writes += 1;
         super::sleep_ms(5);
     }
-    done
+    report
 }

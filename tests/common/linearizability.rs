@@ -1,88 +1,92 @@
-//! Is a history of one key linearizable? The algorithm of Wing and Gong ("Testing and Verifying Concurrent Objects",
-//! 1993) with the memory of Lowe ("Testing for Linearizability", 2017): depth first through the orders that real time
-//! allows, never twice from the same set of operations with the same outcome.
+//! A linearizability checker for the history of a single key.
 //!
-//! A key's state is the stamp of the value that it holds, a number that no other write has, or nothing. An operation
-//! without a return may have taken effect at any time after its invocation, or never. What is checked here is checked
-//! against another implementation in `tests/simulation/checker.rs`.
+//! It uses the algorithm of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the
+//! memoization of Lowe ("Testing for Linearizability", 2017): a depth-first search of all orders consistent
+//! with real time that never revisits the same combination of linearized operations and state.
+//!
+//! The state of a key is the *stamp* of its value, a number unique to each write, or `None` if the key is
+//! absent. An operation that never returned may take effect at any time after its invocation, or not at all.
+//!
+//! `tests/simulation/checker.rs` tests this checker against an independent implementation.
 
 use std::collections::HashSet;
 
 /// What must hold when an operation takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Precondition {
-    /// Anything goes.
+    /// Any state.
     Any,
-    /// The key holds nothing.
+    /// The key does not exist.
     Absent,
-    /// The key holds something.
+    /// The key exists.
     Present,
-    /// The key holds this value.
+    /// The key holds the value with this stamp.
     Equals(u64),
-    /// The key holds another value than this one, or nothing.
+    /// The key is absent or holds a value with another stamp.
     NotEquals(u64),
 }
 
-/// What an operation does.
+/// How an operation changes the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// It reads.
+    /// Leaves the state unchanged.
     Keep,
-    /// It writes a value.
+    /// Stores the value with this stamp.
     Set(u64),
-    /// It removes the value.
+    /// Deletes the key.
     Remove,
 }
 
-/// An operation on one key. Times are of any unit, of one clock.
+/// An operation on one key. Times may be in any unit, but must come from the same clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Op {
-    /// When it was asked for.
+    /// When the request was sent.
     pub invoked: u64,
-    /// When its answer came; none if its outcome is unknown: then it does nothing where `need` does not hold.
+    /// When the reply arrived, or `None` if the outcome is unknown. In that case the operation has no effect
+    /// unless its precondition holds.
     pub returned: Option<u64>,
-    /// What its answer says of the state that it met.
+    /// What the reply implies about the state before the operation.
     pub precondition: Precondition,
-    /// What its answer says that it did.
+    /// What the reply implies about the state after the operation.
     pub effect: Effect,
 }
 
-/// The answer.
+/// The result of [`check`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order that explains every answer.
+    /// Some order of the operations is consistent with every reply.
     Linearizable,
-    /// There is none.
+    /// No such order exists.
     NotLinearizable,
-    /// The search was given up.
+    /// The search reached its step limit.
     Inconclusive,
 }
 
-/// After so many steps the search is given up.
-const STEPS: u64 = 20_000_000;
+/// Bounds the search, which is exponential in the worst case.
+const MAX_STEPS: u64 = 20_000_000;
 
-/// Checks the operations of one key, which holds nothing at first. Their order does not matter.
+/// Checks the operations on one initially absent key. `history` may be in any order.
 pub fn check(history: &[Op]) -> Verdict {
     let mut ops = history.to_vec();
-    // Those that return first are tried first; those of unknown outcome last, where they are needed.
+    // Try operations in the order in which they returned, and those with an unknown outcome last.
     ops.sort_by_key(|op| (op.returned.unwrap_or(u64::MAX), op.invoked));
-    let certain = ops.iter().take_while(|op| op.returned.is_some()).count();
-    let names = (0..ops.len() as u64).map(name_of).collect();
-    Search { ops, certain, names, seen: HashSet::new(), steps: 0 }.run()
+    let completed = ops.iter().take_while(|op| op.returned.is_some()).count();
+    let hashes = (0..ops.len() as u64).map(hash_of).collect();
+    Search { ops, completed, hashes, seen: HashSet::new(), steps: 0 }.run()
 }
 
 struct Search {
     ops: Vec<Op>,
-    /// So many of them returned: they come first.
-    certain: usize,
-    /// A name for each operation; a set of them is named by the exclusive or of theirs.
-    names: Vec<u128>,
-    /// The names of the sets of operations, with their outcome, that were tried. They have 128 bits: no two are the same by chance.
+    /// The number of operations that returned. They form a prefix of `ops`.
+    completed: usize,
+    /// A hash for each operation. The hash of a set is the XOR of its members' hashes (Zobrist hashing).
+    hashes: Vec<u128>,
+    /// Hashes of the visited (operation set, state) pairs. With 128 bits, collisions are negligible.
     seen: HashSet<u128>,
     steps: u64,
 }
 
-/// One level of the search: the state and what was tried.
+/// A frame of the search stack.
 struct Level {
     state: Option<u64>,
     /// The operation that led here.
@@ -93,26 +97,27 @@ struct Level {
 
 impl Search {
     fn run(mut self) -> Verdict {
-        let mut done = vec![0u64; self.ops.len().div_ceil(64)];
-        let (mut first, mut name) = (0, 0);
+        let mut linearized = vec![0u64; self.ops.len().div_ceil(64)];
+        let (mut first, mut hash) = (0, 0);
         let mut levels = vec![Level { state: None, chosen: usize::MAX, next: 0 }];
         loop {
-            first = self.first_open(&done, first);
-            if first >= self.certain {
+            first = self.first_pending(&linearized, first);
+            if first >= self.completed {
                 return Verdict::Linearizable;
             }
             self.steps += 1;
-            if self.steps > STEPS {
+            if self.steps > MAX_STEPS {
                 return Verdict::Inconclusive;
             }
             let Some(level) = levels.last_mut() else { return Verdict::NotLinearizable };
-            match self.step(level, first, &done) {
+            match self.step(level, first, &linearized) {
                 Some((position, state)) => {
-                    let next = name ^ self.names[position];
-                    // Stamps are small numbers, as positions are: their complements are not.
-                    if self.seen.insert(next ^ state.map_or(0, |stamp| name_of(!stamp))) {
-                        set(&mut done, position);
-                        name = next;
+                    let next = hash ^ self.hashes[position];
+                    // Stamps and positions are both small, so complement the stamp to keep their hashes
+                    // apart.
+                    if self.seen.insert(next ^ state.map_or(0, |stamp| hash_of(!stamp))) {
+                        set(&mut linearized, position);
+                        hash = next;
                         levels.push(Level { state, chosen: position, next: first });
                     }
                 }
@@ -120,28 +125,29 @@ impl Search {
                     let Some(level) = levels.pop().filter(|level| level.chosen != usize::MAX) else {
                         return Verdict::NotLinearizable;
                     };
-                    unset(&mut done, level.chosen);
-                    name ^= self.names[level.chosen];
+                    unset(&mut linearized, level.chosen);
+                    hash ^= self.hashes[level.chosen];
                     first = first.min(level.chosen);
                 }
             }
         }
     }
 
-    /// The operation that returned first of those that did not take effect yet.
-    fn first_open(&self, done: &[u64], from: usize) -> usize {
-        (from..self.ops.len()).find(|position| !is_set(done, *position)).unwrap_or(self.ops.len())
+    /// The earliest-returning operation that has not been linearized yet.
+    fn first_pending(&self, linearized: &[u64], from: usize) -> usize {
+        (from..self.ops.len()).find(|position| !is_set(linearized, *position)).unwrap_or(self.ops.len())
     }
 
-    /// The next operation that can take effect now: one that was invoked before any other open one returned.
-    fn step(&self, level: &mut Level, first: usize, done: &[u64]) -> Option<(usize, Option<u64>)> {
+    /// Finds the next candidate: an operation whose precondition holds and that was invoked before any other
+    /// pending operation returned. Returns its position and the resulting state.
+    fn step(&self, level: &mut Level, first: usize, linearized: &[u64]) -> Option<(usize, Option<u64>)> {
         let limit = self.ops[first].returned.unwrap_or(u64::MAX);
         level.next = level.next.max(first);
         while level.next < self.ops.len() {
             let position = level.next;
             level.next += 1;
             let op = &self.ops[position];
-            if is_set(done, position) || op.invoked > limit {
+            if is_set(linearized, position) || op.invoked > limit {
                 continue;
             }
             if let Some(state) = apply(op, level.state) {
@@ -152,7 +158,7 @@ impl Search {
     }
 }
 
-/// The state after `op`; none if it cannot take effect here, or would do nothing and need not.
+/// The state after `op`, or `None` if its precondition does not hold in `state`.
 pub fn apply(op: &Op, state: Option<u64>) -> Option<Option<u64>> {
     let holds = match op.precondition {
         Precondition::Any => true,
@@ -168,8 +174,8 @@ pub fn apply(op: &Op, state: Option<u64>) -> Option<Option<u64>> {
     })
 }
 
-/// A number of 128 bits that looks random, always the same one for `number` (SplitMix64, twice).
-fn name_of(number: u64) -> u128 {
+/// A deterministic 128-bit hash of `number`, made of two SplitMix64 outputs.
+fn hash_of(number: u64) -> u128 {
     let half = |number: u64| {
         let mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

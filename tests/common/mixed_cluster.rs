@@ -1,8 +1,8 @@
-//! Four nodes that must answer alike, and keys that are hard to carry.
+//! Fixtures for checking that every kind of node handles every kind of key in the same way.
 
 use super::{Cluster, Node};
 
-/// A worker that holds all keys, its clone, a founder without slots, and their master.
+/// A master, a worker that owns all slots, its clone, and a worker in a second group without slots.
 pub struct MixedCluster {
     pub clone: Node,
     pub slotless: Node,
@@ -10,22 +10,22 @@ pub struct MixedCluster {
 }
 
 impl MixedCluster {
-    /// Starts the four; each worker gets `arguments` too.
-    pub fn start(arguments: &[&str]) -> MixedCluster {
-        let cluster = Cluster::start_with(arguments);
-        let clone = cluster.env.worker_with(&cluster.master, &[&["--clone", "0"], arguments].concat());
-        let second = cluster.env.worker_with(&cluster.master, arguments);
-        MixedCluster { clone, slotless: second, cluster }
+    /// Starts the four nodes, passing `args` to each worker.
+    pub fn start(args: &[&str]) -> MixedCluster {
+        let cluster = Cluster::start_with(args);
+        let clone = cluster.env.worker_with(&cluster.master, &[&["--clone", "0"], args].concat());
+        let slotless = cluster.env.worker_with(&cluster.master, args);
+        MixedCluster { clone, slotless, cluster }
     }
 
-    /// Each with its name.
+    /// All nodes, each with a name for assertion messages.
     pub fn nodes(&self) -> [(&'static str, &Node); 4] {
-        let MixedCluster { clone, slotless: second, cluster } = self;
-        [("owner", &cluster.worker), ("clone", clone), ("founder", second), ("master", &cluster.master)]
+        let MixedCluster { clone, slotless, cluster } = self;
+        [("owner", &cluster.worker), ("clone", clone), ("slotless", slotless), ("master", &cluster.master)]
     }
 }
 
-/// Keys that are awkward in URLs, in JSON or on disk.
+/// Keys that need special handling in URLs, in JSON or on disk.
 pub fn edge_case_keys() -> Vec<Vec<u8>> {
     let text = [
         "with space",

@@ -1,9 +1,9 @@
-//! A network between nodes that can be cut: each node is reached by the others through a proxy of its own, which
-//! finds out who is calling, so that every direction of every link can be held up by itself.
+//! Network fault injection. Each node advertises the address of a dedicated TCP proxy. The proxy identifies
+//! the calling node, so each direction of each link can be controlled separately.
 //!
-//! A direction that is held loses nothing, as TCP loses nothing: what was sent before or during the cut arrives when it
-//! is mended, late, unless the one who waited has closed the connection; then it arrives all the same if it was on its
-//! way. A direction that is broken loses its connections.
+//! Like TCP, a stalled link loses no data: bytes sent before or during the stall are delivered late, once the
+//! link heals, even if the sender has closed the connection in the meantime. A broken link drops its
+//! connections.
 
 use super::node_process::pid_for_port;
 use super::sleep_ms;
@@ -15,27 +15,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-/// How often a proxy looks whether it may go on.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often a proxy checks the state of its link.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// So many bytes at once.
-const PIECE: usize = 32 << 10;
+/// Maximum number of bytes forwarded at a time.
+const BUFFER_SIZE: usize = 32 << 10;
 
-/// What a direction does with bytes.
+/// The state of one direction of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LinkState {
-    /// It carries them.
+    /// Forwards data normally.
     #[default]
     Open,
-    /// It carries them at about 1 MB/s.
+    /// Forwards data at about 1 MB/s.
     Slow,
-    /// It keeps them until it is mended.
+    /// Holds data back until the link heals.
     Stalled,
-    /// It closes the connection.
+    /// Closes connections.
     Broken,
 }
 
-/// The network. Nodes are named by their ports; whoever is none of them, such as a test, is never cut off.
+/// A set of proxies. Nodes are identified by their ports. Other callers, such as the test itself, are never
+/// cut off.
 #[derive(Default)]
 pub struct Net {
     shared: Arc<Shared>,
@@ -44,47 +45,46 @@ pub struct Net {
 #[derive(Default)]
 struct Shared {
     ports: RwLock<Vec<u16>>,
-    /// From, to.
-    flows: RwLock<HashMap<(u16, u16), LinkState>>,
-    over: AtomicBool,
+    /// Keyed by `(from, to)`.
+    links: RwLock<HashMap<(u16, u16), LinkState>>,
+    stopped: AtomicBool,
     listeners: Mutex<Vec<SocketAddr>>,
 }
 
 impl Net {
-    /// A network without nodes.
+    /// Creates a network without nodes.
     pub fn new() -> Net {
         Net::default()
     }
 
-    /// A proxy for the node on `port`; returns the address that this node must advertise.
+    /// Starts a proxy for the node on `port`, and returns the address that the node must advertise.
     pub fn add_proxy(&self, port: u16) -> String {
-        // A port of the range from which nodes take theirs: it stays free of outgoing connections.
-        let listener =
-            TcpListener::bind((Ipv4Addr::LOCALHOST, super::free_port())).expect("a port for a proxy");
-        let address = listener.local_addr().expect("the port of a proxy");
-        self.shared.ports.write().expect("the ports").push(port);
-        self.shared.listeners.lock().expect("the listeners").push(address);
+        // `free_port` avoids the ephemeral range, so no outgoing connection can be using the port.
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, super::free_port())).expect("bind the proxy");
+        let address = listener.local_addr().expect("get the proxy address");
+        self.shared.ports.write().expect("lock the ports").push(port);
+        self.shared.listeners.lock().expect("lock the listeners").push(address);
         let shared = self.shared.clone();
         std::thread::spawn(move || shared.accept(&listener, port));
         address.to_string()
     }
 
-    /// What the direction `from` → `to` does from now on.
-    pub fn set(&self, from: u16, to: u16, flow: LinkState) {
-        self.shared.flows.write().expect("the flows").insert((from, to), flow);
+    /// Sets the state of the direction `from` → `to`.
+    pub fn set(&self, from: u16, to: u16, link_state: LinkState) {
+        self.shared.links.write().expect("lock the links").insert((from, to), link_state);
     }
 
-    /// Everything flows again.
+    /// Restores all links.
     pub fn heal(&self) {
-        self.shared.flows.write().expect("the flows").clear();
+        self.shared.links.write().expect("lock the links").clear();
     }
 }
 
 impl Drop for Net {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::Relaxed);
-        for address in self.shared.listeners.lock().expect("the listeners").iter() {
-            // Wakes the one who accepts.
+        self.shared.stopped.store(true, Ordering::Relaxed);
+        for address in self.shared.listeners.lock().expect("lock the listeners").iter() {
+            // Wake the accept loop so that it exits.
             let _ = TcpStream::connect(address);
         }
     }
@@ -93,55 +93,56 @@ impl Drop for Net {
 impl Shared {
     fn accept(self: &Arc<Shared>, listener: &TcpListener, to: u16) {
         for stream in listener.incoming() {
-            if self.over.load(Ordering::Relaxed) {
+            if self.stopped.load(Ordering::Relaxed) {
                 return;
             }
             let Ok(stream) = stream else { continue };
             let shared = self.clone();
             std::thread::spawn(move || {
-                // A connection that fails is what networks are about.
-                let _ = shared.carry(stream, to);
+                // Connection failures are expected here.
+                let _ = shared.proxy_connection(stream, to);
             });
         }
     }
 
-    fn carry(self: &Arc<Shared>, caller: TcpStream, to: u16) -> io::Result<()> {
-        let Some(from) = self.who_calls(&caller)? else { return Ok(()) };
-        // To connect takes a word in both directions.
-        if !self.may_pass(from, to) || !self.may_pass(to, from) {
+    fn proxy_connection(self: &Arc<Shared>, caller: TcpStream, to: u16) -> io::Result<()> {
+        let Some(from) = self.identify_caller(&caller)? else { return Ok(()) };
+        // A TCP handshake needs both directions.
+        if !self.wait_for_link(from, to) || !self.wait_for_link(to, from) {
             return Ok(());
         }
         let callee = TcpStream::connect((Ipv4Addr::LOCALHOST, to))?;
         for stream in [&caller, &callee] {
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(LOOK))?;
+            stream.set_read_timeout(Some(POLL_INTERVAL))?;
         }
         let (caller_out, callee_out) = (caller.try_clone()?, callee.try_clone()?);
-        let back = {
+        let reverse = {
             let shared = self.clone();
             std::thread::spawn(move || shared.pump(callee, caller_out, to, from))
         };
         self.pump(caller, callee_out, from, to);
-        let _ = back.join();
+        let _ = reverse.join();
         Ok(())
     }
 
-    /// Carries bytes one way until one end closes or the direction breaks.
+    /// Forwards bytes in one direction until either end closes or the link breaks.
     fn pump(&self, mut source: TcpStream, mut sink: TcpStream, from: u16, to: u16) {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; BUFFER_SIZE];
         loop {
             let read = match source.read(&mut buffer) {
                 Ok(count) => count,
                 Err(error) if is_timeout(&error) => {
-                    if self.flow(from, to) == LinkState::Broken || self.over.load(Ordering::Relaxed) {
+                    if self.link_state(from, to) == LinkState::Broken || self.stopped.load(Ordering::Relaxed)
+                    {
                         break;
                     }
                     continue;
                 }
                 Err(_) => break,
             };
-            // The end of a stream travels like its bytes.
-            if !self.may_pass(from, to) {
+            // End of stream is delayed like data.
+            if !self.wait_for_link(from, to) {
                 break;
             }
             if read == 0 {
@@ -157,50 +158,52 @@ impl Shared {
         }
     }
 
-    /// Waits while the direction is held; false if it is broken.
-    fn may_pass(&self, from: u16, to: u16) -> bool {
+    /// Blocks while the link is stalled. Returns false if it is broken or the network was dropped.
+    fn wait_for_link(&self, from: u16, to: u16) -> bool {
         loop {
-            match self.flow(from, to) {
+            match self.link_state(from, to) {
                 LinkState::Open => return true,
                 LinkState::Slow => {
-                    sleep_ms(PIECE as u64 / 1024);
+                    sleep_ms(BUFFER_SIZE as u64 / 1024);
                     return true;
                 }
                 LinkState::Broken => return false,
-                LinkState::Stalled if self.over.load(Ordering::Relaxed) => return false,
-                LinkState::Stalled => sleep_ms(LOOK.as_millis() as u64),
+                LinkState::Stalled if self.stopped.load(Ordering::Relaxed) => return false,
+                LinkState::Stalled => sleep_ms(POLL_INTERVAL.as_millis() as u64),
             }
         }
     }
 
-    fn flow(&self, from: u16, to: u16) -> LinkState {
-        self.flows.read().expect("the flows").get(&(from, to)).copied().unwrap_or_default()
+    fn link_state(&self, from: u16, to: u16) -> LinkState {
+        self.links.read().expect("lock the links").get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// The port of the node whose process has the other end of `stream`; 0 if it is none of them, none if the
-    /// connection is gone: who is taken for a stranger passes every cut.
-    fn who_calls(&self, stream: &TcpStream) -> io::Result<Option<u16>> {
+    /// Returns the port of the node that owns the other end of `stream`, or 0 if the caller is not a node.
+    /// Returns `None` if the connection is already gone: treating it as a non-node would let it cross
+    /// partitions.
+    fn identify_caller(&self, stream: &TcpStream) -> io::Result<Option<u16>> {
         let Some(inode) = socket_inode(stream.peer_addr()?.port(), stream.local_addr()?.port()) else {
             return Ok(None);
         };
         let socket = PathBuf::from(format!("socket:[{inode}]"));
-        let ports = self.ports.read().expect("the ports").clone();
-        let has = |pid: u32| {
+        let ports = self.ports.read().expect("lock the ports").clone();
+        let owns_socket = |pid: u32| {
             let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
             files.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|link| link == socket))
         };
-        Ok(Some(ports.into_iter().find(|port| pid_for_port(*port).is_some_and(has)).unwrap_or(0)))
+        Ok(Some(ports.into_iter().find(|port| pid_for_port(*port).is_some_and(owns_socket)).unwrap_or(0)))
     }
 }
 
-/// The inode of the socket on this machine that is connected from `local` to `remote`, ports of loopback. Connections
-/// to different ports may have the same local one.
+/// The inode of the loopback socket connected from port `local` to port `remote`. Both ports are needed,
+/// because connections to different destinations can share a local port.
 pub fn socket_inode(local: u16, remote: u16) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    // The state 01 is "connected". The table may be long, and is read for every connection: it is searched, not taken apart.
+    // State 01 is ESTABLISHED. The table can be large and is read for every connection, so search it instead
+    // of parsing it.
     let row = format!("0100007F:{local:04X} 0100007F:{remote:04X} 01 ");
     let rest = &table[memchr::memmem::find(table.as_bytes(), row.as_bytes())? + row.len()..];
-    // Behind these three words come queues, timer, retransmissions, user and timeout.
+    // Skip the queues, timer, retransmissions, UID and timeout columns.
     rest.split_whitespace().nth(5)?.parse().ok()
 }
 

@@ -1,4 +1,4 @@
-//! Processes: a [`Launch`] says how one starts, a [`Node`] is one that runs.
+//! Node processes. A [`NodeSpec`] describes how to start a node, and a [`Node`] is the running process.
 
 use super::http_client::{self, Reply, Session};
 use super::test_env::{BINARY, CapturedPipe, CmdOutput};
@@ -10,15 +10,15 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
-/// The process that was last started for each port.
-static STARTED: LazyLock<Mutex<HashMap<u16, u32>>> = LazyLock::new(Mutex::default);
+/// The most recently started process for each port.
+static PID_BY_PORT: LazyLock<Mutex<HashMap<u16, u32>>> = LazyLock::new(Mutex::default);
 
-/// The id of the process that was last started on `port`.
+/// The PID of the process most recently started on `port`.
 pub fn pid_for_port(port: u16) -> Option<u32> {
-    STARTED.lock().expect("the started processes").get(&port).copied()
+    PID_BY_PORT.lock().expect("lock the PID table").get(&port).copied()
 }
 
-/// How a node starts; the same launch starts it again.
+/// The command line and environment of a node. Also used to restart it.
 #[derive(Debug, Clone)]
 pub struct NodeSpec {
     pub program: String,
@@ -27,58 +27,58 @@ pub struct NodeSpec {
     pub args: Vec<String>,
     pub env_vars: Vec<(String, String)>,
     pub cwd: PathBuf,
-    /// It must be ready within this time.
+    /// Maximum time to wait for the ready line.
     pub startup_timeout: Duration,
-    /// The file of a control group that it joins.
+    /// The `cgroup.procs` file of a cgroup for the process to join.
     pub cgroup_procs: Option<PathBuf>,
 }
 
 impl NodeSpec {
-    /// The launch with an environment variable set.
+    /// Sets an environment variable.
     pub fn env(mut self, key: &str, value: &str) -> NodeSpec {
-        self.env_vars.retain(|(known, _)| known != key);
+        self.env_vars.retain(|(name, _)| name != key);
         self.env_vars.push((key.into(), value.into()));
         self
     }
 
-    /// The launch on another data folder.
+    /// Sets the data directory.
     pub fn data(mut self, data: &Path) -> NodeSpec {
-        let place = self.args.iter().position(|word| word == "--data").expect("--data");
-        self.args[place + 1] = data.display().to_string();
+        let position = self.args.iter().position(|arg| arg == "--data").expect("--data");
+        self.args[position + 1] = data.display().to_string();
         self.data = data.to_path_buf();
         self
     }
 
-    /// The launch on another port.
+    /// Sets the port.
     pub fn port(mut self, port: u16) -> NodeSpec {
         self.args[1] = port.to_string();
         self.port = port;
         self
     }
 
-    /// The launch from another current folder.
-    pub fn cwd(mut self, here: &Path) -> NodeSpec {
-        self.cwd = here.to_path_buf();
+    /// Sets the working directory.
+    pub fn cwd(mut self, cwd: &Path) -> NodeSpec {
+        self.cwd = cwd.to_path_buf();
         self
     }
 
-    /// The command that this launch is.
+    /// Builds the command without running it.
     pub fn command(&self) -> Command {
         let mut command = Command::new(if self.cgroup_procs.is_some() { "/bin/sh" } else { &self.program });
-        if let Some(group) = &self.cgroup_procs {
-            command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]).arg(group).arg(&self.program);
+        if let Some(procs_file) = &self.cgroup_procs {
+            command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]).arg(procs_file).arg(&self.program);
         }
         command.env_clear().envs(self.env_vars.iter().map(|(key, value)| (key, value)));
         command.args(&self.args).current_dir(&self.cwd).stdin(Stdio::null());
         command
     }
 
-    /// Starts the node and waits for its ready line; gives what it left if it ends instead.
+    /// Starts the node and waits for its ready line. Returns its output as the error if it exits instead.
     pub fn try_spawn(&self) -> Result<Node, CmdOutput> {
         let mut node = Node::spawn(self.clone(), self.command());
         let start = Instant::now();
         loop {
-            let lines = node.out.text();
+            let lines = node.stdout.text();
             if let Some(line) =
                 lines.lines().find(|line| line.starts_with("ready ") && line.contains(" data "))
             {
@@ -86,16 +86,16 @@ impl NodeSpec {
                 return Ok(node);
             }
             if let Some(code) = node.exit_code() {
-                // Joined, so that everything it said is there.
-                let (out, err) = node.end_of_output();
-                node.watched = false;
-                return Err(CmdOutput { code, stdout: out.into_bytes(), stderr: err });
+                // Wait for the reader threads, so that the output is complete.
+                let (stdout, stderr) = node.collect_output();
+                node.check_on_drop = false;
+                return Err(CmdOutput { code, stdout: stdout.into_bytes(), stderr });
             }
             if start.elapsed() > self.startup_timeout {
-                let err = node.err.text();
-                node.watched = false;
+                let stderr = node.stderr.text();
+                node.check_on_drop = false;
                 panic!(
-                    "{:?} printed no ready line within {:?}\nstdout: {lines}\nstderr: {err}",
+                    "{:?} printed no ready line within {:?}\nstdout: {lines}\nstderr: {stderr}",
                     self.args, self.startup_timeout
                 );
             }
@@ -103,23 +103,23 @@ impl NodeSpec {
         }
     }
 
-    /// Starts the node, which must serve.
+    /// Starts the node, and panics if it exits before it is ready.
     #[track_caller]
     pub fn spawn(&self) -> Node {
-        self.try_spawn().unwrap_or_else(|outcome| {
-            panic!("{:?} ended with {} instead of serving:\n{}", self.args, outcome.code, outcome.stderr)
+        self.try_spawn().unwrap_or_else(|output| {
+            panic!("{:?} exited with code {} during startup:\n{}", self.args, output.code, output.stderr)
         })
     }
 
-    /// Starts the node, which must refuse to: gives what it left.
+    /// Starts a node that must exit before it is ready, and returns its output.
     #[track_caller]
     pub fn expect_failure(&self) -> CmdOutput {
         match self.try_spawn() {
-            Err(outcome) => {
-                assert!(!outcome.stderr.contains("panicked at"), "{}", outcome.stderr);
-                outcome
+            Err(output) => {
+                assert!(!output.stderr.contains("panicked at"), "{}", output.stderr);
+                output
             }
-            Ok(node) => panic!("{:?} serves although it should not: {}", self.args, node.ready_line),
+            Ok(node) => panic!("{:?} started but should have failed: {}", self.args, node.ready_line),
         }
     }
 }
@@ -129,74 +129,76 @@ pub struct Node {
     pub port: u16,
     pub data: PathBuf,
     pub spec: NodeSpec,
-    /// The ready line.
+    /// The `ready ...` line that the node printed at startup.
     pub ready_line: String,
     child: Child,
-    out: CapturedPipe,
-    err: CapturedPipe,
-    watched: bool,
+    stdout: CapturedPipe,
+    stderr: CapturedPipe,
+    check_on_drop: bool,
 }
 
 impl Node {
-    fn spawn(launch: NodeSpec, mut command: Command) -> Node {
+    fn spawn(spec: NodeSpec, mut command: Command) -> Node {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{BINARY}: {error}"));
-        STARTED.lock().expect("the started processes").insert(launch.port, child.id());
-        let out = CapturedPipe::from(child.stdout.take().expect("stdout"));
-        let err = CapturedPipe::from(child.stderr.take().expect("stderr"));
-        let (port, data) = (launch.port, launch.data.clone());
-        Node { port, data, spec: launch, ready_line: String::new(), child, out, err, watched: true }
+        PID_BY_PORT.lock().expect("lock the PID table").insert(spec.port, child.id());
+        let stdout = CapturedPipe::from(child.stdout.take().expect("stdout"));
+        let stderr = CapturedPipe::from(child.stderr.take().expect("stderr"));
+        let (port, data) = (spec.port, spec.data.clone());
+        Node { port, data, spec, ready_line: String::new(), child, stdout, stderr, check_on_drop: true }
     }
 
-    /// Its process id.
+    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Where it is reached.
+    /// The address on which the node listens.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// What it has logged so far.
+    /// The node's standard error so far.
     pub fn log(&self) -> String {
-        self.err.text()
+        self.stderr.text()
     }
 
-    /// Waits until it has logged this: its two outputs are read by two threads, in any order.
+    /// Waits until the log contains `text`. Standard output and standard error are read by separate threads,
+    /// so the log may lag behind the ready line.
     #[track_caller]
-    pub fn wait_for_log(&self, words: &str) {
+    pub fn wait_for_log(&self, text: &str) {
         let start = Instant::now();
-        while !self.log().contains(words) {
-            assert!(start.elapsed() < WAIT_TIMEOUT, "nothing says {words:?}:\n{}", self.log());
+        while !self.log().contains(text) {
+            assert!(start.elapsed() < WAIT_TIMEOUT, "log does not contain {text:?}:\n{}", self.log());
             sleep_ms(5);
         }
     }
 
-    /// Sends it a signal. Where that stops it, it has stopped: until one thread has taken the signal, others go on.
+    /// Sends a signal. For SIGSTOP, also waits until the process has stopped, because its threads keep
+    /// running until one of them handles the signal.
     pub fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.pid() as i32).expect("a process id");
-        kill_process(pid, signal).expect("a signal to a node that runs");
+        let pid = Pid::from_raw(self.pid() as i32).expect("the PID is valid");
+        kill_process(pid, signal).expect("signal the node");
         if signal == Signal::STOP {
-            wait_until("it has stopped", || {
+            wait_until("the process has stopped", || {
                 let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
                 status.contains("State:\tT").then_some(())
             });
         }
     }
 
-    /// Kills it with -9.
+    /// Kills the process with SIGKILL and reaps it.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Its exit code if it has ended; -1 if a signal ended it.
+    /// The exit code, or `None` if the process is still running. -1 means that a signal killed it.
     pub fn exit_code(&mut self) -> Option<i32> {
-        self.child.try_wait().expect("the state of a child").map(|status| status.code().unwrap_or(-1))
+        self.child.try_wait().expect("poll the process").map(|status| status.code().unwrap_or(-1))
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit and returns its exit code.
     #[track_caller]
     pub fn wait(&mut self, limit: Duration) -> i32 {
         let start = Instant::now();
@@ -209,36 +211,36 @@ impl Node {
         }
     }
 
-    /// Sends SIGTERM and waits: it must exit 0 in time.
+    /// Sends SIGTERM and asserts that the node exits promptly with code 0.
     #[track_caller]
     pub fn stop(&mut self) {
         self.signal(Signal::TERM);
-        // 5 seconds are promised; the rest is for a loaded machine.
+        // Shutdown must take at most 5 seconds; allow extra time for a loaded machine.
         let code = self.wait(Duration::from_secs(10));
         assert_eq!(code, 0, "after SIGTERM:\n{}", self.log());
     }
 
-    /// Starts the same line again, after the process has ended.
+    /// Starts the node again with the same command line. The process must have exited.
     #[track_caller]
     pub fn restart(&mut self) {
-        assert!(self.exit_code().is_some(), "it still runs");
-        let fresh = self.spec.spawn();
-        drop(std::mem::replace(self, fresh));
+        assert!(self.exit_code().is_some(), "the node is still running");
+        let restarted = self.spec.spawn();
+        drop(std::mem::replace(self, restarted));
     }
 
-    /// Kills it with -9, and starts it again.
+    /// Kills the node with SIGKILL and starts it again.
     #[track_caller]
     pub fn kill_and_restart(&mut self) {
         self.kill();
         self.restart();
     }
 
-    fn end_of_output(&mut self) -> (String, String) {
+    fn collect_output(&mut self) -> (String, String) {
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        (text(self.out.join()), text(self.err.join()))
+        (text(self.stdout.join()), text(self.stderr.join()))
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     #[track_caller]
     pub fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Option<&[u8]>) -> Reply {
         Session::new(self.port)
@@ -252,7 +254,7 @@ impl Node {
         self.request("GET", path, &[], None)
     }
 
-    /// `PUT /kv/KEY`, which must work.
+    /// Sends `PUT /kv/KEY` and asserts that it succeeds.
     #[track_caller]
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Reply {
         let reply = self.request("PUT", &kv(key), &[], Some(value.as_ref()));
@@ -260,7 +262,7 @@ impl Node {
         reply
     }
 
-    /// The value of a key, if it is there.
+    /// The value of a key, or `None` if it does not exist.
     #[track_caller]
     pub fn value(&self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
         let reply = self.get(&kv(key));
@@ -278,18 +280,18 @@ impl Node {
     #[track_caller]
     pub fn assert_value(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         let shown = String::from_utf8_lossy(key.as_ref()).into_owned();
-        let found = self.value(key).unwrap_or_else(|| panic!("{shown} is not there ({})", self.ready_line));
+        let found = self.value(key).unwrap_or_else(|| panic!("{shown} does not exist ({})", self.ready_line));
         let start = String::from_utf8_lossy(&found[..found.len().min(40)]).into_owned();
         assert!(found == value.as_ref(), "{shown} is {start:?}, {} bytes ({})", found.len(), self.ready_line);
     }
 
-    /// Bytes as they are, on a connection of their own.
+    /// Sends raw bytes on a new connection and reads one reply.
     pub fn send_raw(&self, bytes: &[u8]) -> std::io::Result<Reply> {
         http_client::send_raw(self.port, bytes)
     }
 }
 
-/// The path of a key's resource.
+/// The URL path of a key.
 pub fn kv(key: impl AsRef<[u8]>) -> String {
     format!("/kv/{}", http_client::percent_encode(key))
 }
@@ -297,16 +299,16 @@ pub fn kv(key: impl AsRef<[u8]>) -> String {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        let (_, err) = self.end_of_output();
-        if !self.watched {
+        let (_, stderr) = self.collect_output();
+        if !self.check_on_drop {
             return;
         }
         if std::thread::panicking() {
-            let lines: Vec<&str> = err.lines().collect();
+            let lines: Vec<&str> = stderr.lines().collect();
             let tail = lines[lines.len().saturating_sub(30)..].join("\n");
-            eprintln!("--- the last that {:?} said:\n{tail}\n---", self.spec.args);
-        } else if err.contains("panicked at") {
-            panic!("{:?} panicked:\n{err}", self.spec.args);
+            eprintln!("--- last log lines of {:?}:\n{tail}\n---", self.spec.args);
+        } else if stderr.contains("panicked at") {
+            panic!("{:?} panicked:\n{stderr}", self.spec.args);
         }
     }
 }

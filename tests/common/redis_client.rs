@@ -1,4 +1,4 @@
-//! A Redis client, as little as the tests need: RESP2 over a plain socket.
+//! A minimal Redis client: RESP2 over a plain socket.
 
 use super::http_client::{connect, invalid_data, read_line};
 use std::io::{self, BufReader, Read, Write};
@@ -42,20 +42,20 @@ impl Redis {
         Ok(Redis(BufReader::new(connect(port)?)))
     }
 
-    /// Sends a command, its words between spaces, and reads the reply.
+    /// Sends a command with space-separated arguments, and reads the reply.
     pub fn query(&mut self, command: &str) -> io::Result<Value> {
-        let words: Vec<&str> = command.split(' ').collect();
-        self.send(&encode_command(&words))?;
+        let args: Vec<&str> = command.split(' ').collect();
+        self.send(&encode_command(&args))?;
         self.read()
     }
 
     /// Sends one command and returns its reply.
-    pub fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Value {
-        self.send(&encode_command(words)).unwrap();
+    pub fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Value {
+        self.send(&encode_command(args)).unwrap();
         self.read().unwrap()
     }
 
-    /// Sends commands (words separated by spaces) in one write, and returns their replies.
+    /// Sends commands with space-separated arguments in one write, and returns their replies.
     pub fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<Value> {
         let encode = |command: &str| encode_command(&command.split(' ').collect::<Vec<_>>());
         self.send(&commands.iter().flat_map(|command| encode(command.as_ref())).collect::<Vec<_>>()).unwrap();
@@ -68,7 +68,7 @@ impl Redis {
         self.pipeline(&commands.collect::<Vec<_>>()).pop().unwrap()
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.get_mut().write_all(bytes)
     }
@@ -76,7 +76,7 @@ impl Redis {
     /// Reads one reply.
     pub fn read(&mut self) -> io::Result<Value> {
         let line = read_line(&mut self.0)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_data("an empty line"))?;
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_data("empty reply line"))?;
         let number = || rest.parse().map_err(|_| invalid_data(&format!("not a number: {line:?}")));
         Ok(match kind {
             "+" => Value::Simple(rest.to_owned()),
@@ -95,12 +95,12 @@ impl Redis {
     }
 }
 
-/// The bytes of a command.
-pub fn encode_command(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words.iter().map(AsRef::as_ref) {
-        bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        bytes.extend_from_slice(word);
+/// Encodes a command as a RESP array.
+pub fn encode_command(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args.iter().map(AsRef::as_ref) {
+        bytes.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        bytes.extend_from_slice(arg);
         bytes.extend_from_slice(b"\r\n");
     }
     bytes

@@ -1,9 +1,10 @@
-//! Masters and groups of three.
+//! A fully replicated cluster with up to two groups.
 
 use super::{Node, TestEnv, sleep_ms};
 use serde_json::Value;
 
-/// Three masters, and two groups of three workers: nodes 0 to 2, and 3 to 5.
+/// Three masters and up to two groups of three workers: group 0 (workers 0 to 2) and group 3 (workers 3 to
+/// 5).
 pub struct ShardedCluster {
     pub masters: Vec<Node>,
     pub workers: Vec<Node>,
@@ -11,17 +12,17 @@ pub struct ShardedCluster {
 }
 
 impl ShardedCluster {
-    /// All masters, and the first group, which holds every slot.
-    pub fn start(arguments: &[&str]) -> ShardedCluster {
-        let home = TestEnv::new();
-        let mut masters = vec![home.start("master", arguments)];
+    /// Starts the masters and the first group, which owns every slot. `args` is passed to the first master.
+    pub fn start(args: &[&str]) -> ShardedCluster {
+        let env = TestEnv::new();
+        let mut masters = vec![env.start("master", args)];
         let first = masters[0].port.to_string();
         for _ in 0..2 {
-            masters.push(home.start("master", &["--join", &first]));
+            masters.push(env.start("master", &["--join", &first]));
         }
-        let mut six = ShardedCluster { masters, workers: Vec::new(), env: home };
-        six.add_group();
-        six
+        let mut cluster = ShardedCluster { masters, workers: Vec::new(), env };
+        cluster.add_group();
+        cluster
     }
 
     /// The addresses of all masters.
@@ -31,30 +32,30 @@ impl ShardedCluster {
         addresses.join(",")
     }
 
-    /// A founder and two clones of it.
+    /// Starts a worker that creates a new group, and two clones of it.
     pub fn add_group(&mut self) {
-        let (masters, founder) = (self.master_list(), self.workers.len().to_string());
+        let (masters, source) = (self.master_list(), self.workers.len().to_string());
         for member in 0..3 {
-            let mut words = vec!["--master", masters.as_str()];
+            let mut args = vec!["--master", masters.as_str()];
             if member > 0 {
-                words.extend(["--clone", &founder]);
+                args.extend(["--clone", &source]);
             }
-            self.workers.push(self.env.start("worker", &words));
+            self.workers.push(self.env.start("worker", &args));
         }
     }
 
-    /// All ports.
+    /// The ports of all nodes, masters first.
     pub fn ports(&self) -> Vec<u16> {
         self.masters.iter().chain(&self.workers).map(|node| node.port).collect()
     }
 
-    /// What `catstore status` says, if a master answers.
+    /// The output of `catstore status --json`, or `None` if the command fails.
     pub fn status(&self) -> Option<Value> {
-        let outcome = self.env.run(&["status", "--json", "--master", &self.master_list()]);
-        (outcome.code == 0).then(|| outcome.json())
+        let output = self.env.run(&["status", "--json", "--master", &self.master_list()]);
+        (output.code == 0).then(|| output.json())
     }
 
-    /// The worker that leads `group`.
+    /// The index of the leader of `group`.
     pub fn leader_of(&self, group: u64) -> Option<usize> {
         let status = self.status()?;
         let groups = status["groups"].as_array()?;
@@ -62,15 +63,15 @@ impl ShardedCluster {
         leader.map(|leader| leader as usize)
     }
 
-    /// The master that leads.
+    /// The index of the leading master.
     pub fn master_leader(&self) -> Option<usize> {
         let status = self.status()?;
-        let leads = |master: &&Value| master["leader"] == true;
-        let index = status["masters"].as_array()?.iter().find(leads)?["index"].as_u64()?;
+        let is_leader = |master: &&Value| master["leader"] == true;
+        let index = status["masters"].as_array()?.iter().find(is_leader)?["index"].as_u64()?;
         Some(index as usize)
     }
 
-    /// Slots of both groups, and how many migrations are under way.
+    /// The slot counts of both groups, and the number of active migrations.
     pub fn slot_counts(&self) -> Option<(u64, u64, usize)> {
         let status = self.status()?;
         let slots = |group: u64| {
@@ -80,9 +81,9 @@ impl ShardedCluster {
         Some((slots(0)?, slots(3).unwrap_or(0), status["migrations"].as_array().map_or(0, Vec::len)))
     }
 
-    /// Kills a leader, and starts it again `dead` milliseconds later: of the first group, of the second and of the masters
-    /// in turn. False if nobody leads there.
-    pub fn restart_leader(&mut self, turn: usize, dead: u64) -> bool {
+    /// Kills a leader and restarts it after `downtime_ms`. Successive values of `turn` select the leader of
+    /// the first group, the second group and the masters. Returns false if there is no such leader.
+    pub fn restart_leader(&mut self, turn: usize, downtime_ms: u64) -> bool {
         let victim = match turn % 3 {
             0 => self.leader_of(0).map(|index| &mut self.workers[index]),
             1 => self.leader_of(3).map(|index| &mut self.workers[index]),
@@ -90,15 +91,15 @@ impl ShardedCluster {
         };
         let Some(victim) = victim else { return false };
         victim.kill();
-        sleep_ms(dead);
+        sleep_ms(downtime_ms);
         victim.restart();
         true
     }
 
-    /// Nobody ended by itself.
+    /// Asserts that no node has exited.
     pub fn assert_running(&mut self) {
         for node in self.masters.iter_mut().chain(&mut self.workers) {
-            assert_eq!(node.exit_code(), None, "{:?} ended by itself:\n{}", node.spec.args, node.log());
+            assert_eq!(node.exit_code(), None, "{:?} exited unexpectedly:\n{}", node.spec.args, node.log());
         }
     }
 }

@@ -57,7 +57,7 @@ impl Token {
 
 /// A master and one group, all of which know the tokens above.
 pub struct TenantCluster {
-    // Dropped in this order: the processes first, then their directories.
+    // Field order matters: the processes must be dropped before their directories.
     pub workers: Vec<Node>,
     pub master: Node,
     pub home: TestEnv,
@@ -66,29 +66,29 @@ pub struct TenantCluster {
 impl TenantCluster {
     /// Starts a group with an odd number of voters.
     pub fn start(size: usize) -> TenantCluster {
-        TenantCluster::start_with(size, |_, launch| launch)
+        TenantCluster::start_with(size, |_, spec| spec)
     }
 
-    /// The same; `adjust` may change how each worker is launched.
+    /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each worker.
     pub fn start_with(size: usize, adjust: impl Fn(usize, NodeSpec) -> NodeSpec) -> TenantCluster {
-        let home = TestEnv::new();
+        let env = TestEnv::new();
         let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
         let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
-        std::fs::write(home.path("here/tokens"), lines.concat()).expect("the token file");
-        let master = home.start("master", &["--token-file", "tokens"]);
+        std::fs::write(env.path("here/tokens"), lines.concat()).expect("write the token file");
+        let master = env.start("master", &["--token-file", "tokens"]);
         let port = master.port.to_string();
         let start = |index| {
-            let arguments = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
-            adjust(index, home.node_spec("worker", free_port(), &arguments)).spawn()
+            let args = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
+            adjust(index, env.node_spec("worker", free_port(), &args)).spawn()
         };
-        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, home };
+        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, home: env };
         wait_until("all workers vote and follow one leader", || {
             let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
-            let count = |status: &Value, what: &str| status[what].as_array().map(Vec::len);
+            let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);
             let is_settled = |status: &Value| {
                 status["leader"].is_u64()
                     && status["leader"] == statuses[0]["leader"]
-                    && (count(status, "voters"), count(status, "outgoing")) == (Some(size), Some(0))
+                    && (count(status, "voters"), count(status, "outgoing_voters")) == (Some(size), Some(0))
             };
             statuses.iter().all(is_settled).then_some(())
         });

@@ -1,4 +1,4 @@
-//! One test's own machine, and commands that run to their end in it.
+//! Per-test isolation (directories, environment variables, ports) and helpers for running commands.
 
 use super::node_process::{Node, NodeSpec};
 use super::{WAIT_TIMEOUT, sleep_ms};
@@ -13,39 +13,40 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The program under test.
+/// The path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_catstore");
 
-/// Names nodes' folders.
-static NUMBER: AtomicU32 = AtomicU32::new(0);
+/// Makes the names of data directories unique.
+static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(0);
 
-/// A port on which nothing listens. It lies below the range from which the system takes ports for outgoing connections,
-/// so that none of the thousands that the tests make sits on it when a node comes back. No test gets a port that
-/// another one had: a worker is refused where another worker of its cluster lived.
+/// Returns an unused port.
 ///
-/// Whether somebody listens is found by connecting. To listen for a moment would take the port: a process that another
-/// test starts in this moment has a copy of the listening socket until it executes its program.
+/// The port is below the ephemeral range, so that no outgoing connection can take it while a node restarts.
+/// No port is returned twice, because a master rejects a new worker at the address of an existing one.
+///
+/// Ports are probed by connecting rather than binding. If another test forked during the probe, the child
+/// would inherit the listening socket and occupy the port until it calls `exec`.
 pub fn free_port() -> u16 {
     use std::hash::{BuildHasher, RandomState};
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().expect("the ports that were given");
+    static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let mut allocated = ALLOCATED.lock().expect("lock the allocated ports");
     for attempt in 0..10_000_u64 {
         let port = 12_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16;
-        if !given.contains(&port) && nobody_listens(port) {
-            given.insert(port);
+        if !allocated.contains(&port) && is_unused(port) {
+            allocated.insert(port);
             return port;
         }
     }
-    panic!("this machine has no free port between 12000 and 32000");
+    panic!("no free port between 12000 and 32000");
 }
 
-fn nobody_listens(port: u16) -> bool {
+fn is_unused(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let answer = TcpStream::connect_timeout(&address, Duration::from_secs(1));
-    answer.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    let result = TcpStream::connect_timeout(&address, Duration::from_secs(1));
+    result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// What a finished command left.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct CmdOutput {
     pub code: i32,
@@ -65,7 +66,7 @@ impl CmdOutput {
             .unwrap_or_else(|error| panic!("not one JSON document ({error}): {self:?}"))
     }
 
-    /// Asserts the exit code, and that a failure says on standard error what happened.
+    /// Asserts the exit code, and that the command did not panic.
     #[track_caller]
     pub fn assert_exit(self, code: i32) -> CmdOutput {
         assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.text(), self.stderr);
@@ -74,31 +75,35 @@ impl CmdOutput {
     }
 }
 
-/// One test's own machine: HOME, caches and data folders of its own, gone when it is dropped.
+/// A temporary directory that holds a test's home, cache, working and data directories. Removed on drop.
 pub struct TestEnv {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl TestEnv {
-    /// An empty home.
+    /// Creates an empty environment.
     pub fn new() -> TestEnv {
-        let folder = tempfile::Builder::new().prefix("catstore-test-").tempdir().expect("a temporary folder");
-        let home = TestEnv { folder };
+        let dir = tempfile::Builder::new()
+            .prefix("catstore-test-")
+            .tempdir()
+            .expect("create a temporary directory");
+        let env = TestEnv { dir };
         for name in ["home", "data", "cache", "config", "tmp", "here"] {
-            std::fs::create_dir(home.path(name)).expect("a folder of the home");
+            std::fs::create_dir(env.path(name)).expect("create a subdirectory");
         }
-        home
+        env
     }
 
-    /// A path in it.
+    /// Resolves `name` relative to the root of the environment.
     pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// A command that sees this home alone, with `here` as its current folder.
+    /// Builds a command that is confined to this environment, with `here` as its working directory.
     pub fn command(&self, program: &str) -> Command {
-        // Ctrl-C works as in a terminal, also where the tests run in the background. With the whole path no copy of
-        // this process is made, which would keep the locks of stores that other tests close for a moment.
+        // Reset SIGINT, which is ignored if the tests run in the background. The absolute path lets the
+        // standard library avoid `fork`, whose child would briefly hold the file locks of stores that other
+        // tests are closing.
         let mut command = Command::new("/usr/bin/env");
         command
             .args(["--default-signal=INT", program])
@@ -114,39 +119,40 @@ impl TestEnv {
         command
     }
 
-    /// Runs catstore to its end.
-    pub fn run(&self, arguments: &[&str]) -> CmdOutput {
+    /// Runs `catstore` to completion.
+    pub fn run(&self, args: &[&str]) -> CmdOutput {
         let mut command = self.command(BINARY);
-        command.args(arguments);
+        command.args(args);
         run_command(command, &[])
     }
 
-    /// Runs a client subcommand with `$CATSTORE_MASTER` naming `node`.
-    pub fn run_at(&self, node: &Node, arguments: &[&str]) -> CmdOutput {
-        self.run_with_input(node, arguments, &[])
+    /// Runs a client subcommand with `CATSTORE_MASTER` pointing at `node`.
+    pub fn run_at(&self, node: &Node, args: &[&str]) -> CmdOutput {
+        self.run_with_input(node, args, &[])
     }
 
-    /// What `catstore status --json` says through `node`.
+    /// The output of `catstore status --json` through `node`.
     #[track_caller]
     pub fn status(&self, node: &Node) -> Value {
         self.run_at(node, &["status", "--json"]).assert_exit(0).json()
     }
 
-    /// The same as `run_at`, with bytes on standard input.
-    pub fn run_with_input(&self, node: &Node, arguments: &[&str], input: &[u8]) -> CmdOutput {
+    /// Like [`TestEnv::run_at`], with `input` on standard input.
+    pub fn run_with_input(&self, node: &Node, args: &[&str], input: &[u8]) -> CmdOutput {
         let mut command = self.command(BINARY);
-        command.args(arguments).env("CATSTORE_MASTER", node.port.to_string());
+        command.args(args).env("CATSTORE_MASTER", node.port.to_string());
         run_command(command, input)
     }
 
-    /// How a node with these arguments would start, its data in a folder of its own.
-    pub fn node_spec(&self, role: &str, port: u16, arguments: &[&str]) -> NodeSpec {
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+    /// Describes a node with a new data directory, without starting it.
+    pub fn node_spec(&self, role: &str, port: u16, args: &[&str]) -> NodeSpec {
+        let number = NEXT_NODE_ID.fetch_add(1, Ordering::Relaxed);
         let data = self.path(format!("{role}-{number}"));
-        let mut words = vec![role.to_owned(), port.to_string(), "--data".into(), data.display().to_string()];
-        words.extend(arguments.iter().map(|word| (*word).to_owned()));
+        let mut all_args =
+            vec![role.to_owned(), port.to_string(), "--data".into(), data.display().to_string()];
+        all_args.extend(args.iter().map(|arg| (*arg).to_owned()));
         let command = self.command(BINARY);
-        let environment = command
+        let env_vars = command
             .get_envs()
             .filter_map(|(key, value)| {
                 Some((key.to_string_lossy().into_owned(), value?.to_string_lossy().into_owned()))
@@ -156,77 +162,77 @@ impl TestEnv {
             program: BINARY.into(),
             port,
             data,
-            args: words,
-            env_vars: environment,
+            args: all_args,
+            env_vars,
             cwd: self.path("here"),
             startup_timeout: WAIT_TIMEOUT,
             cgroup_procs: None,
         }
     }
 
-    /// A new master.
+    /// Starts a master.
     pub fn master(&self) -> Node {
         self.start("master", &[])
     }
 
-    /// A new worker of `master`.
+    /// Starts a worker that registers with `master`.
     pub fn worker(&self, master: &Node) -> Node {
         self.worker_with(master, &[])
     }
 
-    /// A new worker of `master` with more arguments.
-    pub fn worker_with(&self, master: &Node, arguments: &[&str]) -> Node {
+    /// Like [`TestEnv::worker`], with extra arguments.
+    pub fn worker_with(&self, master: &Node, args: &[&str]) -> Node {
         let port = master.port.to_string();
-        let mut words = vec!["--master", port.as_str()];
-        words.extend_from_slice(arguments);
-        self.start("worker", &words)
+        let mut all_args = vec!["--master", port.as_str()];
+        all_args.extend_from_slice(args);
+        self.start("worker", &all_args)
     }
 
-    /// A new node on a free port; another one is tried if somebody takes it first.
-    pub fn start(&self, role: &str, arguments: &[&str]) -> Node {
+    /// Starts a node on a free port, and retries if another process takes the port first.
+    pub fn start(&self, role: &str, args: &[&str]) -> Node {
         for _ in 0..5 {
-            let launch = self.node_spec(role, free_port(), arguments);
-            let busy = format!("{}", launch.port);
-            match launch.try_spawn() {
+            let spec = self.node_spec(role, free_port(), args);
+            let port = format!("{}", spec.port);
+            match spec.try_spawn() {
                 Ok(node) => return node,
-                Err(outcome) if outcome.stderr.contains("in use") && outcome.stderr.contains(&busy) => {}
-                Err(outcome) => panic!("{role} did not start: exit {}\n{}", outcome.code, outcome.stderr),
+                Err(output) if output.stderr.contains("in use") && output.stderr.contains(&port) => {}
+                Err(output) => panic!("{role} did not start: exit {}\n{}", output.code, output.stderr),
             }
         }
-        panic!("five ports in a row were taken");
+        panic!("five consecutive ports were already in use");
     }
 }
 
-/// Runs a command to its end, with `input` on its standard input; it must end within [`PATIENCE`].
+/// Runs a command to completion with `input` on standard input. Panics after [`WAIT_TIMEOUT`].
 pub fn run_command(mut command: Command, input: &[u8]) -> CmdOutput {
     use std::io::Write;
     command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let mut out = CapturedPipe::from(child.stdout.take().expect("stdout"));
-    let mut err = CapturedPipe::from(child.stderr.take().expect("stderr"));
-    let feeder = child.stdin.take().map(|mut stdin| {
+    let mut stdout = CapturedPipe::from(child.stdout.take().expect("stdout"));
+    let mut stderr = CapturedPipe::from(child.stderr.take().expect("stderr"));
+    let stdin_writer = child.stdin.take().map(|mut stdin| {
         let input = input.to_vec();
-        // A command that refuses its arguments does not read: that is its right.
+        // Ignore write errors: the command may exit without reading its input.
         std::thread::spawn(move || drop(stdin.write_all(&input)))
     });
     let start = Instant::now();
     let status = loop {
-        if let Some(status) = child.try_wait().expect("the state of a child") {
+        if let Some(status) = child.try_wait().expect("poll the process") {
             break status;
         }
         if start.elapsed() > WAIT_TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{command:?} did not end within {WAIT_TIMEOUT:?}:\n{}", err.text());
+            panic!("{command:?} did not exit within {WAIT_TIMEOUT:?}:\n{}", stderr.text());
         }
         sleep_ms(5);
     };
-    if let Some(feeder) = feeder {
-        feeder.join().expect("the feeder of a pipe");
+    if let Some(stdin_writer) = stdin_writer {
+        stdin_writer.join().expect("join the stdin writer");
     }
-    let err = String::from_utf8_lossy(&err.join()).into_owned();
-    CmdOutput { code: status.code().unwrap_or(-1), stdout: out.join(), stderr: err }
+    let stderr = String::from_utf8_lossy(&stderr.join()).into_owned();
+    CmdOutput { code: status.code().unwrap_or(-1), stdout: stdout.join(), stderr }
 }
 
 /// A process that is killed when it goes out of scope.
@@ -239,7 +245,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// A pipe's bytes as they come.
+/// Collects the output of a pipe on a background thread.
 pub struct CapturedPipe {
     bytes: Arc<Mutex<Vec<u8>>>,
     reader: Option<JoinHandle<()>>,
@@ -252,20 +258,20 @@ impl CapturedPipe {
         let reader = std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = pipe.read(&mut buffer) {
-                sink.lock().expect("the gathered bytes").extend_from_slice(&buffer[..count]);
+                sink.lock().expect("lock the captured output").extend_from_slice(&buffer[..count]);
             }
         });
         CapturedPipe { bytes, reader: Some(reader) }
     }
 
     pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.bytes.lock().expect("the gathered bytes")).into_owned()
+        String::from_utf8_lossy(&self.bytes.lock().expect("lock the captured output")).into_owned()
     }
 
     pub fn join(&mut self) -> Vec<u8> {
         if let Some(reader) = self.reader.take() {
-            reader.join().expect("the reader of a pipe");
+            reader.join().expect("join the pipe reader");
         }
-        self.bytes.lock().expect("the gathered bytes").clone()
+        self.bytes.lock().expect("lock the captured output").clone()
     }
 }

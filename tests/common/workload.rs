@@ -1,8 +1,8 @@
-//! Clients at work whose every operation is recorded: reads, puts, deletes and conditional puts on a few keys, and
-//! keys that are written once and must be there at the end.
+//! A concurrent workload whose history is checked for linearizability. Clients read, put, delete and
+//! conditionally write a few shared keys. They also write unique keys, all of which must exist at the end.
 //!
-//! Each operation goes to a node by chance. Whatever was certainly not done (503) is tried again elsewhere; a write of
-//! unknown outcome is repeated only if it carries a request id, and with the same one.
+//! Each attempt goes to a random node. An attempt that certainly had no effect (such as a 503) is retried. A
+//! write with an unknown outcome is retried only if it has a request ID, which the retry reuses.
 
 use super::history::{Condition, Event, History, Request, Response, parse_stamp};
 use super::http_client::{Reply, Session};
@@ -16,134 +16,134 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Keys that all clients fight for.
+/// The number of keys that all clients contend for.
 const SHARED_KEYS: u64 = 6;
-/// After so many writes they turn to others: what was told of a key must stay short enough to be judged.
-const PAGE: u64 = 800;
-/// An operation that nobody answers is given up after so long.
-const GIVE_UP: Duration = Duration::from_secs(25);
-/// A node promises an answer within 10 s.
-const SILENCE: Duration = Duration::from_secs(11);
+/// Clients move to new shared keys after this many writes, to keep each key's history short enough to check.
+const WRITES_PER_KEY_SET: u64 = 800;
+/// A client stops retrying an operation after this time.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(25);
+/// Just above the 10 s within which a node must reply.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(11);
 
-/// How the clients behave.
+/// Parameters of a [`Workload`].
 #[derive(Debug, Clone, Copy)]
 pub struct WorkloadConfig {
-    /// How many clients.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Of 100 writes so many carry a request id.
+    /// The percentage of writes that carry a request ID.
     pub request_id_percent: u64,
-    /// A client that waited so long for an answer tries another node.
+    /// Timeout of a single attempt.
     pub timeout: Duration,
-    /// Pause between two operations of a client, in milliseconds at most.
+    /// Maximum delay between two operations of a client.
     pub max_delay_ms: u64,
 }
 
 impl Default for WorkloadConfig {
     fn default() -> Self {
-        WorkloadConfig { clients: 8, request_id_percent: 70, timeout: SILENCE, max_delay_ms: 4 }
+        WorkloadConfig { clients: 8, request_id_percent: 70, timeout: ATTEMPT_TIMEOUT, max_delay_ms: 4 }
     }
 }
 
-/// What became of attempts and operations, by name.
+/// Counts of attempts and operations, by outcome.
 pub type Counts = BTreeMap<&'static str, u64>;
 
-/// Clients at work.
+/// A set of running client threads.
 pub struct Workload {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 struct Shared {
-    habits: WorkloadConfig,
+    config: WorkloadConfig,
     history: History,
     ports: RwLock<Vec<u16>>,
     stop: AtomicBool,
     /// Acknowledged writes.
-    written: AtomicU64,
-    /// Answered reads.
-    read: AtomicU64,
-    /// Keys that were written once, with the acknowledged version.
-    once: Mutex<BTreeSet<String>>,
+    writes: AtomicU64,
+    /// Completed reads.
+    reads: AtomicU64,
+    /// The unique keys whose write was acknowledged.
+    unique_keys: Mutex<BTreeSet<String>>,
     counts: Mutex<Counts>,
-    /// The last attempt that came to nothing.
-    failure: Mutex<String>,
+    /// A description of the most recent failed attempt.
+    last_failure: Mutex<String>,
 }
 
 impl Workload {
-    /// Sets clients to work on the nodes at `ports`.
-    pub fn start(ports: &[u16], habits: WorkloadConfig) -> Workload {
-        let mut dice = Rng::from_env();
+    /// Starts clients that send requests to the nodes at `ports`.
+    pub fn start(ports: &[u16], config: WorkloadConfig) -> Workload {
+        let mut rng = Rng::from_env();
         let shared = Arc::new(Shared {
-            habits,
+            config,
             history: History::default(),
             ports: RwLock::new(ports.to_vec()),
             stop: AtomicBool::new(false),
-            written: AtomicU64::new(0),
-            read: AtomicU64::new(0),
-            once: Mutex::default(),
+            writes: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            unique_keys: Mutex::default(),
             counts: Mutex::default(),
-            failure: Mutex::default(),
+            last_failure: Mutex::default(),
         });
-        let threads = (0..habits.clients)
+        let threads = (0..config.clients)
             .map(|number| {
                 let mut client = Client {
                     number,
                     shared: shared.clone(),
-                    dice: Rng::new(dice.next_u64()),
+                    rng: Rng::new(rng.next_u64()),
                     count: 0,
                     sessions: HashMap::new(),
-                    known: HashMap::new(),
+                    last_seen: HashMap::new(),
                     events: Vec::new(),
                 };
-                std::thread::spawn(move || client.work())
+                std::thread::spawn(move || client.run())
             })
             .collect();
         Workload { shared, threads }
     }
 
-    /// The clients talk to these nodes from now on: when it returns, nobody waits for an answer of another one.
+    /// Switches the clients to other nodes. Blocks until no request to the previous nodes is in flight.
     pub fn set_ports(&self, ports: &[u16]) {
-        *self.shared.ports.write().expect("the ports") = ports.to_vec();
+        *self.shared.ports.write().expect("lock the ports") = ports.to_vec();
     }
 
     /// Acknowledged writes so far.
     pub fn writes(&self) -> u64 {
-        self.shared.written.load(Ordering::Relaxed)
+        self.shared.writes.load(Ordering::Relaxed)
     }
 
-    /// Answered reads so far.
+    /// Completed reads so far.
     pub fn reads(&self) -> u64 {
-        self.shared.read.load(Ordering::Relaxed)
+        self.shared.reads.load(Ordering::Relaxed)
     }
 
-    /// What became of attempts and operations so far.
+    /// Counts of attempts and operations so far.
     pub fn counts(&self) -> Counts {
-        self.shared.counts.lock().expect("the counts").clone()
+        self.shared.counts.lock().expect("lock the counts").clone()
     }
 
-    /// Attempts that came to nothing so far.
+    /// The number of attempts that were rejected or had an unknown outcome.
     pub fn failures(&self) -> u64 {
         let counts = self.counts();
-        let of = |name: &str| counts.get(name).copied().unwrap_or_default();
-        of("attempts refused") + of("attempts of unknown outcome")
+        let count = |name: &str| counts.get(name).copied().unwrap_or_default();
+        count("rejected attempts") + count("attempts with unknown outcome")
     }
 
-    /// The last attempt that came to nothing.
+    /// A description of the most recent failed attempt.
     pub fn last_failure(&self) -> String {
-        self.shared.failure.lock().expect("the last failure").clone()
+        self.shared.last_failure.lock().expect("lock the last failure").clone()
     }
 
-    /// Waits until `more` writes and as many reads were answered from now on.
+    /// Waits until `count` more writes and `count` more reads have completed.
     #[track_caller]
-    pub fn wait_for_progress(&self, more: u64) {
-        let (written, read) = (self.writes() + more, self.reads() + more);
-        wait_until("reads and writes go on", || {
-            assert!(!self.threads.iter().any(JoinHandle::is_finished), "a client gave up");
-            (self.writes() >= written && self.reads() >= read).then_some(())
+    pub fn wait_for_progress(&self, count: u64) {
+        let (writes, reads) = (self.writes() + count, self.reads() + count);
+        wait_until("reads and writes make progress", || {
+            assert!(!self.threads.iter().any(JoinHandle::is_finished), "a client thread exited");
+            (self.writes() >= writes && self.reads() >= reads).then_some(())
         });
     }
 
-    /// Stops the clients; reads everything through each of `ports`, and asserts that nothing that was acknowledged is
+    /// Stops the clients and reads all keys through each of `ports`. Asserts that no acknowledged write was
     /// lost and that the history of every key is linearizable.
     pub fn finish_and_check(self, ports: &[u16]) -> Counts {
         self.shared.stop.store(true, Ordering::Relaxed);
@@ -154,22 +154,22 @@ impl Workload {
         shared.history.read_all(ports);
         let name = format!("history-{}-{}.txt", std::process::id(), shared.history.len());
         shared.history.check(&PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
-        let once = shared.once.lock().expect("the keys written once");
+        let unique_keys = shared.unique_keys.lock().expect("lock the unique keys");
         for port in ports {
-            let there = keys_with_prefix("once/", *port);
-            let lost: Vec<&String> = once.difference(&there).take(10).collect();
-            assert!(lost.is_empty(), "acknowledged and lost, read through port {port}: {lost:?}");
+            let present = keys_with_prefix("once/", *port);
+            let lost: Vec<&String> = unique_keys.difference(&present).take(10).collect();
+            assert!(lost.is_empty(), "acknowledged keys are missing on port {port}: {lost:?}");
         }
-        println!("{} keys that were written once are there", once.len());
-        let counts = shared.counts.lock().expect("the counts").clone();
+        println!("all {} unique keys are present", unique_keys.len());
+        let counts = shared.counts.lock().expect("lock the counts").clone();
         println!("{counts:?}");
         counts
     }
 }
 
-/// All keys with the prefix, page by page.
+/// Lists all keys with `prefix`, which must already be percent-encoded.
 pub fn keys_with_prefix(prefix: &str, port: u16) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
+    let mut all_keys = BTreeSet::new();
     let mut after = String::new();
     loop {
         let page = wait_until("a page of keys is listed", || {
@@ -179,112 +179,112 @@ pub fn keys_with_prefix(prefix: &str, port: u16) -> BTreeSet<String> {
             (reply.status == 200).then(|| reply.json())
         });
         let keys = super::listed_keys(&page);
-        let Some(last) = keys.last() else { return all };
+        let Some(last) = keys.last() else { return all_keys };
         after = super::percent_encode(last);
-        all.extend(keys);
+        all_keys.extend(keys);
     }
 }
 
-/// One client.
+/// The state of one client thread.
 struct Client {
     number: usize,
     shared: Arc<Shared>,
-    dice: Rng,
+    rng: Rng,
     count: u64,
     sessions: HashMap<u16, Session>,
-    /// Stamp and version that this client saw last, by key.
-    known: HashMap<String, (u64, u64)>,
+    /// The stamp and version that this client last saw for each key.
+    last_seen: HashMap<String, (u64, u64)>,
     events: Vec<Event>,
 }
 
-/// A request as it is sent, any number of times.
-struct Sending {
+/// A request that may be sent several times.
+struct Operation {
     method: &'static str,
     key: String,
-    ask: Request,
+    request: Request,
     body: Option<Vec<u8>>,
     headers: Vec<(&'static str, String)>,
-    repeatable: bool,
+    is_retryable: bool,
 }
 
-/// What one attempt brought.
+/// The outcome of one attempt.
 enum Attempt {
-    Told(Response),
-    /// Certainly not done.
-    Refused,
-    /// It may have been done.
+    Completed(Response),
+    /// The request certainly had no effect.
+    Rejected,
+    /// The request may have taken effect.
     Unknown,
 }
 
 impl Client {
-    fn work(&mut self) {
+    fn run(&mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let sending = self.choose();
-            self.run(sending);
+            let operation = self.choose();
+            self.execute(operation);
             if self.events.len() >= 64 {
                 self.shared.history.add(std::mem::take(&mut self.events));
             }
-            let pause = self.dice.below(self.shared.habits.max_delay_ms + 1);
-            super::sleep_ms(pause);
+            let delay_ms = self.rng.below(self.shared.config.max_delay_ms + 1);
+            super::sleep_ms(delay_ms);
         }
         self.shared.history.add(std::mem::take(&mut self.events));
     }
 
-    fn choose(&mut self) -> Sending {
+    fn choose(&mut self) -> Operation {
         self.count += 1;
         let stamp = ((self.number as u64 + 1) << 40) | self.count;
-        let choice = self.dice.below(100);
+        let choice = self.rng.below(100);
         if choice < 20 {
-            return self.sending(
+            return self.prepare(
                 "PUT",
                 format!("once/{}/{}", self.number, self.count),
                 Request::Put(stamp, Condition::Always),
                 0,
             );
         }
-        let page = self.shared.written.load(Ordering::Relaxed) / PAGE;
-        let key = format!("shared/{page}/{}", self.dice.below(SHARED_KEYS));
-        let (known, version) = self.known.get(&key).copied().unwrap_or_default();
+        let key_set = self.shared.writes.load(Ordering::Relaxed) / WRITES_PER_KEY_SET;
+        let key = format!("shared/{key_set}/{}", self.rng.below(SHARED_KEYS));
+        let (last_stamp, version) = self.last_seen.get(&key).copied().unwrap_or_default();
         match choice {
-            0..55 => self.sending("GET", key, Request::Get, 0),
-            55..75 => self.sending("PUT", key, Request::Put(stamp, Condition::Always), 0),
-            75..80 => self.sending("PUT", key, Request::Put(stamp, Condition::Absent), 0),
+            0..55 => self.prepare("GET", key, Request::Get, 0),
+            55..75 => self.prepare("PUT", key, Request::Put(stamp, Condition::Always), 0),
+            75..80 => self.prepare("PUT", key, Request::Put(stamp, Condition::Absent), 0),
             80..90 if version > 0 => {
-                self.sending("PUT", key, Request::Put(stamp, Condition::Equals(known)), version)
+                self.prepare("PUT", key, Request::Put(stamp, Condition::Equals(last_stamp)), version)
             }
             90..93 if version > 0 => {
-                self.sending("DELETE", key, Request::Delete(Condition::Equals(known)), version)
+                self.prepare("DELETE", key, Request::Delete(Condition::Equals(last_stamp)), version)
             }
-            _ => self.sending("DELETE", key, Request::Delete(Condition::Always), 0),
+            _ => self.prepare("DELETE", key, Request::Delete(Condition::Always), 0),
         }
     }
 
-    fn sending(&mut self, method: &'static str, key: String, ask: Request, version: u64) -> Sending {
+    fn prepare(&mut self, method: &'static str, key: String, request: Request, version: u64) -> Operation {
         let mut headers = Vec::new();
-        match ask {
+        match request {
             Request::Put(_, Condition::Equals(_)) | Request::Delete(Condition::Equals(_)) => {
                 headers.push(("If-Match", format!("\"{version}\"")));
             }
             Request::Put(_, Condition::Absent) => headers.push(("If-None-Match", "*".to_owned())),
             _ => {}
         }
-        let with_id = ask != Request::Get && self.dice.below(100) < self.shared.habits.request_id_percent;
+        let with_id = request != Request::Get && self.rng.below(100) < self.shared.config.request_id_percent;
         if with_id {
-            let run = std::process::id();
-            headers.push(("Catstore-Request-Id", format!("{run}-{}-{}", self.number, self.count)));
+            let pid = std::process::id();
+            headers.push(("Catstore-Request-Id", format!("{pid}-{}-{}", self.number, self.count)));
         }
-        let body = match ask {
+        let body = match request {
             Request::Put(stamp, _) => {
-                let padding = self.dice.below(400) as usize;
+                let padding = self.rng.below(400) as usize;
                 Some(format!("{stamp} {}", "x".repeat(padding)).into_bytes())
             }
             _ => None,
         };
-        Sending { method, key, ask, body, headers, repeatable: with_id || ask == Request::Get }
+        Operation { method, key, request, body, headers, is_retryable: with_id || request == Request::Get }
     }
 
-    /// Sends it until it is answered, or may not be sent again, or the client gives up.
-    fn run(&mut self, sending: Sending) {
+    /// Retries the operation until it completes, becomes unsafe to retry, or times out.
+    fn execute(&mut self, operation: Operation) {
         let start = Instant::now();
         let invoked = self.shared.history.now();
         let mut is_unknown = false;
@@ -292,92 +292,96 @@ impl Client {
         loop {
             attempts += 1;
             let shared = self.shared.clone();
-            // Kept until the answer: `talk_to` waits for it.
-            let ports = shared.ports.read().expect("the ports");
-            let port = ports[self.dice.below(ports.len() as u64) as usize];
-            let attempt = self.attempt(&sending, port);
+            // Hold the lock during the attempt, so that `set_ports` waits for it.
+            let ports = shared.ports.read().expect("lock the ports");
+            let port = ports[self.rng.below(ports.len() as u64) as usize];
+            let attempt = self.attempt(&operation, port);
             drop(ports);
             let returned = self.shared.history.now();
-            let told = match attempt {
-                Attempt::Told(told) => Some(told),
-                Attempt::Refused => {
-                    self.tally("attempts refused");
+            let response = match attempt {
+                Attempt::Completed(response) => Some(response),
+                Attempt::Rejected => {
+                    self.increment("rejected attempts");
                     None
                 }
                 Attempt::Unknown => {
-                    self.tally("attempts of unknown outcome");
+                    self.increment("attempts with unknown outcome");
                     is_unknown = true;
-                    (!sending.repeatable).then_some(Response::Unknown)
+                    (!operation.is_retryable).then_some(Response::Unknown)
                 }
             };
-            let over = start.elapsed() > GIVE_UP || self.shared.stop.load(Ordering::Relaxed);
-            // What was certainly not done leaves no trace.
-            let told = told.or_else(|| (over && is_unknown).then_some(Response::Unknown));
-            if let Some(told) = told {
-                self.note(&sending, told, invoked, returned, port, attempts);
+            let is_finished = start.elapsed() > OPERATION_TIMEOUT || self.shared.stop.load(Ordering::Relaxed);
+            // An operation that certainly had no effect is left out of the history.
+            let response = response.or_else(|| (is_finished && is_unknown).then_some(Response::Unknown));
+            if let Some(response) = response {
+                self.record(&operation, response, invoked, returned, port, attempts);
                 return;
             }
-            if over {
-                self.tally("given up");
+            if is_finished {
+                self.increment("abandoned");
                 return;
             }
-            super::sleep_ms(10 + self.dice.below(40));
+            super::sleep_ms(10 + self.rng.below(40));
         }
     }
 
-    fn attempt(&mut self, sending: &Sending, port: u16) -> Attempt {
-        let silence = self.shared.habits.timeout;
-        let session = self.sessions.entry(port).or_insert_with(|| Session::with_timeout(port, silence));
+    fn attempt(&mut self, operation: &Operation, port: u16) -> Attempt {
+        let timeout = self.shared.config.timeout;
+        let session = self.sessions.entry(port).or_insert_with(|| Session::with_timeout(port, timeout));
         let headers: Vec<(&str, &str)> =
-            sending.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        match session.send(sending.method, &kv(&sending.key), &headers, sending.body.as_deref()) {
+            operation.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        match session.send(operation.method, &kv(&operation.key), &headers, operation.body.as_deref()) {
             Ok(reply) => {
-                let attempt = understand(sending, &reply);
-                if !matches!(attempt, Attempt::Told(_)) {
+                let attempt = classify_reply(operation, &reply);
+                if !matches!(attempt, Attempt::Completed(_)) {
                     let body = String::from_utf8_lossy(&reply.body).into_owned();
-                    self.fail(sending, port, &format!("{} {body}", reply.status));
+                    self.record_failure(operation, port, &format!("{} {body}", reply.status));
                 }
                 attempt
             }
             Err(error) => {
-                self.fail(sending, port, &error.to_string());
-                if error.kind() == ErrorKind::ConnectionRefused { Attempt::Refused } else { Attempt::Unknown }
+                self.record_failure(operation, port, &error.to_string());
+                if error.kind() == ErrorKind::ConnectionRefused {
+                    Attempt::Rejected
+                } else {
+                    Attempt::Unknown
+                }
             }
         }
     }
 
-    /// Remembers an attempt that came to nothing, for messages.
-    fn fail(&self, sending: &Sending, port: u16, why: &str) {
-        let text = format!("{} {} at {port}: {why}", sending.method, sending.key);
-        *self.shared.failure.lock().expect("the last failure") = text;
+    /// Saves a description of a failed attempt for assertion messages.
+    fn record_failure(&self, operation: &Operation, port: u16, reason: &str) {
+        let text = format!("{} {} at {port}: {reason}", operation.method, operation.key);
+        *self.shared.last_failure.lock().expect("lock the last failure") = text;
     }
 
-    fn note(
+    fn record(
         &mut self,
-        sending: &Sending,
-        told: Response,
+        operation: &Operation,
+        response: Response,
         invoked: u64,
         returned: u64,
-        through: u16,
+        port: u16,
         attempts: u32,
     ) {
-        let key = sending.key.clone();
+        let key = operation.key.clone();
         let shared = self.shared.clone();
-        self.tally(match (sending.ask, told) {
+        self.increment(match (operation.request, response) {
             (_, Response::Unknown) => "unknown",
             (Request::Get, _) => "reads",
             (Request::Put(_, Condition::Always), _) => "puts",
             (Request::Put(..), Response::ConditionFailed)
-            | (Request::Delete(_), Response::ConditionFailed) => "conditions that failed",
+            | (Request::Delete(_), Response::ConditionFailed) => "failed conditions",
             (Request::Put(..), _) => "conditional puts",
             (Request::Delete(_), _) => "deletes",
         });
-        match (sending.ask, told) {
+        match (operation.request, response) {
             (_, Response::Unknown) => {}
-            (Request::Get, _) => drop(shared.read.fetch_add(1, Ordering::Relaxed)),
-            _ => drop(shared.written.fetch_add(1, Ordering::Relaxed)),
+            (Request::Get, _) => drop(shared.reads.fetch_add(1, Ordering::Relaxed)),
+            _ => drop(shared.writes.fetch_add(1, Ordering::Relaxed)),
         }
-        let seen = match (sending.ask, told) {
+        let seen = match (operation.request, response) {
             (_, Response::Found(found)) => found,
             (Request::Put(stamp, _), Response::Created(version) | Response::Replaced(version)) => {
                 Some((stamp, version))
@@ -385,37 +389,28 @@ impl Client {
             _ => None,
         };
         if key.starts_with("once/") {
-            if matches!(told, Response::Created(_)) {
-                shared.once.lock().expect("the keys written once").insert(key);
+            if matches!(response, Response::Created(_)) {
+                shared.unique_keys.lock().expect("lock the unique keys").insert(key);
             } else {
-                assert_eq!(told, Response::Unknown, "{key} was there before it was written");
+                assert_eq!(response, Response::Unknown, "{key} existed before it was written");
             }
             return;
         }
         match seen {
-            Some(seen) => drop(self.known.insert(key.clone(), seen)),
-            None => drop(self.known.remove(&key)),
+            Some(seen) => drop(self.last_seen.insert(key.clone(), seen)),
+            None => drop(self.last_seen.remove(&key)),
         }
-        let (client, ask) = (self.number, sending.ask);
-        self.events.push(Event {
-            key,
-            client,
-            request: ask,
-            response: told,
-            invoked,
-            returned,
-            port: through,
-            attempts,
-        });
+        let (client, request) = (self.number, operation.request);
+        self.events.push(Event { key, client, request, response, invoked, returned, port, attempts });
     }
 
-    fn tally(&self, what: &'static str) {
-        *self.shared.counts.lock().expect("the counts").entry(what).or_default() += 1;
+    fn increment(&self, name: &'static str) {
+        *self.shared.counts.lock().expect("lock the counts").entry(name).or_default() += 1;
     }
 }
 
-fn understand(sending: &Sending, reply: &Reply) -> Attempt {
-    let told = match (sending.ask, reply.status) {
+fn classify_reply(operation: &Operation, reply: &Reply) -> Attempt {
+    let response = match (operation.request, reply.status) {
         (Request::Get, 200) => Response::Found(Some((parse_stamp(&reply.body), reply.version()))),
         (Request::Get, 404) => Response::Found(None),
         (Request::Put(..), 200) => Response::Replaced(reply.version()),
@@ -423,10 +418,10 @@ fn understand(sending: &Sending, reply: &Reply) -> Attempt {
         (Request::Put(..) | Request::Delete(_), 412) => Response::ConditionFailed,
         (Request::Delete(_), 204) => Response::Removed,
         (Request::Delete(_), 404) => Response::Missing,
-        // 408: its head had not arrived when its time was up, as after a long sleep.
-        (_, 408 | 503 | 507) => return Attempt::Refused,
+        // 408: the node timed out before it had read the request head, for example after a long pause.
+        (_, 408 | 503 | 507) => return Attempt::Rejected,
         (_, 504) => return Attempt::Unknown,
-        (ask, status) => panic!("{status} for {ask:?}: {}", reply.text()),
+        (request, status) => panic!("{status} for {request:?}: {}", reply.text()),
     };
-    Attempt::Told(told)
+    Attempt::Completed(response)
 }

@@ -1,8 +1,8 @@
-//! Writers with a ledger: each knows what was acknowledged to it and what it must not be sure of, so that after a
-//! crash every key can be called right or wrong.
+//! Writers that track which of their writes were acknowledged and which have an unknown outcome, so that
+//! every key can be verified after a crash.
 //!
-//! A writer alone writes its keys, one request at a time. Its units are single keys, which are put and deleted,
-//! and threes of keys that are only ever written together, by a batch.
+//! Each writer has its own keys and sends one request at a time. It puts and deletes single keys, and writes
+//! sets of three keys in atomic batches.
 
 use super::http_client::{Reply, Session};
 use super::node_process::kv;
@@ -14,85 +14,87 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// What a key may hold: its value, or nothing.
+/// The value of a key, or `None` if it does not exist.
 type Content = Option<Vec<u8>>;
 
-/// Keys that change together and what they may hold.
-struct Unit {
+/// Keys that are always written together, and the values that they may have.
+struct KeySet {
     keys: Vec<String>,
     acknowledged: Content,
     /// The versions of the acknowledged write, one for each key; empty after a delete.
     versions: Vec<u64>,
-    /// Writes of unknown outcome since.
-    maybe: Vec<Content>,
+    /// Writes with an unknown outcome since the last acknowledged one.
+    unconfirmed: Vec<Content>,
 }
 
-/// How one request ended.
+/// The outcome of one write.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub enum WriteOutcome {
     /// Acknowledged.
     Acked,
     /// Certainly not written.
     Rejected,
-    /// Nobody listens any more; certainly not written.
+    /// The connection was refused, so nothing was written.
     Unreachable,
-    /// It may have been written.
+    /// The write may or may not have been applied.
     Unknown,
 }
 
-/// One writer and its ledger.
+/// A writer and the expected state of its keys.
 pub struct Writer {
     name: String,
     port: u16,
-    units: Vec<Unit>,
-    dice: Rng,
+    key_sets: Vec<KeySet>,
+    rng: Rng,
     count: u64,
-    largest: u64,
-    /// How many requests were acknowledged.
+    max_value_size: u64,
+    /// The number of acknowledged writes.
     pub acked: u64,
-    /// When each request of the last run began to be sent, and how it ended.
+    /// The start time and outcome of each request in the last run.
     pub outcomes: Vec<(Instant, WriteOutcome)>,
-    /// What was said of each request of the last run that was not acknowledged.
+    /// The error text of each unacknowledged request in the last run.
     pub errors: Vec<String>,
 }
 
 impl Writer {
-    /// A writer that talks to the node on `port`; its values have up to `largest` bytes.
-    pub fn new(name: &str, port: u16, seed: u64, largest: u64) -> Writer {
+    /// Creates a writer for the node on `port`. Values have a short header plus up to `max_value_size` bytes.
+    pub fn new(name: &str, port: u16, seed: u64, max_value_size: u64) -> Writer {
         let single = |number: usize| vec![format!("{name}/single {number}")];
-        let three = |number: usize| ["a", "b", "c"].map(|part| format!("{{{name}}}/{number}{part}")).to_vec();
-        let keys = (0..6).map(single).chain((0..3).map(three));
-        let units = keys
-            .map(|keys| Unit { keys, acknowledged: None, versions: Vec::new(), maybe: Vec::new() })
+        let triple =
+            |number: usize| ["a", "b", "c"].map(|part| format!("{{{name}}}/{number}{part}")).to_vec();
+        let keys = (0..6).map(single).chain((0..3).map(triple));
+        let key_sets = keys
+            .map(|keys| KeySet { keys, acknowledged: None, versions: Vec::new(), unconfirmed: Vec::new() })
             .collect();
-        let dice = Rng::new(seed);
+        let rng = Rng::new(seed);
         let name = name.to_owned();
         Writer {
             name,
             port,
-            units,
-            dice,
+            key_sets,
+            rng,
             count: 0,
-            largest,
+            max_value_size,
             acked: 0,
             outcomes: Vec::new(),
             errors: Vec::new(),
         }
     }
 
-    /// Writes until `stop` is set or nobody listens any more. `pulse` counts acknowledged writes.
-    pub fn run(&mut self, stop: &AtomicBool, pulse: &AtomicU64) {
+    /// Writes until `stop` is set or the node is unreachable. Increments `total_acked` for each acknowledged
+    /// write.
+    pub fn run(&mut self, stop: &AtomicBool, total_acked: &AtomicU64) {
         let mut session = Session::new(self.port);
         self.outcomes.clear();
         self.errors.clear();
         while !stop.load(Ordering::Relaxed) {
             let start = Instant::now();
-            let ending = self.step(&mut session);
-            self.outcomes.push((start, ending));
-            match ending {
+            let outcome = self.step(&mut session);
+            self.outcomes.push((start, outcome));
+            match outcome {
                 WriteOutcome::Acked => {
                     self.acked += 1;
-                    pulse.fetch_add(1, Ordering::Relaxed);
+                    total_acked.fetch_add(1, Ordering::Relaxed);
                 }
                 WriteOutcome::Unreachable => return,
                 WriteOutcome::Rejected | WriteOutcome::Unknown => super::sleep_ms(5),
@@ -102,55 +104,55 @@ impl Writer {
 
     fn step(&mut self, session: &mut Session) -> WriteOutcome {
         self.count += 1;
-        let place = self.dice.below(self.units.len() as u64) as usize;
-        let unit = &mut self.units[place];
-        let is_delete = unit.keys.len() == 1 && self.dice.below(8) == 0;
+        let index = self.rng.below(self.key_sets.len() as u64) as usize;
+        let key_set = &mut self.key_sets[index];
+        let is_delete = key_set.keys.len() == 1 && self.rng.below(8) == 0;
         let value = (!is_delete).then(|| {
-            // Mostly small, now and then large: the length is skewed on purpose.
-            let length = self.dice.below(self.largest + 1) >> self.dice.below(8);
+            // Skew the distribution: most values are small, a few are large.
+            let length = self.rng.below(self.max_value_size + 1) >> self.rng.below(8);
             let mut value = format!("{} {} ", self.name, self.count).into_bytes();
             value.resize(value.len() + length as usize, b'a' + (self.count % 26) as u8);
             value
         });
-        let result = match (&value, unit.keys.as_slice()) {
+        let result = match (&value, key_set.keys.as_slice()) {
             (Some(value), [key]) => session.send("PUT", &kv(key), &[], Some(value)),
             (None, [key]) => session.send("DELETE", &kv(key), &[], None),
             (value, keys) => {
-                let text = String::from_utf8(value.clone().unwrap_or_default()).expect("text");
+                let text = String::from_utf8(value.clone().unwrap_or_default()).expect("values are ASCII");
                 let ops: Vec<_> =
                     keys.iter().map(|key| json!({"op": "put", "key": key, "value": text})).collect();
                 let body = json!({ "ops": ops }).to_string();
                 session.send("POST", "/batch", &[], Some(body.as_bytes()))
             }
         };
-        let (ending, complaint) = match result {
-            Ok(reply) => (unit.note(&reply, value), reply.text()),
+        let (outcome, message) = match result {
+            Ok(reply) => (key_set.record(&reply, value), reply.text()),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 (WriteOutcome::Unreachable, error.to_string())
             }
             Err(error) => {
-                unit.maybe.push(value);
+                key_set.unconfirmed.push(value);
                 (WriteOutcome::Unknown, error.to_string())
             }
         };
-        if ending != WriteOutcome::Acked {
-            self.errors.push(complaint);
+        if outcome != WriteOutcome::Acked {
+            self.errors.push(message);
         }
-        ending
+        outcome
     }
 
-    /// Reads every key from `node` and compares it with the ledger; panics on anything lost, wrong or half. What
-    /// was unknown is known afterwards.
+    /// Reads every key from `node`, and panics on a lost write, a wrong value or a partially applied batch.
+    /// This also resolves all unknown outcomes.
     pub fn check(&mut self, node: &Node) {
         let mut session = Session::new(node.port);
-        for unit in &mut self.units {
-            unit.check(&mut session);
+        for key_set in &mut self.key_sets {
+            key_set.check(&mut session);
         }
     }
 }
 
-impl Unit {
-    fn note(&mut self, reply: &Reply, value: Content) -> WriteOutcome {
+impl KeySet {
+    fn record(&mut self, reply: &Reply, value: Content) -> WriteOutcome {
         match reply.status {
             200 | 201 | 204 => {
                 self.versions = match (&value, self.keys.len()) {
@@ -162,17 +164,17 @@ impl Unit {
                     }
                 };
             }
-            // Nothing was there to delete.
+            // The key was already absent.
             404 if value.is_none() => self.versions = Vec::new(),
             503 => return WriteOutcome::Rejected,
             504 => {
-                self.maybe.push(value);
+                self.unconfirmed.push(value);
                 return WriteOutcome::Unknown;
             }
             status => panic!("{status} for a write to {:?}: {}", self.keys, reply.text()),
         }
         self.acknowledged = value;
-        self.maybe.clear();
+        self.unconfirmed.clear();
         WriteOutcome::Acked
     }
 
@@ -190,77 +192,77 @@ impl Unit {
         let keys = &self.keys;
         assert!(
             found.iter().all(|(content, _)| *content == first),
-            "half a batch: {keys:?} {}",
-            shown(&found)
+            "partially applied batch: {keys:?} {}",
+            describe(&found)
         );
         let versions: Vec<u64> = found.iter().map(|(_, version)| *version).filter(|v| *v > 0).collect();
         if first != self.acknowledged || versions != self.versions {
             assert!(
-                self.maybe.contains(&first),
-                "{keys:?} hold {} instead of what was acknowledged, {}; {} writes were of unknown outcome",
-                shown(&found),
-                shown(&[(self.acknowledged.clone(), self.versions.first().copied().unwrap_or(0))]),
-                self.maybe.len()
+                self.unconfirmed.contains(&first),
+                "{keys:?} hold {}, but {} was acknowledged; {} writes had an unknown outcome",
+                describe(&found),
+                describe(&[(self.acknowledged.clone(), self.versions.first().copied().unwrap_or(0))]),
+                self.unconfirmed.len()
             );
             assert!(
                 versions.iter().max() >= self.versions.iter().max() || versions.is_empty(),
-                "the versions of {keys:?} went back from {:?} to {versions:?}",
+                "the versions of {keys:?} decreased from {:?} to {versions:?}",
                 self.versions
             );
         }
         self.acknowledged = first;
         self.versions = versions;
-        self.maybe.clear();
+        self.unconfirmed.clear();
     }
 }
 
-fn shown(found: &[(Content, u64)]) -> String {
-    let shown = found.iter().map(|(content, version)| match content {
-        None => "nothing".to_owned(),
+fn describe(found: &[(Content, u64)]) -> String {
+    let descriptions = found.iter().map(|(content, version)| match content {
+        None => "no value".to_owned(),
         Some(value) => {
             let head = String::from_utf8_lossy(&value[..value.len().min(24)]).into_owned();
             format!("{head:?}… ({} bytes, version {version})", value.len())
         }
     });
-    shown.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// Writers at work, each in its own thread.
+/// A set of running writers, one thread each.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    pulse: Arc<AtomicU64>,
+    total_acked: Arc<AtomicU64>,
     threads: Vec<JoinHandle<Writer>>,
 }
 
 impl Load {
-    /// Sets the writers to work.
+    /// Starts a thread for each writer.
     pub fn start(writers: Vec<Writer>) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let pulse = Arc::new(AtomicU64::new(0));
+        let total_acked = Arc::new(AtomicU64::new(0));
         let threads = writers
             .into_iter()
             .map(|mut writer| {
-                let (stop, pulse) = (Arc::clone(&stop), Arc::clone(&pulse));
+                let (stop, total_acked) = (Arc::clone(&stop), Arc::clone(&total_acked));
                 std::thread::spawn(move || {
-                    writer.run(&stop, &pulse);
+                    writer.run(&stop, &total_acked);
                     writer
                 })
             })
             .collect();
-        Load { stop, pulse, threads }
+        Load { stop, total_acked, threads }
     }
 
     /// Acknowledged writes so far.
     pub fn acked(&self) -> u64 {
-        self.pulse.load(Ordering::Relaxed)
+        self.total_acked.load(Ordering::Relaxed)
     }
 
-    /// Tells the writers to stop after the request that each is at.
+    /// Tells the writers to stop after their current request, without waiting for them.
     pub fn request_stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Stops the writers and gives them back.
+    /// Stops the writers and returns them.
     pub fn finish(self) -> Vec<Writer> {
         self.request_stop();
         self.threads

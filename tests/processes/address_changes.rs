@@ -1,21 +1,21 @@
-//! "After the power cut every machine had another address." Masters find each other by `--join`, and workers their
-//! masters; and a node that comes back elsewhere at once is taken for itself.
+//! Nodes that restart on different addresses keep their identity. Masters find each other through `--join`,
+//! and workers find them through `--master`.
 
 use crate::common::{Fleet, Node, free_port, wait_until};
 use std::path::PathBuf;
 
-/// All nodes stop, and come back on `ports`, masters first.
-fn come_back(fleet: &mut Fleet, ports: &[u16]) {
+/// Kills all nodes, restarts them on `ports` (masters first), and checks that the cluster recovers.
+fn restart_on_ports(fleet: &mut Fleet, ports: &[u16]) {
     let masters = fleet.masters.len();
-    let list: Vec<String> = ports[..masters].iter().map(u16::to_string).collect();
-    let list = list.join(",");
+    let master_list: Vec<String> = ports[..masters].iter().map(u16::to_string).collect();
+    let master_list = master_list.join(",");
     fleet.wait_for_catch_up();
     fleet.nodes().for_each(Node::kill);
-    let folders: Vec<PathBuf> = fleet.nodes().map(|node| node.data.clone()).collect();
-    let nodes = ports.iter().zip(&folders).enumerate().map(|(number, (port, data))| {
-        let words = if number < masters { ["--join", &list] } else { ["--master", &list] };
-        let role = if number < masters { "master" } else { "worker" };
-        fleet.env.node_spec(role, *port, &words).data(data).spawn()
+    let dirs: Vec<PathBuf> = fleet.nodes().map(|node| node.data.clone()).collect();
+    let nodes = ports.iter().zip(&dirs).enumerate().map(|(index, (port, data))| {
+        let args = if index < masters { ["--join", &master_list] } else { ["--master", &master_list] };
+        let role = if index < masters { "master" } else { "worker" };
+        fleet.env.node_spec(role, *port, &args).data(data).spawn()
     });
     let mut nodes: Vec<Node> = nodes.collect();
     fleet.workers = nodes.split_off(masters);
@@ -25,29 +25,29 @@ fn come_back(fleet: &mut Fleet, ports: &[u16]) {
     for node in fleet.masters.iter().chain(&fleet.workers) {
         node.assert_value("A", "before");
     }
-    wait_until("the masters know where everybody is", || {
+    wait_until("the masters report the new addresses", || {
         let status = fleet.masters[0].get("/master").json();
-        let addresses = |of: &str| -> Option<Vec<String>> {
-            let nodes = status[of].as_array()?.iter();
+        let addresses = |field: &str| -> Option<Vec<String>> {
+            let nodes = status[field].as_array()?.iter();
             nodes.map(|node| Some(node["address"].as_str()?.to_owned())).collect()
         };
-        let here = [addresses("masters")?, addresses("workers")?].concat();
-        let wanted: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        (here == wanted).then_some(())
+        let actual = [addresses("masters")?, addresses("workers")?].concat();
+        let expected: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        (actual == expected).then_some(())
     });
     fleet.assert_running();
 }
 
 #[test]
-fn everybody_finds_everybody() {
+fn cluster_recovers_after_nodes_change_addresses() {
     let mut fleet = Fleet::new(3, 3);
-    // One alone, at once, to where nobody was.
+    // One worker restarts immediately on a new port.
     fleet.workers[0].put("A", "before");
     fleet.workers[0].kill();
     fleet.workers[0] = fleet.workers[0].spec.clone().port(free_port()).spawn();
     fleet.wait_for_writes(&fleet.ports());
-    // Each to where another one was.
+    // Every node takes over the port of another node.
     let mut ports = fleet.ports();
     ports.rotate_left(1);
-    come_back(&mut fleet, &ports);
+    restart_on_ports(&mut fleet, &ports);
 }

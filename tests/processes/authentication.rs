@@ -8,9 +8,9 @@ const ADMIN: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
 fn a_stray_word_in_the_token_file_is_not_a_token() {
-    let home = TestEnv::new();
-    let path = home.path("here/tokens");
-    let arguments = ["--token-file", "tokens"];
+    let env = TestEnv::new();
+    let path = env.path("here/tokens");
+    let args = ["--token-file", "tokens"];
     for stray in [
         "oops",
         "photos/",
@@ -24,12 +24,12 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
         "admin #todo",
     ] {
         fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();
-        let error = home.node_spec("master", free_port(), &arguments).expect_failure().stderr;
+        let error = env.node_spec("master", free_port(), &args).expect_failure().stderr;
         assert!(error.contains(&format!("line {}", 1 + stray.lines().count())), "{stray}: {error}");
     }
 
     fs::write(&path, format!("{ADMIN}\n")).unwrap();
-    let master = home.start("master", &arguments);
+    let master = env.start("master", &args);
     fs::write(&path, format!("{ADMIN}\noops\n")).unwrap();
     master.wait_for_log("line 2");
     master.request("GET", "/cluster", &[("Authorization", "Bearer oops")], None).assert_status(401);
@@ -41,9 +41,9 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
 
 #[test]
 fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
-    let home = TestEnv::new();
-    fs::write(home.path("here/tokens"), ADMIN).unwrap();
-    let master = home.start("master", &["--token-file", "tokens"]);
+    let env = TestEnv::new();
+    fs::write(env.path("here/tokens"), ADMIN).unwrap();
+    let master = env.start("master", &["--token-file", "tokens"]);
     for command in ["AUTH hunter2", "HELLO 3 AUTH hunter2 hunter2"] {
         let mut redis = Redis::connect(master.port).unwrap();
         redis.query("RESET").and_then(|_| redis.query(command)).unwrap();

@@ -1,5 +1,5 @@
-//! "The log collector hung, and the store with it." Standard output and standard error are pipes that are full, and
-//! nobody reads them.
+//! A node keeps serving and shuts down cleanly when its standard output and standard error are a full pipe,
+//! as happens when a log collector hangs.
 
 use crate::common::{ChildGuard, NodeSpec, Session, TestEnv, free_port, wait_until, wait_up_to};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
@@ -7,25 +7,25 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::io::{PipeReader, Write, pipe};
 use std::time::Duration;
 
-/// A node whose output nobody reads.
-struct Unread {
+/// A node whose output goes to a full pipe that is never read.
+struct BlockedNode {
     child: ChildGuard,
-    _log: PipeReader,
+    _reader: PipeReader,
     port: u16,
 }
 
-impl Unread {
-    fn start(launch: &NodeSpec) -> Unread {
-        let (log, mut end) = pipe().expect("a pipe");
-        let flags = fcntl_getfl(&end).expect("its flags");
-        fcntl_setfl(&end, flags | OFlags::NONBLOCK).expect("a pipe that does not wait");
-        while end.write(&[b'\n'; 512]).is_ok() {}
-        fcntl_setfl(&end, flags).expect("a pipe that waits");
-        let mut command = launch.command();
-        command.stdout(end.try_clone().expect("the same pipe")).stderr(end);
-        let child = ChildGuard(command.spawn().expect("a node"));
-        let node = Unread { child, _log: log, port: launch.port };
-        wait_until("it serves", || (node.status("/health")? == 200).then_some(()));
+impl BlockedNode {
+    fn start(spec: &NodeSpec) -> BlockedNode {
+        let (reader, mut writer) = pipe().unwrap();
+        let flags = fcntl_getfl(&writer).unwrap();
+        fcntl_setfl(&writer, flags | OFlags::NONBLOCK).unwrap();
+        while writer.write(&[b'\n'; 512]).is_ok() {}
+        fcntl_setfl(&writer, flags).unwrap();
+        let mut command = spec.command();
+        command.stdout(writer.try_clone().unwrap()).stderr(writer);
+        let child = ChildGuard(command.spawn().unwrap());
+        let node = BlockedNode { child, _reader: reader, port: spec.port };
+        wait_until("the node is healthy", || (node.status("/health")? == 200).then_some(()));
         node
     }
 
@@ -35,23 +35,23 @@ impl Unread {
 }
 
 #[test]
-fn a_log_that_nobody_reads_stops_nobody() {
-    let home = TestEnv::new();
-    let master = home.master();
-    let launch = home.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
-    let mut worker = Unread::start(&launch);
-    // Nor does a terminal that is closed.
-    kill_process(Pid::from_child(&worker.child.0), Signal::HUP).expect("a signal");
+fn full_output_pipe_does_not_block_a_node() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
+    let mut worker = BlockedNode::start(&spec);
+    // SIGHUP from a closed terminal must not stop the node either.
+    kill_process(Pid::from_child(&worker.child.0), Signal::HUP).unwrap();
     master.put("A", "happy");
-    // Now there is something to log.
-    let clone = home.worker_with(&master, &["--clone", "0"]);
+    // Adding a clone makes the worker write to its log.
+    let clone = env.worker_with(&master, &["--clone", "0"]);
     master.put("A", "happier");
     clone.assert_value("A", "happier");
     assert_eq!(worker.status("/health"), Some(200));
 
-    kill_process(Pid::from_child(&worker.child.0), Signal::TERM).expect("a signal");
-    // 5 seconds are promised; the rest is for a loaded machine.
-    let ended =
-        wait_up_to(Duration::from_secs(10), "it ends", || worker.child.0.try_wait().expect("its state"));
-    assert!(ended.success(), "{ended}");
+    kill_process(Pid::from_child(&worker.child.0), Signal::TERM).unwrap();
+    // Shutdown must take at most 5 seconds; allow extra time for a loaded machine.
+    let status =
+        wait_up_to(Duration::from_secs(10), "the worker exits", || worker.child.0.try_wait().unwrap());
+    assert!(status.success(), "{status}");
 }

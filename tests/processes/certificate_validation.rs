@@ -4,9 +4,9 @@ use crate::common::{BINARY, CmdOutput, TestEnv, free_port, run_command, wait_unt
 
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
-fn shell(home: &TestEnv, script: &str) -> CmdOutput {
-    let mut command = home.command("sh");
-    command.args(["-ec", script]).env("CATSTORE", BINARY);
+fn shell(env: &TestEnv, script: &str) -> CmdOutput {
+    let mut command = env.command("sh");
+    command.args(["-ec", script]).env("CATSTORE_BIN", BINARY);
     run_command(command, &[])
 }
 
@@ -18,22 +18,23 @@ fn sign(name: &str) -> String {
     )
 }
 
-fn home_with_certificate() -> TestEnv {
-    let home = TestEnv::new();
-    let script = "$CATSTORE token --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
+fn env_with_certificate() -> TestEnv {
+    let env = TestEnv::new();
+    let script =
+        "$CATSTORE_BINtoken --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
         echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
-    shell(&home, script).assert_exit(0);
-    home
+    shell(&env, script).assert_exit(0);
+    env
 }
 
 #[test]
 fn a_bad_certificate_does_not_replace_a_good_one() {
-    let home = home_with_certificate();
-    let master = home.start("master", &TLS);
+    let env = env_with_certificate();
+    let master = env.start("master", &TLS);
     let connects = |ca: &str| {
-        shell(&home, &format!("curl -fsS --cacert {ca} https://{}/cluster", master.address())).code == 0
+        shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", master.address())).code == 0
     };
-    let other_authority = "mkdir new; $CATSTORE token new/token --tls cat; cp new/cat.pem new/cat.key .";
+    let other_authority = "mkdir new; $CATSTORE_BINtoken new/token --tls cat; cp new/cat.pem new/cat.key .";
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),
@@ -41,7 +42,7 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
         (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "will have expired"),
         (other_authority.to_owned(), "another authority"),
     ] {
-        shell(&home, &script).assert_exit(0);
+        shell(&env, &script).assert_exit(0);
         wait_until(reason, || {
             assert!(connects("catstore-ca.pem"), "{reason}: {}", master.log());
             master.log().contains(reason).then_some(())
@@ -49,13 +50,13 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
         assert!(connects("catstore-ca.pem"), "{reason}");
     }
     // The last certificate becomes valid without changing.
-    shell(&home, "cat new/catstore-ca.pem >> catstore-ca.pem").assert_exit(0);
+    shell(&env, "cat new/catstore-ca.pem >> catstore-ca.pem").assert_exit(0);
     wait_until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
 }
 
 #[test]
 fn an_unusable_certificate_is_explained() {
-    let home = home_with_certificate();
+    let env = env_with_certificate();
     let self_signed = |key: &str, options: &str| {
         format!(
             "openssl req -x509 -newkey {key} -keyout cat.key -out cat.pem -subj /CN=localhost {options}
@@ -72,11 +73,11 @@ fn an_unusable_certificate_is_explained() {
         (self_signed(p256, "-passout pass:secret"), "encrypted"),
         (self_signed("ec -pkeyopt ec_paramgen_curve:P-521", leaf), "unsupported type"),
     ] {
-        shell(&home, &script).assert_exit(0);
-        let error = home.node_spec("master", free_port(), &TLS).expect_failure().stderr;
+        shell(&env, &script).assert_exit(0);
+        let error = env.node_spec("master", free_port(), &TLS).expect_failure().stderr;
         assert!(error.contains(reason), "{reason}: {error}");
     }
     // Following the advice works.
-    shell(&home, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).assert_exit(0);
-    home.start("master", &TLS);
+    shell(&env, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).assert_exit(0);
+    env.start("master", &TLS);
 }

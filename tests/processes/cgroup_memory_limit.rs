@@ -1,4 +1,4 @@
-//! "In a container of 128 MB it was killed." Whatever clients do, a worker stays within the memory that its control group has.
+//! A worker stays within its cgroup's memory limit while slow clients hold large requests and replies open.
 
 use crate::common::cgroup::Cgroup;
 use crate::common::http_client::{connect, encode_request};
@@ -6,29 +6,31 @@ use crate::common::node_process::kv;
 use crate::common::{Session, TestEnv, free_port, wait_until};
 use std::io::Write;
 
-const SLOW: usize = 60;
-const VALUE: usize = 60_000;
+const SLOW_CLIENTS_PER_KIND: usize = 60;
+const VALUE_SIZE: usize = 60_000;
 
 #[test]
-fn a_worker_serves_in_128_mb() {
-    let Some(group) = Cgroup::new("memory") else { return };
-    group.set_limit("134217728");
-    let home = TestEnv::new();
-    let master = home.master();
-    let mut launch = home.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
-    launch.cgroup_procs = Some(group.procs_file());
-    // What is freed goes back to the system, as the allocator of a release build sees to.
-    launch = launch.env("MALLOC_MMAP_THRESHOLD_", "131072");
-    let mut worker = launch.spawn();
+fn worker_stays_within_a_128_mib_cgroup() {
+    let Some(cgroup) = Cgroup::new("memory") else { return };
+    cgroup.set_limit("134217728");
+    let env = TestEnv::new();
+    let master = env.master();
+    let mut spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
+    spec.cgroup_procs = Some(cgroup.procs_file());
+    // Return freed memory to the system, as the allocator of a release build does.
+    spec = spec.env("MALLOC_MMAP_THRESHOLD_", "131072");
+    let mut worker = spec.spawn();
     let mut session = Session::new(worker.port);
     for number in 0..400 {
-        session.request("PUT", &kv(number.to_string()), &[], Some(&vec![b'x'; VALUE])).assert_status(201);
+        session
+            .request("PUT", &kv(number.to_string()), &[], Some(&vec![b'x'; VALUE_SIZE]))
+            .assert_status(201);
     }
-    // Lists with values, and large values, that nobody reads to their end; and bodies that do not come to theirs.
+    // Slow clients: unread listings, unread large values, and request bodies that never finish.
     worker.put("large", vec![7; 20 << 20]);
-    let slow: Vec<_> = (0..3 * SLOW)
+    let slow_clients: Vec<_> = (0..3 * SLOW_CLIENTS_PER_KIND)
         .map(|number| {
-            let mut stream = connect(worker.port).expect("a connection");
+            let mut stream = connect(worker.port).unwrap();
             let bytes = match number % 3 {
                 0 => encode_request(worker.port, "GET", "/kv?values=true", &[], None),
                 1 => encode_request(worker.port, "GET", "/kv/large", &[], None),
@@ -39,20 +41,20 @@ fn a_worker_serves_in_128_mb() {
                     bytes
                 }
             };
-            // Who is refused early cannot send it all.
+            // The write fails if the node rejects the request early.
             let _ = stream.write_all(&bytes);
             stream
         })
         .collect();
     for number in 0..50 {
-        wait_until("others are served", || {
+        wait_until("a small write succeeds", || {
             let put = session.request("PUT", &kv("small"), &[], Some(number.to_string().as_bytes()));
             (put.status < 300).then_some(())
         });
-        assert!(worker.value(number.to_string()) == Some(vec![b'x'; VALUE]));
+        assert!(worker.value(number.to_string()) == Some(vec![b'x'; VALUE_SIZE]));
     }
-    assert_eq!(worker.exit_code(), None, "it was killed");
-    drop(slow);
+    assert_eq!(worker.exit_code(), None, "the worker was killed");
+    drop(slow_clients);
     worker.stop();
     worker.restart();
     assert!(worker.value("large") == Some(vec![7; 20 << 20]));

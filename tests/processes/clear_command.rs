@@ -1,43 +1,43 @@
-//! "Clear takes an hour, and the disk stays full." Clear answers at once however much there is, the disk space comes
-//! back, a crash brings nothing back, and versions go on, so that no old ETag ever fits a new value.
+//! Clearing a group is fast regardless of its size, survives a crash, and frees the disk space. Versions keep
+//! increasing afterwards, so an old ETag never matches a new value.
 
 use crate::common::{Cluster, Rng, fill, list_files, listed_keys, wait_until};
 use std::time::{Duration, Instant};
 
 #[test]
-fn clear_is_instant_for_good_and_gives_the_space_back() {
+fn clear_is_fast_and_durable_and_reclaims_space() {
     let mut cluster = Cluster::start();
-    let mut dice = Rng::new(7);
+    let mut rng = Rng::new(7);
     for number in 0..20 {
-        cluster.worker.put(format!("large {number}"), dice.bytes(1 << 20));
+        cluster.worker.put(format!("large {number}"), rng.bytes(1 << 20));
     }
     fill(&cluster.worker, 200, 100);
-    let last = cluster.worker.put("last", "x").version();
+    let last_version = cluster.worker.put("last", "x").version();
     let data = cluster.worker.data.clone();
-    // A dead file of the log may stay, to be written again.
-    let used = || -> u64 {
+    // Ignore the spare log segments, which are kept for reuse.
+    let disk_usage = || -> u64 {
         let files = list_files(&data)
             .into_iter()
             .filter(|file| !file.ends_with("spare-0") && !file.ends_with("spare-1"));
         files.filter_map(|file| Some(std::fs::metadata(file).ok()?.len())).sum()
     };
-    let full = used();
-    assert!(full > 20 << 20, "20 MiB of values are {full} bytes on disk");
+    let usage_before = disk_usage();
+    assert!(usage_before > 20 << 20, "20 MiB of values take only {usage_before} bytes on disk");
     let start = Instant::now();
-    let said = cluster.worker.get("/clear/0").assert_status(200).text();
-    assert!(said.contains("20021"), "how many? {said}");
-    // Much less is the promise; the rest is for a loaded machine.
+    let reply = cluster.worker.get("/clear/0").assert_status(200).text();
+    assert!(reply.contains("20021"), "wrong key count: {reply}");
+    // Clearing is normally much faster; allow extra time for a loaded machine.
     assert!(start.elapsed() < Duration::from_secs(10), "clear took {:?}", start.elapsed());
-    assert!(cluster.worker.put("new", "x").version() > last);
-    wait_until("the disk space is back", || (used() < full / 4).then_some(()));
+    assert!(cluster.worker.put("new", "x").version() > last_version);
+    wait_until("the disk space is reclaimed", || (disk_usage() < usage_before / 4).then_some(()));
     cluster.worker.get("/clear/0").assert_status(200);
     for round in 0..4 {
-        // Killed right after it, with and without a write in between.
+        // Crash right after a clear, with and without a write in between.
         let kept: &[&str] = if round % 2 == 0 { &["kept"] } else { &[] };
-        kept.iter().for_each(|key| assert!(cluster.worker.put(key, "x").version() > last));
+        kept.iter().for_each(|key| assert!(cluster.worker.put(key, "x").version() > last_version));
         cluster.worker.kill_and_restart();
         assert_eq!(listed_keys(&cluster.worker.get("/kv").assert_status(200).json()), kept, "round {round}");
-        assert!(cluster.worker.put("again", "x").version() > last, "round {round}");
+        assert!(cluster.worker.put("again", "x").version() > last_version, "round {round}");
         cluster.worker.get("/clear/0").assert_status(200);
     }
 }

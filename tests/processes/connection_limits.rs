@@ -14,19 +14,18 @@ const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
 const CLIENT_SLOTS: usize = 80;
 
 /// Starts a master, and a worker that may open 240 files.
-fn start(arguments: &[&str]) -> Cluster {
-    let home = TestEnv::new();
-    std::fs::write(home.path("here/tokens"), TOKENS).unwrap();
-    std::fs::set_permissions(home.path("here/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
-    let master = home.start("master", arguments);
-    let mut launch =
-        home.node_spec("worker", free_port(), &[&["--master", &master.address()], arguments].concat());
-    let program = std::mem::replace(&mut launch.program, "prlimit".into());
-    launch.args.splice(..0, ["--nofile=240".to_owned(), program]);
-    Cluster { worker: launch.spawn(), master, env: home }
+fn start(args: &[&str]) -> Cluster {
+    let env = TestEnv::new();
+    std::fs::write(env.path("here/tokens"), TOKENS).unwrap();
+    std::fs::set_permissions(env.path("here/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    let master = env.start("master", args);
+    let mut spec = env.node_spec("worker", free_port(), &[&["--master", &master.address()], args].concat());
+    let program = std::mem::replace(&mut spec.program, "prlimit".into());
+    spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
+    Cluster { worker: spec.spawn(), master, env }
 }
 
-fn ask(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
+fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
     node.request(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body))
 }
 
@@ -108,10 +107,12 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
             scope.spawn(move || attack(opening));
         }
         let client = scope.spawn(|| {
-            wait_until("the attack is in full swing", || (evictions.load(Relaxed) > ATTACKERS).then_some(()));
+            wait_until("the node is evicting attackers", || {
+                (evictions.load(Relaxed) > ATTACKERS).then_some(())
+            });
             for round in 0..10 {
                 worker.get("/livez").assert_status(200);
-                ask(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").assert_status(201);
+                request_as(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").assert_status(201);
                 log_in(worker, "modest-token").unwrap();
             }
             assert_eq!(idle.query("PING").unwrap(), Value::Simple("PONG".into()));
@@ -125,10 +126,10 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
 
 #[test]
 fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
-    for arguments in [&WITH_TOKENS[..], &[]] {
-        let Cluster { worker, master, env: home } = &start(arguments);
+    for args in [&WITH_TOKENS[..], &[]] {
+        let Cluster { worker, master, env } = &start(args);
         let mut held = Vec::new();
-        if !arguments.is_empty() {
+        if !args.is_empty() {
             held = take_all_slots(worker, "greedy-token");
             // One limited token cannot take them all.
             held.push(log_in(worker, "modest-token").unwrap());
@@ -136,13 +137,13 @@ fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
         held.extend(take_all_slots(worker, "admin-token"));
         assert!(held.len() > CLIENT_SLOTS - 10, "{} clients", held.len());
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
-            ask(worker, "admin-token", "GET", path, b"").assert_status(200);
+            request_as(worker, "admin-token", "GET", path, b"").assert_status(200);
         }
         // Forwarding, a snapshot and Raft messages all need new connections to the full worker.
-        ask(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
-        let clone = home.worker_with(master, &[arguments, &["--clone", "0"]].concat());
-        assert_eq!(ask(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");
-        ask(worker, "admin-token", "GET", "/kv/a", b"").assert_problem(503, "overloaded");
+        request_as(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
+        let clone = env.worker_with(master, &[args, &["--clone", "0"]].concat());
+        assert_eq!(request_as(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");
+        request_as(worker, "admin-token", "GET", "/kv/a", b"").assert_problem(503, "overloaded");
         for redis in &mut held {
             assert_eq!(redis.query("GET a").unwrap(), Value::Bulk("happy".into()));
         }
@@ -154,8 +155,8 @@ fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
 #[test]
 fn unread_replies_of_one_token_leave_memory_for_others() {
     let Cluster { worker, .. } = &start(&WITH_TOKENS);
-    ask(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);
-    let metrics = || ask(worker, "admin-token", "GET", "/metrics", b"").text();
+    request_as(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);
+    let metrics = || request_as(worker, "admin-token", "GET", "/metrics", b"").text();
     // Each connection asks for 15 MB; together that is well over the budget of 256 MiB.
     let mut greedy = Vec::new();
     for _ in 0..40 {
@@ -167,7 +168,7 @@ fn unread_replies_of_one_token_leave_memory_for_others() {
         let held = counter(&metrics(), "catstore_body_bytes_held");
         assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
     }
-    ask(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
+    request_as(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
 }
 
 #[test]

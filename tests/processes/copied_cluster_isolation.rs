@@ -1,63 +1,66 @@
-//! "I only wanted to see whether the backup is any good." Copies of all folders are started beside the cluster that
-//! they were taken from, which never notices.
+//! Starting copies of a cluster's data directories, for example to test a backup, must not affect the
+//! original cluster.
 
 use crate::common::{Node, NodeSpec, TestEnv, copy_dir, free_port, sleep_ms, wait_until};
 use serde_json::Value;
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// A master, group 0 of the workers 0 and 2, and group 1 of worker 1, each with half of the slots; and how copies of
-/// them would start on other ports, from before every value became "new".
-struct Copied {
+/// A running cluster and the specs for starting a copy of it on other ports. Workers 0 and 2 form group 0 and
+/// worker 1 forms group 1, each with half of the slots. All values are "old" in the copy and "new" in the
+/// original.
+struct Fixture {
     nodes: Vec<Node>,
     copies: Vec<NodeSpec>,
-    _home: TestEnv,
+    _env: TestEnv,
 }
 
-impl Copied {
-    fn start() -> Copied {
-        let home = TestEnv::new();
-        let master = home.master();
-        let founders = [home.worker(&master), home.worker(&master)];
+impl Fixture {
+    fn start() -> Fixture {
+        let env = TestEnv::new();
+        let master = env.master();
+        let workers = [env.worker(&master), env.worker(&master)];
         wait_until("both groups have their slots", || {
-            (home.status(&master)["groups"][1]["slots"] == 8192).then_some(())
+            (env.status(&master)["groups"][1]["slots"] == 8192).then_some(())
         });
-        let clone = home.worker_with(&master, &["--clone", "0"]);
-        let nodes: Vec<Node> = [master].into_iter().chain(founders).chain([clone]).collect();
+        let clone = env.worker_with(&master, &["--clone", "0"]);
+        let nodes: Vec<Node> = [master].into_iter().chain(workers).chain([clone]).collect();
         put_all(&nodes[0], "old");
         for (path, node) in ["/close/2", "/close/1", "/close/0", "/close"].iter().zip(nodes.iter().rev()) {
             node.get(path).assert_status(200);
         }
-        let at = free_port();
-        let copies = nodes.iter().enumerate().map(|(number, node)| {
-            let copy = home.path(format!("copy-{number}"));
+        let master_port = free_port();
+        let copies = nodes.iter().enumerate().map(|(index, node)| {
+            let copy = env.path(format!("copy-{index}"));
             copy_dir(&node.data, &copy);
-            match number {
-                0 => home.node_spec("master", at, &[]).data(&copy),
-                _ => home.node_spec("worker", free_port(), &["--master", &at.to_string()]).data(&copy),
+            match index {
+                0 => env.node_spec("master", master_port, &[]).data(&copy),
+                _ => {
+                    env.node_spec("worker", free_port(), &["--master", &master_port.to_string()]).data(&copy)
+                }
             }
         });
         let copies = copies.collect();
         for (path, node) in ["/master", "/worker", "/worker", "/worker"].iter().zip(&nodes) {
             node.get(path).assert_status(200);
         }
-        let copied = Copied { nodes, copies, _home: home };
-        copied.await_workers();
-        put_all(&copied.nodes[0], "new");
-        copied
+        let fixture = Fixture { nodes, copies, _env: env };
+        fixture.wait_for_workers();
+        put_all(&fixture.nodes[0], "new");
+        fixture
     }
 
-    fn await_workers(&self) {
-        wait_until("the master hears all workers", || {
+    fn wait_for_workers(&self) {
+        wait_until("all workers are alive and open", || {
             let status = self.nodes[0].get("/master").json();
-            let alive = |worker: &Value| worker["alive"] == true && worker["facts"]["state"] == "open";
+            let alive = |worker: &Value| worker["alive"] == true && worker["report"]["state"] == "open";
             status["workers"].as_array()?.iter().all(alive).then_some(())
         });
     }
 
-    /// Everything is there, through each node, and can be written.
-    fn check(&mut self) {
-        self.await_workers();
+    /// Asserts that every original node is running, serves the new values and accepts writes.
+    fn assert_unaffected(&mut self) {
+        self.wait_for_workers();
         for node in &mut self.nodes {
             assert_eq!(node.exit_code(), None, "{}", node.log());
             KEYS.iter().for_each(|key| node.assert_value(key, "new"));
@@ -66,11 +69,11 @@ impl Copied {
     }
 }
 
-/// All at once: one of two may wait for the other.
-fn serve_all(launches: &[NodeSpec]) -> Vec<Node> {
+/// Starts the nodes concurrently, because a member of a two-node group may wait for the other.
+fn spawn_all(specs: &[NodeSpec]) -> Vec<Node> {
     std::thread::scope(|scope| {
-        let started: Vec<_> = launches.iter().map(|launch| scope.spawn(|| launch.spawn())).collect();
-        started.into_iter().map(|node| node.join().expect("a node that serves")).collect()
+        let started: Vec<_> = specs.iter().map(|spec| scope.spawn(|| spec.spawn())).collect();
+        started.into_iter().map(|node| node.join().unwrap()).collect()
     })
 }
 
@@ -81,30 +84,30 @@ fn put_all(node: &Node, value: &str) {
 }
 
 #[test]
-fn copies_never_meet_what_they_were_taken_from() {
-    let mut copied = Copied::start();
-    for copy in &copied.copies {
-        let said = copy.expect_failure().assert_exit(4).stderr;
-        assert!(said.contains("is a copy") && said.contains("to try a backup"), "{said}");
+fn copied_cluster_stays_isolated_from_the_original() {
+    let mut fixture = Fixture::start();
+    for copy in &fixture.copies {
+        let stderr = copy.expect_failure().assert_exit(4).stderr;
+        assert!(stderr.contains("is a copy") && stderr.contains("to test a backup"), "{stderr}");
     }
-    copied.check();
-    // Those that are started before the others stay among themselves.
-    copied.nodes.iter_mut().rev().for_each(Node::stop);
-    let mut copies = serve_all(&copied.copies);
+    fixture.assert_unaffected();
+    // Copies that start while the original is down connect only to each other.
+    fixture.nodes.iter_mut().rev().for_each(Node::stop);
+    let mut copies = spawn_all(&fixture.copies);
     copies[3].stop();
     copies[3].restart();
-    wait_until("the copies know where the others are", || {
+    wait_until("the copies have found each other", || {
         KEYS.iter().all(|key| copies[1].get(&format!("/kv/{key}")).status == 200).then_some(())
     });
     KEYS.iter().for_each(|key| copies[1].assert_value(key, "old"));
-    put_all(&copies[1], "of the copy");
-    let launches: Vec<NodeSpec> = copied.nodes.iter().map(|node| node.spec.clone()).collect();
-    copied.nodes = serve_all(&launches);
-    copied.check();
-    // Without a master the copies look for others, every second.
+    put_all(&copies[1], "written to the copy");
+    let specs: Vec<NodeSpec> = fixture.nodes.iter().map(|node| node.spec.clone()).collect();
+    fixture.nodes = spawn_all(&specs);
+    fixture.assert_unaffected();
+    // Without their master, the copied workers look for another one every second.
     copies[0].stop();
     for _ in 0..3 {
         sleep_ms(1000);
-        copied.check();
+        fixture.assert_unaffected();
     }
 }

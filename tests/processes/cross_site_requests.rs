@@ -1,4 +1,4 @@
-//! No request that another site can make a browser send changes anything.
+//! Cross-site request forgery: requests that another site can make a browser send must have no effect.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{Cluster, TestEnv, sleep_ms};
@@ -8,7 +8,7 @@ use std::io::Read as _;
 type Headers = &'static [(&'static str, &'static str)];
 
 const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64) Chrome/140.0.0.0");
-/// Cached credentials for the token `secret`, which a browser attaches whoever caused the request.
+/// Cached credentials for the token `secret`. A browser attaches them regardless of who caused the request.
 const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldA==");
 
 /// What a browser reveals about requests that another site caused.
@@ -45,11 +45,11 @@ const REQUESTS: [(&str, &str); 14] = [
 
 #[test]
 fn forged_requests_are_rejected_with_and_without_a_token() {
-    for arguments in [&[][..], &["--token-file", "tokens"]] {
-        let home = TestEnv::new();
-        fs::write(home.path("here/tokens"), "admin secret").unwrap();
-        let master = home.start("master", arguments);
-        let worker = home.worker_with(&master, arguments);
+    for args in [&[][..], &["--token-file", "tokens"]] {
+        let env = TestEnv::new();
+        fs::write(env.path("here/tokens"), "admin secret").unwrap();
+        let master = env.start("master", args);
+        let worker = env.worker_with(&master, args);
         worker.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);
         for node in [&master, &worker] {
             for forged in FORGED {

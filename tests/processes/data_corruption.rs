@@ -1,5 +1,5 @@
-//! "A bit rotted and I got a wrong value." Bits are flipped and files are cut all over a closed data folder. After that
-//! each value is right, or the worker does not serve it and says which file is damaged.
+//! Flips bits and truncates files at random in a stopped worker's data directory. The worker must then either
+//! return correct values or fail with an error that names the corrupt file.
 
 use crate::common::node_process::kv;
 use crate::common::{
@@ -9,56 +9,61 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-const PLACES: u64 = 32;
+const TRIALS: u64 = 32;
 
-/// Fills a worker with values in tables and in the log, and closes it. Gives what it holds.
-fn closed_folder(cluster: &mut Cluster) -> BTreeMap<String, Vec<u8>> {
-    let (mut truth, mut dice) = (BTreeMap::new(), Rng::new(7));
+/// Writes values to both the tables and the log, stops the worker, and returns the expected contents.
+fn populate_and_stop(cluster: &mut Cluster) -> BTreeMap<String, Vec<u8>> {
+    let (mut expected, mut rng) = (BTreeMap::new(), Rng::new(7));
     for round in 0..3 {
         for number in 0..40 {
             let key = format!("key {}", (round * 25 + number) % 100);
-            let value = dice.bytes(if number % 10 == 0 { 40_000 } else { 300 });
+            let value = rng.bytes(if number % 10 == 0 { 40_000 } else { 300 });
             cluster.worker.put(&key, &value);
-            truth.insert(key, value);
+            expected.insert(key, value);
         }
-        let gone = format!("key {round}");
-        cluster.worker.request("DELETE", &kv(&gone), &[], None).assert_status(204);
-        truth.remove(&gone);
+        let deleted = format!("key {round}");
+        cluster.worker.request("DELETE", &kv(&deleted), &[], None).assert_status(204);
+        expected.remove(&deleted);
         cluster.worker.stop();
         if round < 2 {
             cluster.worker.restart();
         }
     }
-    truth
+    expected
 }
 
-/// Damages one file of `folder`; says what was done.
-fn damage(folder: &Path, dice: &mut Rng) -> String {
-    let mut files = list_files(folder);
+/// Corrupts a random file under `dir` and returns a description of the change.
+fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> String {
+    let mut files = list_files(dir);
     files.retain(|file| fs::metadata(file).is_ok_and(|meta| meta.len() > 0));
-    let file = &files[dice.below(files.len() as u64) as usize];
-    let mut bytes = fs::read(file).expect("a file of the folder");
-    // The log's files are made large at once: most damage should hit what was written.
+    let file = &files[rng.below(files.len() as u64) as usize];
+    let mut bytes = fs::read(file).unwrap();
+    // Log segments are preallocated, so aim at the part that was written.
     let written = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1) as u64;
-    let (place, bit) = (dice.below(written) as usize, dice.below(8));
-    let cut = dice.below(4) == 0;
-    match cut {
-        true => bytes.truncate(place),
-        false => bytes[place] ^= 1 << bit,
+    let (offset, bit) = (rng.below(written) as usize, rng.below(8));
+    let truncate = rng.below(4) == 0;
+    match truncate {
+        true => bytes.truncate(offset),
+        false => bytes[offset] ^= 1 << bit,
     }
-    fs::write(file, &bytes).expect("the damaged file");
-    format!("{}: bit {bit} of byte {place} of {written}, cut there: {cut}", file.display())
+    fs::write(file, &bytes).unwrap();
+    format!("{}: bit {bit} of byte {offset} of {written}, truncated: {truncate}", file.display())
 }
 
-/// Starts on a damaged folder, and judges what it does.
-fn judge(launch: &NodeSpec, truth: &BTreeMap<String, Vec<u8>>, what: &str) -> &'static str {
-    let folder = format!("{}/", launch.data.display());
-    let names_a_file = |said: &str| assert!(said.contains(&folder), "{what}: no file is named:\n{said}");
-    let mut node = match launch.try_spawn() {
+/// Starts a worker on a corrupt directory, checks its behavior, and returns a label for the outcome.
+fn check_corrupt_node(
+    spec: &NodeSpec,
+    expected: &BTreeMap<String, Vec<u8>>,
+    corruption: &str,
+) -> &'static str {
+    let dir = format!("{}/", spec.data.display());
+    let assert_names_file =
+        |message: &str| assert!(message.contains(&dir), "{corruption}: the error names no file:\n{message}");
+    let mut node = match spec.try_spawn() {
         Ok(node) => node,
-        Err(outcome) => {
-            names_a_file(&outcome.assert_exit(5).stderr);
-            return "refused";
+        Err(output) => {
+            assert_names_file(&output.assert_exit(5).stderr);
+            return "failed to start";
         }
     };
     let mut session = Session::new(node.port);
@@ -67,58 +72,58 @@ fn judge(launch: &NodeSpec, truth: &BTreeMap<String, Vec<u8>>, what: &str) -> &'
         Ok(reply) => Err(reply.text()),
         Err(error) => Err(error.to_string()),
     };
-    let right = truth.iter().try_for_each(|(key, value)| {
-        get(&kv(key)).map(|reply| assert!(reply.body == *value, "{what}: {key} has a wrong value"))
+    let result = expected.iter().try_for_each(|(key, value)| {
+        get(&kv(key)).map(|reply| assert!(reply.body == *value, "{corruption}: {key} has a wrong value"))
     });
-    let right = right.and_then(|()| get("/kv?limit=1000"));
-    match right {
+    let result = result.and_then(|()| get("/kv?limit=1000"));
+    match result {
         Ok(page) => {
             assert!(
-                listed_keys(&page.json()).iter().eq(truth.keys()),
-                "{what}: the list is not what was stored"
+                listed_keys(&page.json()).iter().eq(expected.keys()),
+                "{corruption}: the listing does not match the stored keys"
             );
-            "right"
+            "intact"
         }
-        // One value is damaged, and nobody else has it: the others are served.
-        Err(error) if error.contains("value_hurt") => {
-            names_a_file(&error);
-            "hurt"
+        // One value is corrupt and has no other replica. The node keeps serving the rest.
+        Err(error) if error.contains("value_unrecoverable") => {
+            assert_names_file(&error);
+            "value lost"
         }
-        // It found the damage while it served: then it serves no longer, and says why.
+        // The node found the corruption while serving: it must stop serving and report the file.
         Err(error) => {
             match session.send("GET", "/health", &[], None) {
                 Ok(health) => drop(health.assert_status(503)),
-                Err(_) => assert_eq!(node.wait(WAIT_TIMEOUT), 5, "{what}: {error}\n{}", node.log()),
+                Err(_) => assert_eq!(node.wait(WAIT_TIMEOUT), 5, "{corruption}: {error}\n{}", node.log()),
             }
-            names_a_file(&format!("{error}\n{}", node.log()));
+            assert_names_file(&format!("{error}\n{}", node.log()));
             "stopped"
         }
     }
 }
 
 #[test]
-fn no_damage_gives_a_wrong_value() {
+fn corruption_never_yields_a_wrong_value() {
     let mut cluster = Cluster::start();
-    let truth = closed_folder(&mut cluster);
-    // Without the master, which would take each copy after the first for an old one.
+    let expected = populate_and_stop(&mut cluster);
+    // Stop the master, which would reject every copy after the first as stale.
     cluster.master.stop();
     let (cluster, seed) = (&cluster, Rng::from_env().next_u64());
-    let judged = |place: u64| {
-        let folder = cluster.env.path(format!("damaged {place}"));
-        copy_dir(&cluster.worker.data, &folder);
-        let what = damage(&folder, &mut Rng::new(seed.wrapping_add(place)));
-        let launch = cluster.worker.spec.clone().data(&folder).port(free_port());
-        let verdict = judge(&launch, &truth, &what);
-        fs::remove_dir_all(&folder).unwrap();
-        verdict
+    let run_trial = |trial: u64| {
+        let dir = cluster.env.path(format!("corrupt {trial}"));
+        copy_dir(&cluster.worker.data, &dir);
+        let corruption = corrupt_random_file(&dir, &mut Rng::new(seed.wrapping_add(trial)));
+        let spec = cluster.worker.spec.clone().data(&dir).port(free_port());
+        let outcome = check_corrupt_node(&spec, &expected, &corruption);
+        fs::remove_dir_all(&dir).unwrap();
+        outcome
     };
-    // Side by side: a start without a master is mostly waiting.
-    let verdicts: Vec<&str> = std::thread::scope(|scope| {
-        let judged = &judged;
-        let quarters = [0, 1, 2, 3]
-            .map(|first| scope.spawn(move || (first..PLACES).step_by(4).map(judged).collect::<Vec<_>>()));
-        quarters.into_iter().flat_map(|quarter| quarter.join().expect("verdicts")).collect()
+    // Run trials in parallel, because starting without a master is mostly waiting.
+    let outcomes: Vec<&str> = std::thread::scope(|scope| {
+        let run_trial = &run_trial;
+        let threads = [0, 1, 2, 3]
+            .map(|first| scope.spawn(move || (first..TRIALS).step_by(4).map(run_trial).collect::<Vec<_>>()));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    println!("{verdicts:?}");
-    assert!(verdicts.contains(&"refused"), "no place was noticed at a start: {verdicts:?}");
+    println!("{outcomes:?}");
+    assert!(outcomes.contains(&"failed to start"), "no corruption was detected at startup: {outcomes:?}");
 }

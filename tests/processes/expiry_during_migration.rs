@@ -11,17 +11,17 @@ const TAGS: [&str; 2] = ["b", "a"];
 #[test]
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
     assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOT_COUNT / 2), [true, false]);
-    let home = TestEnv::new();
-    let master = home.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
-    let (source, target) = (home.worker(&master), home.worker(&master));
+    let env = TestEnv::new();
+    let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
+    let (source, target) = (env.worker(&master), env.worker(&master));
     let mut redis = Redis::connect(source.port).unwrap();
-    let mut dice = Rng::new(1);
-    let (chunked, filler) = (dice.bytes((1 << 20) + 1000), dice.bytes(512 << 10));
+    let mut rng = Rng::new(1);
+    let (chunked, filler) = (rng.bytes((1 << 20) + 1000), rng.bytes(512 << 10));
     let keys = |name: &str| TAGS.map(|tag| format!("{{{tag}}}{name}"));
-    let mut each = |command: &str, name: &str, argument: &[u8]| {
+    let mut run_for_each_tag = |command: &str, name: &str, argument: &[u8]| {
         keys(name).map(|key| {
-            let words = [command.as_bytes(), key.as_bytes(), argument];
-            redis.send(&encode_command(&words[..if argument.is_empty() { 2 } else { 3 }])).unwrap();
+            let args = [command.as_bytes(), key.as_bytes(), argument];
+            redis.send(&encode_command(&args[..if argument.is_empty() { 2 } else { 3 }])).unwrap();
             redis.read().unwrap()
         })
     };
@@ -30,34 +30,34 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
 
     // Keys are copied in order, so the fillers keep the migration going until the copied TTLs have ended.
     for number in 0..18 {
-        assert_eq!(each("SET", &format!("~filler{number}"), &filler), ok);
+        assert_eq!(run_for_each_tag("SET", &format!("~filler{number}"), &filler), ok);
     }
     let names = ["expired", "extended", "overwritten", "persisted"];
     for name in names {
-        assert_eq!(each("SET", name, &chunked), ok);
+        assert_eq!(run_for_each_tag("SET", name, &chunked), ok);
     }
     wait_until("the second group can take slots", || {
-        let plan = home.run_at(&master, &["rebalance", "--dry-run"]);
+        let plan = env.run_at(&master, &["rebalance", "--dry-run"]);
         plan.text().contains("8192 slots").then_some(())
     });
     for name in names {
-        assert_eq!(each("EXPIRE", name, b"8"), changed);
+        assert_eq!(run_for_each_tag("EXPIRE", name, b"8"), changed);
     }
-    home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
     wait_until("the target has the keys with their TTLs", || {
         (worker_status(&target)["bytes"].as_u64()? > 4 << 20).then_some(())
     });
-    assert_eq!(each("PERSIST", "persisted", b""), changed);
-    assert_eq!(each("EXPIRE", "extended", b"3600"), changed);
-    assert_eq!(each("SET", "overwritten", b"short"), ok);
+    assert_eq!(run_for_each_tag("PERSIST", "persisted", b""), changed);
+    assert_eq!(run_for_each_tag("EXPIRE", "extended", b"3600"), changed);
+    assert_eq!(run_for_each_tag("SET", "overwritten", b"short"), ok);
     wait_until("the migration is finished", || {
         (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
 
     // The imported key that did expire is removed, and so are all unreferenced chunks.
     wait_until("the target has collected its garbage", || {
-        let facts = worker_status(&target);
-        (facts["keys"] == 18 + 3 && facts["loose_bytes"] == 0).then_some(())
+        let status = worker_status(&target);
+        (status["keys"] == 18 + 3 && status["unreferenced_bytes"] == 0).then_some(())
     });
     for key in keys("persisted").into_iter().chain(keys("extended")) {
         master.assert_value(key, &chunked);

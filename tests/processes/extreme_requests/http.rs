@@ -28,32 +28,33 @@ impl Request {
     }
 }
 
-/// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it is left unread.
-pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
-    let mut chosen = match dice.below(16) {
-        0..=2 => put(dice),
-        3..=5 => get(dice),
-        6..=7 => upload(dice),
-        8..=10 => batch(dice),
-        11 => malformed_batch(dice),
-        12..=13 => list(dice),
-        _ => any_endpoint(dice, port, token)?,
+/// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it is
+/// left unread.
+pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
+    let mut chosen = match rng.below(16) {
+        0..=2 => put(rng),
+        3..=5 => get(rng),
+        6..=7 => upload(rng),
+        8..=10 => batch(rng),
+        11 => malformed_batch(rng),
+        12..=13 => list(rng),
+        _ => any_endpoint(rng, port, token)?,
     };
-    if dice.below(3) == 0 {
-        chosen.headers.push(header(dice));
+    if rng.below(3) == 0 {
+        chosen.headers.push(header(rng));
     }
     chosen.headers.push(("Authorization", token.bearer()));
     let headers: Vec<(&str, &str)> = chosen.headers.iter().map(|(name, value)| (*name, &value[..])).collect();
     let bytes = encode_request(port, &chosen.method, &chosen.path, &headers, chosen.body.as_deref());
-    let copies = pick(dice, &[1, 1, 1, 20, 1000]).min(MIB / bytes.len()).max(1);
+    let copies = pick(rng, &[1, 1, 1, 20, 1000]).min(MIB / bytes.len()).max(1);
     let bytes = bytes.repeat(copies);
 
     let mut stream = connect_with_timeout(port, TIMEOUT).ok()?;
-    let is_cut = dice.below(10) == 0;
-    let length = if is_cut { dice.below(bytes.len() as u64) as usize } else { bytes.len() };
+    let is_cut = rng.below(10) == 0;
+    let length = if is_cut { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
     let _ = stream.write_all(&bytes[..length]);
-    match dice.below(8) {
+    match rng.below(8) {
         0 => None,
         1 => Some(stream),
         _ if is_cut => Some(stream),
@@ -69,88 +70,89 @@ pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<Tc
 }
 
 /// One of a few keys, so that reads and deletes find values; sometimes a very long one.
-fn key(dice: &mut Rng) -> String {
-    let key = format!("t/{{t}}{}", dice.below(8));
-    let length = if dice.below(6) == 0 { extreme(dice, MAX_KEY) } else { 0 };
+fn key(rng: &mut Rng) -> String {
+    let key = format!("t/{{t}}{}", rng.below(8));
+    let length = if rng.below(6) == 0 { extreme(rng, MAX_KEY) } else { 0 };
     format!("{key:k<length$}")
 }
 
 /// Random bytes, or zeros, which take six times the space in JSON.
-fn value(dice: &mut Rng, limit: usize) -> Vec<u8> {
-    let length = extreme(dice, limit);
-    if dice.below(2) == 0 { vec![0; length] } else { dice.bytes(length) }
+fn value(rng: &mut Rng, limit: usize) -> Vec<u8> {
+    let length = extreme(rng, limit);
+    if rng.below(2) == 0 { vec![0; length] } else { rng.bytes(length) }
 }
 
-fn number(dice: &mut Rng) -> &'static str {
-    let numbers = "0 0 1 2 15 16 10000 10001 1048576 4294967294 4294967295 18446744073709551615 18446744073709551616 -1";
-    pick(dice, &numbers.split(' ').collect::<Vec<_>>())
+fn number(rng: &mut Rng) -> &'static str {
+    let numbers = "0 0 1 2 15 16 10000 10001 1048576 4294967294 4294967295 \
+                   18446744073709551615 18446744073709551616 -1";
+    pick(rng, &numbers.split(' ').collect::<Vec<_>>())
 }
 
-fn ttl(dice: &mut Rng) -> &'static str {
-    pick(dice, &["1ms", "1s", "36500d", "36500d", "18446744073709551615d"])
+fn ttl(rng: &mut Rng) -> &'static str {
+    pick(rng, &["1ms", "1s", "36500d", "36500d", "18446744073709551615d"])
 }
 
-fn header(dice: &mut Rng) -> (&'static str, String) {
-    match dice.below(9) {
-        0 => ("Content-Type", "x".repeat(extreme(dice, 255))),
-        1 => ("Catstore-Request-Id", "i".repeat(extreme(dice, 128))),
-        2 => ("Catstore-Request-Id", format!("{:032x}:{}", dice.below(4), number(dice))),
-        3 => ("Catstore-Request-Id", dice.next_u64().to_string()),
+fn header(rng: &mut Rng) -> (&'static str, String) {
+    match rng.below(9) {
+        0 => ("Content-Type", "x".repeat(extreme(rng, 255))),
+        1 => ("Catstore-Request-Id", "i".repeat(extreme(rng, 128))),
+        2 => ("Catstore-Request-Id", format!("{:032x}:{}", rng.below(4), number(rng))),
+        3 => ("Catstore-Request-Id", rng.next_u64().to_string()),
         4 => {
-            let limit = pick(dice, &[2048, 32_000]);
-            (pick(dice, &["If-Match", "If-None-Match", "If-Range"]), "\"1\",".repeat(extreme(dice, limit)))
+            let limit = pick(rng, &[2048, 32_000]);
+            (pick(rng, &["If-Match", "If-None-Match", "If-Range"]), "\"1\",".repeat(extreme(rng, limit)))
         }
         5 => ("If-None-Match", "*".to_owned()),
-        6 => ("Range", format!("bytes={}-{}", number(dice), number(dice))),
-        7 => ("Range", format!("bytes={}", "0-0,".repeat(extreme(dice, 2000)))),
+        6 => ("Range", format!("bytes={}-{}", number(rng), number(rng))),
+        7 => ("Range", format!("bytes={}", "0-0,".repeat(extreme(rng, 2000)))),
         _ => {
             let names = ["Catstore-Deadline", "Catstore-Forwarded", "Catstore-Tenant", "Content-Length"];
-            (pick(dice, &names), number(dice).to_owned())
+            (pick(rng, &names), number(rng).to_owned())
         }
     }
 }
 
-fn put(dice: &mut Rng) -> Request {
-    let key = percent_encode(key(dice));
-    let query = if dice.below(4) == 0 { format!("?ttl={}", ttl(dice)) } else { String::new() };
-    match dice.below(8) {
-        0 => Request::new("GET", format!("/put/{key}/{}{query}", "v".repeat(extreme(dice, 65_000))), None),
+fn put(rng: &mut Rng) -> Request {
+    let key = percent_encode(key(rng));
+    let query = if rng.below(4) == 0 { format!("?ttl={}", ttl(rng)) } else { String::new() };
+    match rng.below(8) {
+        0 => Request::new("GET", format!("/put/{key}/{}{query}", "v".repeat(extreme(rng, 65_000))), None),
         1 => Request::new("DELETE", format!("/kv/{key}"), None),
         2 => {
-            let body = ["1\r\nx\r\n".repeat(extreme(dice, 100_000)), "0\r\n\r\n".to_owned()].concat();
+            let body = ["1\r\nx\r\n".repeat(extreme(rng, 100_000)), "0\r\n\r\n".to_owned()].concat();
             let headers = vec![("Transfer-Encoding", "chunked".to_owned())];
             Request { headers, ..Request::new("PUT", format!("/kv/{key}{query}"), Some(body.into_bytes())) }
         }
         _ => {
-            let limit = pick(dice, &[256, MIB, MIB, 6 * MIB]);
-            Request::new("PUT", format!("/kv/{key}{query}"), Some(value(dice, limit)))
+            let limit = pick(rng, &[256, MIB, MIB, 6 * MIB]);
+            Request::new("PUT", format!("/kv/{key}{query}"), Some(value(rng, limit)))
         }
     }
 }
 
-fn get(dice: &mut Rng) -> Request {
-    let (path, query) = (pick(dice, &["kv", "get"]), pick(dice, &["", "", "?consistency=stale"]));
+fn get(rng: &mut Rng) -> Request {
+    let (path, query) = (pick(rng, &["kv", "get"]), pick(rng, &["", "", "?consistency=stale"]));
     Request::new(
-        pick(dice, &["GET", "GET", "HEAD"]),
-        format!("/{path}/{}{query}", percent_encode(key(dice))),
+        pick(rng, &["GET", "GET", "HEAD"]),
+        format!("/{path}/{}{query}", percent_encode(key(rng))),
         None,
     )
 }
 
-fn upload(dice: &mut Rng) -> Request {
-    let path = format!("/kv/t/upload?upload={}", "u".repeat(extreme(dice, 128)));
-    match dice.below(6) {
-        0 => Request::new(pick(dice, &["GET", "DELETE"]), path, None),
-        1 => Request::new("POST", format!("{path}&size={}", number(dice)), None),
-        _ => Request::new("PUT", format!("{path}&part={}", number(dice)), Some(value(dice, MIB))),
+fn upload(rng: &mut Rng) -> Request {
+    let path = format!("/kv/t/upload?upload={}", "u".repeat(extreme(rng, 128)));
+    match rng.below(6) {
+        0 => Request::new(pick(rng, &["GET", "DELETE"]), path, None),
+        1 => Request::new("POST", format!("{path}&size={}", number(rng)), None),
+        _ => Request::new("PUT", format!("{path}&part={}", number(rng)), Some(value(rng, MIB))),
     }
 }
 
 /// A valid batch whose operation count or size is near its limit.
-fn batch(dice: &mut Rng) -> Request {
-    let count = pick(dice, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
-    let bytes_each = (pick(dice, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
-    let (kind, is_distinct, ttl, base) = (dice.below(4), dice.below(2) == 0, ttl(dice), dice.below(8));
+fn batch(rng: &mut Rng) -> Request {
+    let count = pick(rng, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
+    let bytes_each = (pick(rng, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
+    let (kind, is_distinct, ttl, base) = (rng.below(4), rng.below(2) == 0, ttl(rng), rng.below(8));
     let operation = |number: usize| {
         let key = format!("t/{{t}}{}", if is_distinct { number } else { base as usize });
         let long_key = || key.clone() + &"k".repeat(bytes_each.min(MAX_KEY - key.len()));
@@ -166,7 +168,7 @@ fn batch(dice: &mut Rng) -> Request {
 }
 
 /// JSON that is expensive to parse or to quote in an error.
-fn malformed_batch(dice: &mut Rng) -> Request {
+fn malformed_batch(rng: &mut Rng) -> Request {
     let shapes = [
         (r#"{"ops":[{"op":"put","key":["#, "[0],", "0]}]}"),
         (r#"{"ops":[{"op":"put","key":"#, "[", ""),
@@ -174,20 +176,20 @@ fn malformed_batch(dice: &mut Rng) -> Request {
         (r#"{"ops":[{"op":"check","key":"t/","version":""#, "\x7f", r#""}]}"#),
         (r#"{"ops":["#, r#"{"op":"delete","key":"t/"},"#, "0]}"),
     ];
-    let (start, middle, end) = pick(dice, &shapes);
-    let body = [start, &middle.repeat(extreme(dice, MAX_BATCH - 100) / middle.len()), end].concat();
+    let (start, middle, end) = pick(rng, &shapes);
+    let body = [start, &middle.repeat(extreme(rng, MAX_BATCH - 100) / middle.len()), end].concat();
     Request::new("POST", "/batch".to_owned(), Some(body.into_bytes()))
 }
 
-fn list(dice: &mut Rng) -> Request {
-    let (limit, values) = (extreme(dice, 10_000), dice.below(3) > 0);
-    let bound = format!("&{}={}", pick(dice, &["prefix", "after"]), percent_encode(key(dice)));
-    let more = pick(dice, &["", "", "&consistency=stale", "&prefix=t/absent", &bound]);
+fn list(rng: &mut Rng) -> Request {
+    let (limit, values) = (extreme(rng, 10_000), rng.below(3) > 0);
+    let bound = format!("&{}={}", pick(rng, &["prefix", "after"]), percent_encode(key(rng)));
+    let more = pick(rng, &["", "", "&consistency=stale", "&prefix=t/absent", &bound]);
     Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)
 }
 
 /// Any endpoint that the node documents, so that new ones are covered, or an internal one.
-fn any_endpoint(dice: &mut Rng, port: u16, token: Token) -> Option<Request> {
+fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
     let headers = [("Authorization", &token.bearer()[..])];
     let reply = Session::with_timeout(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
     let document = Some(reply).filter(|reply| reply.status == 200)?.json();
@@ -196,13 +198,13 @@ fn any_endpoint(dice: &mut Rng, port: u16, token: Token) -> Option<Request> {
     for (path, methods) in document["paths"].as_object().unwrap() {
         endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
     }
-    let (method, template) = pick(dice, &endpoints);
+    let (method, template) = pick(rng, &endpoints);
     // A write token without a prefix is entitled to clear group 0, which would remove the bystander's keys.
     let may_clear = token.role == "write" && token.prefix.is_empty();
-    let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(dice) };
-    let filler = "x".repeat(extreme(dice, 20_000));
-    let path = template.replace("{key}", &percent_encode(key(dice))).replace("{index}", index);
+    let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(rng) };
+    let filler = "x".repeat(extreme(rng, 20_000));
+    let path = template.replace("{key}", &percent_encode(key(rng))).replace("{index}", index);
     let path = path.replace("{value}", &filler).replace("{path}", &filler);
-    let body = (dice.below(3) == 0).then(|| value(dice, MIB));
+    let body = (rng.below(3) == 0).then(|| value(rng, MIB));
     Some(Request::new(&method.to_uppercase(), path, body))
 }

@@ -1,7 +1,8 @@
-//! Randomized test: clients with read and write tokens send requests of extreme sizes and counts to a group of three, in which
-//! each worker has 1 GiB of memory. No node may stop, no election may happen, and every request of a bystander must succeed.
+//! Randomized test: clients with read and write tokens send requests of extreme sizes and counts to a group
+//! of three workers with 1 GiB of memory each. No node may stop, no election may happen, and every request of
+//! an unrelated tenant (the bystander) must succeed.
 //!
-//! `CATSTORE_TEST_SEED` repeats the choices of a run, and `CATSTORE_EXTREME_SECONDS` sets its duration.
+//! `CATSTORE_TEST_SEED` reproduces a run, and `CATSTORE_EXTREME_SECONDS` sets its duration.
 
 mod http;
 mod redis;
@@ -23,30 +24,31 @@ const ATTACKERS: [Token; 6] = [PREFIX_READER, PREFIX_WRITER, PREFIX_WRITER, PREF
 /// Maximum number of connections with unread replies that one attacker keeps open.
 const MAX_STALLED: usize = 50;
 
-/// Sends a random request with a token to the node on a port. It may fail in any way, but must only change keys under `t/`.
-/// Returns the connection if it should stay open without being read.
+/// Sends a random request with a token to the node on a port. It may fail in any way, but must only change
+/// keys under `t/`. Returns the connection if it should stay open without being read.
 type Attack = fn(&mut Rng, u16, Token) -> Option<TcpStream>;
 
 /// One entry per protocol.
 const ATTACKS: &[Attack] = &[http::send_random_request, redis::send_random_request];
 
 /// A random element of `choices`.
-fn pick<T: Copy>(dice: &mut Rng, choices: &[T]) -> T {
-    choices[dice.below(choices.len() as u64) as usize]
+fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
 }
 
-/// A size or count for a quantity that is limited to `limit`: often at or next to the limit, sometimes far beyond it.
-fn extreme(dice: &mut Rng, limit: usize) -> usize {
-    let within = dice.below(limit as u64) as usize;
-    pick(dice, &[0, 1, within, within, limit - 1, limit, limit, limit + 1, 3 * limit])
+/// A size or count for a quantity that is limited to `limit`: often at or next to the limit, sometimes far
+/// beyond it.
+fn extreme(rng: &mut Rng, limit: usize) -> usize {
+    let within = rng.below(limit as u64) as usize;
+    pick(rng, &[0, 1, within, within, limit - 1, limit, limit, limit + 1, 3 * limit])
 }
 
 /// Attacks random nodes until `end`; returns the number of attacks.
-fn attack(mut dice: Rng, ports: &[u16], token: Token, end: Instant) -> usize {
+fn attack(mut rng: Rng, ports: &[u16], token: Token, end: Instant) -> usize {
     let (mut stalled, mut count) = (VecDeque::new(), 0);
     while Instant::now() < end {
-        let (send, port) = (pick(&mut dice, ATTACKS), pick(&mut dice, ports));
-        stalled.extend(send(&mut dice, port, token));
+        let (send, port) = (pick(&mut rng, ATTACKS), pick(&mut rng, ports));
+        stalled.extend(send(&mut rng, port, token));
         if stalled.len() > MAX_STALLED {
             stalled.pop_front();
         }
@@ -56,25 +58,25 @@ fn attack(mut dice: Rng, ports: &[u16], token: Token, end: Instant) -> usize {
 }
 
 /// Writes, reads and lists through every node in turn until `end`; returns the number of rounds.
-fn run_bystander(mut dice: Rng, ports: &[u16], end: Instant) -> usize {
+fn run_bystander(mut rng: Rng, ports: &[u16], end: Instant) -> usize {
     let mut sessions: Vec<Session> = ports.iter().map(|port| Session::new(*port)).collect();
     let mut clients: Vec<Redis> = ports.iter().map(|port| Redis::connect(*port).unwrap()).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["AUTH", BYSTANDER.secret]), Value::ok()));
     let mut round = 0;
     while Instant::now() < end {
         let (key, id) = (format!("b/{round}"), round.to_string());
-        let size = pick(&mut dice, &[10, 10, 10, 1000, 200_000, 1_500_000]);
-        let (path, value) = (format!("/kv/{key}"), dice.bytes(size));
+        let size = pick(&mut rng, &[10, 10, 10, 1000, 200_000, 1_500_000]);
+        let (path, value) = (format!("/kv/{key}"), rng.bytes(size));
         let writer = &mut sessions[round % ports.len()];
         BYSTANDER.ask(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value)).assert_status(201);
-        let reader = &mut sessions[dice.below(ports.len() as u64) as usize];
+        let reader = &mut sessions[rng.below(ports.len() as u64) as usize];
         assert!(
             BYSTANDER.ask(reader, "GET", &path, &[], None).assert_status(200).body == value,
-            "{key} has another value"
+            "{key} has the wrong value"
         );
         let page = BYSTANDER.ask(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
         assert_eq!(listed_keys(&page.assert_status(200).json()), [key]);
-        let client = &mut clients[dice.below(ports.len() as u64) as usize];
+        let client = &mut clients[rng.below(ports.len() as u64) as usize];
         let replies = client.pipeline(&["INCR b/rounds", "GET b/rounds"]);
         assert_eq!(replies, [Value::Integer(round as i64 + 1), Value::Bulk((round + 1).to_string().into())]);
         round += 1;
@@ -85,16 +87,16 @@ fn run_bystander(mut dice: Rng, ports: &[u16], end: Instant) -> usize {
 
 #[test]
 fn extreme_requests_do_not_disturb_the_group() {
-    let mut dice = Rng::from_env();
+    let mut rng = Rng::from_env();
     let seconds =
         std::env::var("CATSTORE_EXTREME_SECONDS").map_or(DEFAULT_SECONDS, |text| text.parse().unwrap());
     // Without cgroups the peak memory is still checked below.
     let cgroups = [(); 3].map(|()| Cgroup::new("memory"));
     cgroups.iter().flatten().for_each(|cgroup| cgroup.set_limit(&MEMORY_LIMIT.to_string()));
-    let mut cluster = TenantCluster::start_with(3, |index, launch| {
-        let group = cgroups[index].as_ref().map(Cgroup::procs_file);
+    let mut cluster = TenantCluster::start_with(3, |index, spec| {
+        let cgroup_procs = cgroups[index].as_ref().map(Cgroup::procs_file);
         // Return freed memory to the system, as the allocator of a release build does.
-        NodeSpec { cgroup_procs: group, ..launch }.env("MALLOC_MMAP_THRESHOLD_", "131072")
+        NodeSpec { cgroup_procs, ..spec }.env("MALLOC_MMAP_THRESHOLD_", "131072")
     });
     let terms = |cluster: &TenantCluster| -> Vec<u64> {
         cluster.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
@@ -105,10 +107,10 @@ fn extreme_requests_do_not_disturb_the_group() {
     let end = Instant::now() + Duration::from_secs(seconds);
     std::thread::scope(|scope| {
         let attackers = ATTACKERS.map(|token| {
-            let dice = Rng::new(dice.next_u64());
-            scope.spawn(move || attack(dice, ports, token, end))
+            let rng = Rng::new(rng.next_u64());
+            scope.spawn(move || attack(rng, ports, token, end))
         });
-        let rounds = run_bystander(Rng::new(dice.next_u64()), ports, end);
+        let rounds = run_bystander(Rng::new(rng.next_u64()), ports, end);
         println!("{rounds} bystander rounds; attacks: {:?}", attackers.map(|thread| thread.join().unwrap()));
     });
 

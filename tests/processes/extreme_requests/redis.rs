@@ -13,13 +13,14 @@ const MIB: usize = 1 << 20;
 const MAX_KEY: usize = 4096;
 const MAX_KEYS: usize = 32 << 10;
 const MAX_TRANSACTION: usize = 8 * MIB;
-/// Requests are cut at this size to keep the test itself cheap. It is above every limit but that of a plain `SET`.
+/// Requests are capped at this size to keep the test cheap. It is above every limit but that of a plain
+/// `SET`.
 const MAX_SENT: usize = 20 * MIB;
 /// Attackers give up early, which also exercises disconnects.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Argument patterns: `k` is a key, `v` a value, `n` a number, `p` a glob pattern, `s` a script; `...` repeats all of them.
-/// Commands that are not listed get random arguments.
+/// Argument patterns: `k` is a key, `v` a value, `n` a number, `p` a glob pattern, `s` a script; `...`
+/// repeats all of them. Commands that are not listed get random arguments.
 const PATTERNS: &[(&str, &str)] = &[
     ("append getset set setnx", "k v"),
     ("set", "k v GET"),
@@ -44,15 +45,16 @@ const PATTERNS: &[(&str, &str)] = &[
 const SCRIPT: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
-/// Sends a random command, possibly many times in a pipeline or a transaction. Returns the connection if it is left unread.
-pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
+/// Sends a random command, possibly many times in a pipeline or a transaction. Returns the connection if it
+/// is left unread.
+pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
     let mut client = Redis(BufReader::new(connect_with_timeout(port, TIMEOUT).ok()?));
     client.query(&format!("AUTH {}", token.secret)).ok()?;
-    let (name, pattern) = match dice.below(3) {
-        0 => (any_command(dice, &mut client)?, pick(dice, &["", "k", "v", "n n", "k v n", "p ...", "n ..."])),
+    let (name, pattern) = match rng.below(3) {
+        0 => (any_command(rng, &mut client)?, pick(rng, &["", "k", "v", "n n", "k v n", "p ...", "n ..."])),
         _ => {
-            let (names, pattern) = pick(dice, PATTERNS);
-            (pick(dice, &names.split(' ').collect::<Vec<_>>()).to_owned(), pattern)
+            let (names, pattern) = pick(rng, PATTERNS);
+            (pick(rng, &names.split(' ').collect::<Vec<_>>()).to_owned(), pattern)
         }
     };
     // These would rightly delete the bystander's keys.
@@ -60,12 +62,12 @@ pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<Tc
         return None;
     }
     let (mut bytes, mut commands) = (Vec::new(), 0);
-    let wanted = pick(dice, &[1, 1, 20, 1000, MAX_KEYS]);
+    let wanted = pick(rng, &[1, 1, 20, 1000, MAX_KEYS]);
     while commands < wanted && bytes.len() < MAX_TRANSACTION / 2 {
-        bytes.extend(command(dice, &name, pattern, wanted > 20));
+        bytes.extend(command(rng, &name, pattern, wanted > 20));
         commands += 1;
     }
-    if dice.below(3) == 0 {
+    if rng.below(3) == 0 {
         bytes = [
             encode_command(&["MULTI"]),
             bytes,
@@ -76,11 +78,11 @@ pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<Tc
         commands += 3;
     }
 
-    let is_cut = dice.below(10) == 0;
-    let length = if is_cut { dice.below(bytes.len() as u64) as usize } else { bytes.len() };
+    let is_cut = rng.below(10) == 0;
+    let length = if is_cut { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
     let _ = client.send(&bytes[..length]);
-    if is_cut || dice.below(8) == 0 {
+    if is_cut || rng.below(8) == 0 {
         return Some(client.0.into_inner());
     }
     for _ in 0..commands {
@@ -90,53 +92,54 @@ pub fn send_random_request(dice: &mut Rng, port: u16, token: Token) -> Option<Tc
 }
 
 /// The name of a random command from the node's own table.
-fn any_command(dice: &mut Rng, client: &mut Redis) -> Option<String> {
+fn any_command(rng: &mut Rng, client: &mut Redis) -> Option<String> {
     let Value::Array(names) = client.query("COMMAND LIST").ok()? else { return None };
-    let Value::Bulk(name) = &names[dice.below(names.len() as u64) as usize] else { return None };
+    let Value::Bulk(name) = &names[rng.below(names.len() as u64) as usize] else { return None };
     String::from_utf8(name.clone()).ok()
 }
 
-/// Encodes one command. If `is_small`, it is short on the wire, though it may still be expensive to execute.
-fn command(dice: &mut Rng, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
+/// Encodes one command. If `is_small`, the encoding is short, though the command may still be expensive to
+/// execute.
+fn command(rng: &mut Rng, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
     let kinds: Vec<&str> = pattern.split_whitespace().filter(|kind| *kind != "...").collect();
-    let repeats = if pattern.ends_with("...") && !is_small { extreme(dice, MAX_KEYS) } else { 1 };
-    let is_small = is_small || repeats > 100 && dice.below(4) > 0;
-    let (mut words, mut size) = (vec![name.as_bytes().to_vec()], 0);
+    let repeats = if pattern.ends_with("...") && !is_small { extreme(rng, MAX_KEYS) } else { 1 };
+    let is_small = is_small || repeats > 100 && rng.below(4) > 0;
+    let (mut args, mut size) = (vec![name.as_bytes().to_vec()], 0);
     for _ in 0..repeats {
         for kind in &kinds {
-            let word = argument(dice, kind, is_small);
-            size += word.len();
-            words.push(word);
+            let arg = argument(rng, kind, is_small);
+            size += arg.len();
+            args.push(arg);
         }
         if size > MAX_SENT {
             break;
         }
     }
-    encode_command(&words)
+    encode_command(&args)
 }
 
-fn argument(dice: &mut Rng, kind: &str, is_small: bool) -> Vec<u8> {
-    let mut length = |limit| if is_small { 1 } else { extreme(dice, limit).min(MAX_SENT) };
+fn argument(rng: &mut Rng, kind: &str, is_small: bool) -> Vec<u8> {
+    let mut length = |limit| if is_small { 1 } else { extreme(rng, limit).min(MAX_SENT) };
     match kind {
         "k" => {
             let length = length(MAX_KEY);
             // Mostly the few keys of the HTTP attacks, so that reads find large values.
-            let range = pick(dice, &[8, 8, 8, 1000]);
-            let length = if dice.below(4) == 0 { length } else { 0 };
-            format!("{:k<length$}", format!("t/{{t}}{}", dice.below(range))).into_bytes()
+            let range = pick(rng, &[8, 8, 8, 1000]);
+            let length = if rng.below(4) == 0 { length } else { 0 };
+            format!("{:k<length$}", format!("t/{{t}}{}", rng.below(range))).into_bytes()
         }
         "v" => {
             let lengths = [length(100), length(MIB), length(MAX_TRANSACTION)];
-            vec![b'7'; pick(dice, &lengths)]
+            vec![b'7'; pick(rng, &lengths)]
         }
         "n" => {
             let mib = MIB as i64;
-            pick(dice, &[0, 1, -1, 1000, mib - 2, mib - 2, mib, i64::MAX, i64::MIN]).to_string().into_bytes()
+            pick(rng, &[0, 1, -1, 1000, mib - 2, mib - 2, mib, i64::MAX, i64::MIN]).to_string().into_bytes()
         }
         "p" => {
             let limits = [length(100), length(MAX_KEY), length(MIB)];
-            let part = pick(dice, &["*", "*k", "?", "[a-z]", "[^", "\\"]);
-            format!("t/{}x", part.repeat(pick(dice, &limits) / part.len())).into_bytes()
+            let part = pick(rng, &["*", "*k", "?", "[a-z]", "[^", "\\"]);
+            format!("t/{}x", part.repeat(pick(rng, &limits) / part.len())).into_bytes()
         }
         "s" => format!("{SCRIPT}{}", " ".repeat(length(MIB))).into_bytes(),
         literal => literal.as_bytes().to_vec(),
