@@ -1,5 +1,5 @@
-//! "My video does not come back as I sent it." Files of awkward sizes, in and out by curl and by the commands, through
-//! a leader, a member that does not lead, a worker of another group and the master; in parts, and after interruptions.
+//! Files round-trip intact through curl and the CLI, via a leader, a follower, a worker of another group and
+//! the master. Covers sizes around the chunk boundaries, range requests and resumed transfers.
 
 use crate::common::group::stored_bytes;
 use crate::common::test_env::TestEnv;
@@ -7,57 +7,67 @@ use crate::common::{BINARY, CmdOutput, Group, Rng, counter, run_command, wait_un
 use std::path::PathBuf;
 use std::process::Stdio;
 
-/// Whoever takes a value reads so much of it at first.
-const SHORT: usize = 64 << 10;
-const PART: usize = 1 << 20;
+/// How much of a value a node reads before it decides how to handle the rest.
+const INITIAL_READ_SIZE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 1 << 20;
 
-/// A file of `length` random bytes.
-fn file(home: &TestEnv, name: &str, length: usize) -> PathBuf {
-    let path = home.path(name);
-    std::fs::write(&path, Rng::from_env().bytes(length)).expect("a file");
+/// Creates a file of `length` random bytes.
+fn random_file(env: &TestEnv, name: &str, length: usize) -> PathBuf {
+    let path = env.path(name);
+    std::fs::write(&path, Rng::from_env().bytes(length)).expect("write the file");
     path
 }
 
-fn curl(home: &TestEnv, arguments: &[&str]) -> CmdOutput {
-    let mut command = home.command("curl");
+fn curl(env: &TestEnv, arguments: &[&str]) -> CmdOutput {
+    let mut command = env.command("curl");
     command.args(["--silent", "--show-error", "--fail"]).args(arguments);
     run_command(command, b"").assert_exit(0)
 }
 
 #[test]
-fn every_size_goes_in_and_out_through_every_door() {
+fn files_of_all_sizes_round_trip_through_every_node() {
     let group = Group::start(2, &[]);
-    let home = &group.env;
-    let lone = home.worker(&group.master);
+    let env = &group.env;
+    let other_group = env.worker(&group.master);
     let mut nodes = group.nodes();
-    nodes.push(("another group".to_owned(), &lone));
+    nodes.push(("another group".to_owned(), &other_group));
     for (name, node) in nodes {
-        for size in [1, SHORT, SHORT + 1, PART, 3 * PART + 5] {
-            let (sent, got) = (file(home, "sent", size), home.path("got"));
-            let (sent_text, got_text) = (sent.display().to_string(), got.display().to_string());
+        for size in [1, INITIAL_READ_SIZE, INITIAL_READ_SIZE + 1, CHUNK_SIZE, 3 * CHUNK_SIZE + 5] {
+            let (sent, received) = (random_file(env, "sent", size), env.path("got"));
+            let (sent_path, received_path) = (sent.display().to_string(), received.display().to_string());
             let sent = std::fs::read(&sent).unwrap();
             let url = format!("http://127.0.0.1:{}/kv/film", node.port);
-            for by in ["length", "chunks", "command"] {
-                match by {
-                    "length" => drop(curl(home, &["-T", &sent_text, &url])),
+            for method in ["length", "chunks", "command"] {
+                match method {
+                    "length" => drop(curl(env, &["-T", &sent_path, &url])),
                     "chunks" => {
-                        drop(curl(home, &["-H", "Transfer-Encoding: chunked", "-T", &sent_text, &url]))
+                        drop(curl(env, &["-H", "Transfer-Encoding: chunked", "-T", &sent_path, &url]))
                     }
-                    _ => drop(home.run_at(node, &["put-file", "film", &sent_text]).assert_exit(0)),
+                    _ => drop(env.run_at(node, &["put-file", "film", &sent_path]).assert_exit(0)),
                 }
-                home.run_at(node, &["get", "film", "-o", &got_text]).assert_exit(0);
-                assert!(std::fs::read(&got).unwrap() == sent, "{size} bytes by {by} through {name}");
+                env.run_at(node, &["get", "film", "-o", &received_path]).assert_exit(0);
+                assert!(
+                    std::fs::read(&received).unwrap() == sent,
+                    "{size} bytes uploaded via {method} through {name}"
+                );
             }
-            // The rest of a download that broke off.
-            std::fs::write(&got, &sent[..size / 2]).unwrap();
-            curl(home, &["-C", "-", "-o", &got_text, &url]);
-            assert!(std::fs::read(&got).unwrap() == sent, "{size} bytes in two pieces through {name}");
-        }
-        for (from, to) in [(PART - 1, PART), (PART, 2 * PART + 5), (3 * PART + 4, 3 * PART + 4)] {
-            let range = format!("bytes={from}-{to}");
-            let part = node.request("GET", "/kv/film", &[("Range", &range)], None).assert_status(206);
+            // Resume an interrupted download.
+            std::fs::write(&received, &sent[..size / 2]).unwrap();
+            curl(env, &["-C", "-", "-o", &received_path, &url]);
             assert!(
-                part.body == std::fs::read(home.path("sent")).unwrap()[from..=to],
+                std::fs::read(&received).unwrap() == sent,
+                "{size} bytes, resumed download through {name}"
+            );
+        }
+        for (from, to) in [
+            (CHUNK_SIZE - 1, CHUNK_SIZE),
+            (CHUNK_SIZE, 2 * CHUNK_SIZE + 5),
+            (3 * CHUNK_SIZE + 4, 3 * CHUNK_SIZE + 4),
+        ] {
+            let range = format!("bytes={from}-{to}");
+            let reply = node.request("GET", "/kv/film", &[("Range", &range)], None).assert_status(206);
+            assert!(
+                reply.body == std::fs::read(env.path("sent")).unwrap()[from..=to],
                 "{range} through {name}"
             );
         }
@@ -65,25 +75,26 @@ fn every_size_goes_in_and_out_through_every_door() {
 }
 
 #[test]
-fn an_interrupted_put_file_goes_on_where_it_was() {
-    // Alone, it receives nothing but what is sent here.
+fn interrupted_put_file_resumes() {
+    // With a single worker, the byte counter includes no traffic from other replicas.
     let group = Group::start(1, &[]);
-    let (home, node) = (&group.env, &group.workers[0]);
-    let sent = file(home, "long", 64 * PART + 3);
+    let (env, node) = (&group.env, &group.workers[0]);
+    let sent = random_file(env, "long", 64 * CHUNK_SIZE + 3);
     let text = sent.display().to_string();
-    // It is killed in the middle, as soon as something has come.
-    let mut command = home.command(BINARY);
+    // Kill the upload once a few chunks are stored.
+    let mut command = env.command(BINARY);
     command.args(["put-file", "long", &text]).env("CATSTORE_MASTER", group.master.port.to_string());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    wait_until("some parts are there", || (stored_bytes(node) >= 6 * PART).then_some(()));
+    wait_until("several chunks are stored", || (stored_bytes(node) >= 6 * CHUNK_SIZE).then_some(()));
     upload.kill().unwrap();
     upload.wait().unwrap();
-    assert_eq!(node.value("long"), None, "nothing of it is to be seen");
-    let received =
-        || counter(&node.get("/metrics").assert_status(200).text(), "catstore_body_bytes_total") as usize;
+    assert_eq!(node.value("long"), None, "an incomplete upload must not be visible");
+    let received = || {
+        counter(&node.get("/metrics").assert_status(200).text(), "catstore_request_body_bytes_total") as usize
+    };
     let before = received();
-    home.run_at(node, &["put-file", "long", &text, "--resume"]).assert_exit(0);
-    let again = received() - before;
-    assert!(again < 63 * PART, "{again} bytes were sent again");
+    env.run_at(node, &["put-file", "long", &text, "--resume"]).assert_exit(0);
+    let resent = received() - before;
+    assert!(resent < 63 * CHUNK_SIZE, "{resent} bytes were sent again");
     node.assert_value("long", std::fs::read(&sent).unwrap());
 }

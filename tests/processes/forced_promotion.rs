@@ -1,49 +1,56 @@
-//! "The machine with the vote is gone for good, and my keys are on the other one." A group of two: what a refused write
-//! says, that it comes back by itself, and what `promote` says and does when it cannot.
+//! `catstore promote` in a two-member group whose only voter is permanently lost: the safety checks, fencing
+//! of the old voter, and promotion of a learner that missed a slot migration.
 
 use crate::common::{Cluster, Node, TestEnv, copy_dir, wait_until};
 
-/// A cluster, and a clone of its worker that is a live copy.
-fn two() -> (Cluster, Node) {
+/// Starts a cluster and adds a learner to its group.
+fn cluster_with_learner() -> (Cluster, Node) {
     let cluster = Cluster::start();
     cluster.worker.put("A", "happy");
     let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
-    wait_until("the clone is a live copy", || {
+    wait_until("the clone is a learner", || {
         (cluster.env.status(&cluster.master)["groups"][0]["learners"] == serde_json::json!([1])).then_some(())
     });
     (cluster, clone)
 }
 
 #[test]
-fn the_survivor_goes_on_alone_and_nobody_takes_it_back() {
-    let (mut cluster, clone) = two();
+fn promoted_learner_serves_and_old_voter_is_fenced() {
+    let (mut cluster, clone) = cluster_with_learner();
     let copy = cluster.env.path("copy");
     cluster.master.stop();
     copy_dir(&cluster.master.data, &copy);
     cluster.master.restart();
-    let said = wait_until("the master hears the voter", || {
-        let said = cluster.run(&["promote", "1", "--accept-data-loss"]).assert_exit(4).stderr;
-        said.contains("nothing needs to be lost").then_some(said)
+    let stderr = wait_until("the master sees that the voter is alive", || {
+        let stderr = cluster.run(&["promote", "1", "--accept-data-loss"]).assert_exit(4).stderr;
+        stderr.contains("no promotion is needed").then_some(stderr)
     });
-    assert_eq!(said.lines().count(), 1, "{said}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
     cluster.worker.kill();
-    let said = wait_until("the master knows that the voter is down", || {
-        Some(cluster.run(&["promote", "1"]).assert_exit(4).stderr).filter(|said| said.contains("may be lost"))
+    let stderr = wait_until("the master knows that the voter is down", || {
+        Some(cluster.run(&["promote", "1"]).assert_exit(4).stderr)
+            .filter(|stderr| stderr.contains("may be lost"))
     });
-    for part in ["worker 0 may never come back", "nothing was done", "catstore promote 1 --accept-data-loss"]
-    {
-        assert!(said.contains(part), "no {part:?}: {said}");
+    for expected in [
+        "worker 0 will be removed permanently",
+        "nothing was changed",
+        "catstore promote 1 --accept-data-loss",
+    ] {
+        assert!(stderr.contains(expected), "missing {expected:?} in: {stderr}");
     }
     cluster.run(&["promote", "1", "--accept-data-loss"]).assert_exit(0);
-    // It serves: the first requests go through.
+    // The very first requests after the promotion succeed.
     assert_eq!(cluster.run(&["get", "A"]).assert_exit(0).text(), "happy");
     cluster.run(&["put", "A", "alone"]).assert_exit(0);
-    let said = cluster.worker.spec.expect_failure().assert_exit(4).stderr;
-    assert!(said.contains("left behind when worker 1 was promoted") && said.contains("--clone 1"), "{said}");
-    // Nor do masters that have forgotten the promotion take the other one back.
+    let stderr = cluster.worker.spec.expect_failure().assert_exit(4).stderr;
+    assert!(
+        stderr.contains("fenced by the promotion of worker 1") && stderr.contains("--clone 1"),
+        "{stderr}"
+    );
+    // A master restored from before the promotion would readmit the old voter, so it must not start.
     cluster.master.kill();
-    let said = cluster.master.spec.clone().data(&copy).expect_failure().assert_exit(4).stderr;
-    assert!(said.contains("old copy") && said.contains("--recover"), "{said}");
+    let stderr = cluster.master.spec.clone().data(&copy).expect_failure().assert_exit(4).stderr;
+    assert!(stderr.contains("data directory is stale") && stderr.contains("--recover"), "{stderr}");
     cluster.master.restart();
     let third = cluster.env.worker_with(&cluster.master, &["--clone", "1"]);
     third.put("A", "three");
@@ -52,57 +59,62 @@ fn the_survivor_goes_on_alone_and_nobody_takes_it_back() {
 
 const KEYS: usize = 200;
 
-fn fill(node: &Node, word: &str) {
+fn fill(node: &Node, prefix: &str) {
     for key in 0..KEYS {
-        node.put(format!("key {key}"), format!("{word} {key}"));
+        node.put(format!("key {key}"), format!("{prefix} {key}"));
     }
 }
 
-/// A group whose copy slept while slots moved, and a founder that gave or took them.
-struct Slept {
-    home: TestEnv,
+/// A cluster with one voter and one learner, used to test a learner that is down during a migration.
+struct Fixture {
+    env: TestEnv,
     master: Node,
     first: Node,
     clone: Node,
 }
 
-impl Slept {
-    fn start() -> Slept {
-        let home = TestEnv::new();
-        let master = home.start("master", &["--move-rate", "100m"]);
-        let first = home.worker(&master);
+impl Fixture {
+    fn start() -> Fixture {
+        let env = TestEnv::new();
+        let master = env.start("master", &["--move-rate", "100m"]);
+        let first = env.worker(&master);
         fill(&first, "old");
-        let clone = home.worker_with(&master, &["--clone", "0"]);
-        let slept = Slept { home, master, first, clone };
-        wait_until("the clone is a live copy", || {
-            (slept.status()["groups"][0]["learners"] == serde_json::json!([1])).then_some(())
+        let clone = env.worker_with(&master, &["--clone", "0"]);
+        let fixture = Fixture { env, master, first, clone };
+        wait_until("the clone is a learner", || {
+            (fixture.status()["groups"][0]["learners"] == serde_json::json!([1])).then_some(())
         });
-        slept
+        fixture
     }
 
     fn status(&self) -> serde_json::Value {
-        self.home.status(&self.master)
+        self.env.status(&self.master)
     }
 
-    fn of_each(&self, what: &str) -> Vec<u64> {
+    fn group_stats(&self, field: &str) -> Vec<u64> {
         let groups = self.status()["groups"].as_array().expect("groups").clone();
-        groups.iter().map(|group| group[what].as_u64().unwrap_or_default()).collect()
+        groups.iter().map(|group| group[field].as_u64().unwrap_or_default()).collect()
     }
 
-    fn await_slots(&self, slots: &[u64]) {
-        wait_until("slots are where they belong", || (self.of_each("slots") == slots).then_some(()));
-        wait_until("nothing moves", || (self.status()["migrations"] == serde_json::json!([])).then_some(()));
-    }
-
-    fn promote(&self, index: &str) {
-        wait_until("the promotion", || {
-            let outcome = self.home.run_at(&self.master, &["promote", index, "--accept-data-loss"]);
-            (outcome.code == 0).then_some(())
+    fn wait_for_slots(&self, slots: &[u64]) {
+        wait_until("the groups own the expected slots", || {
+            (self.group_stats("slots") == slots).then_some(())
+        });
+        wait_until("no migration is in progress", || {
+            (self.status()["migrations"] == serde_json::json!([])).then_some(())
         });
     }
 
-    /// Every key is in one group, takes a value, and has it wherever it is read.
-    fn writes_go_on(&self, nodes: [&Node; 2]) {
+    fn promote(&self, index: &str) {
+        wait_until("the promotion succeeds", || {
+            let output = self.env.run_at(&self.master, &["promote", index, "--accept-data-loss"]);
+            (output.code == 0).then_some(())
+        });
+    }
+
+    /// Overwrites every key, then checks that both nodes return the new values and that no key is stored in
+    /// two groups.
+    fn assert_writable(&self, nodes: [&Node; 2]) {
         fill(nodes[0], "newest");
         for key in 0..KEYS {
             for node in nodes {
@@ -110,26 +122,27 @@ impl Slept {
             }
         }
         wait_until("each key is counted once", || {
-            (self.of_each("keys").iter().sum::<u64>() == KEYS as u64).then_some(())
+            (self.group_stats("keys").iter().sum::<u64>() == KEYS as u64).then_some(())
         });
     }
 }
 
 #[test]
-fn a_copy_that_slept_while_slots_went_does_not_serve_them() {
-    let mut slept = Slept::start();
-    slept.clone.kill();
-    let second = slept.home.worker(&slept.master);
-    slept.await_slots(&[8192, 8192]);
+fn promoted_learner_does_not_serve_slots_that_migrated_while_it_was_down() {
+    let mut fixture = Fixture::start();
+    fixture.clone.kill();
+    let second = fixture.env.worker(&fixture.master);
+    fixture.wait_for_slots(&[8192, 8192]);
     fill(&second, "new");
-    slept.first.kill();
-    slept.clone.restart();
-    slept.promote("1");
-    // What moved away is not touched by the loss, and the copy does not serve what it has of it.
+    fixture.first.kill();
+    fixture.clone.restart();
+    fixture.promote("1");
+    // Keys that migrated are unaffected by the data loss: the promoted learner must not serve its stale
+    // values.
     let values: Vec<Vec<u8>> =
-        (0..KEYS).map(|key| slept.clone.value(format!("key {key}")).expect("a value")).collect();
+        (0..KEYS).map(|key| fixture.clone.value(format!("key {key}")).expect("the key exists")).collect();
     let new = values.iter().filter(|value| value.starts_with(b"new")).count();
     assert!((KEYS / 3..KEYS).contains(&new), "{new} of {KEYS} are new");
-    slept.writes_go_on([&slept.clone, &second]);
-    assert_eq!(slept.of_each("slots"), [8192, 8192]);
+    fixture.assert_writable([&fixture.clone, &second]);
+    assert_eq!(fixture.group_stats("slots"), [8192, 8192]);
 }

@@ -1,6 +1,5 @@
-//! "One disk of three ran full and took the others with it." The group goes on: a follower that cannot write stands
-//! aside, a leader that cannot says so or gives way, nothing acknowledged is lost, and with room again everything is
-//! as before.
+//! One replica of three runs out of disk space. The group stays available if it is a follower; a leader
+//! rejects writes or steps down. No acknowledged write is lost, and the replica recovers once space is freed.
 
 use crate::common;
 use crate::common::node_process::kv;
@@ -12,45 +11,47 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A group of three whose worker 1 is on a small disk of its own; nothing if this user may not mount one.
-fn with_a_small_disk() -> Option<(Fleet, Tmpfs)> {
+/// Starts a three-member group with worker 1 on a small tmpfs. Returns `None` if this user cannot mount one.
+fn fleet_with_small_disk() -> Option<(Fleet, Tmpfs)> {
     let mut fleet = Fleet::new(1, 1);
     let disk = Tmpfs::mount(fleet.env.path("disk"), "size=200m")?;
     let master = fleet.master_list();
-    let launch = fleet.env.node_spec(
+    let spec = fleet.env.node_spec(
         "worker",
         free_port(),
         &["--master", &master, "--clone", "0", "--reserve", "64MiB"],
     );
-    fleet.workers.push(launch.data(&disk.path.join("worker")).spawn());
+    fleet.workers.push(spec.data(&disk.path.join("worker")).spawn());
     fleet.add_worker();
     fleet.wait_for_voters(3);
     Some((fleet, disk))
 }
 
-/// Leaves `left` bytes of the disk.
+/// Fills the disk until `left` bytes are free, and returns the path of the ballast file.
 fn fill(disk: &Tmpfs, left: usize) -> PathBuf {
     let ballast = disk.path.join("ballast");
-    let mut file = File::create(&ballast).expect("a ballast file");
-    let more = free_bytes(&ballast).saturating_sub(left);
-    // The node writes too: the last bytes may be its.
-    let _ = file.write_all(&vec![0; more]);
+    let mut file = File::create(&ballast).expect("create the ballast file");
+    let padding = free_bytes(&ballast).saturating_sub(left);
+    // The node is writing too, so the last bytes may not fit.
+    let _ = file.write_all(&vec![0; padding]);
     ballast
 }
 
-fn lead(fleet: &Fleet, index: usize) {
+fn make_leader(fleet: &Fleet, index: usize) {
     while fleet.leader() != index {
         let leader = fleet.leader();
         let node = &fleet.workers[leader];
         node.signal(rustix::process::Signal::STOP);
-        common::wait_until("another one leads", || fleet.try_leader().filter(|now| *now != leader));
+        common::wait_until("another member is the leader", || {
+            fleet.try_leader().filter(|current| *current != leader)
+        });
         node.signal(rustix::process::Signal::CONT);
         fleet.wait_for_catch_up();
     }
 }
 
-/// It may have stopped serving, or even ended, but never with a lie.
-fn start_again(node: &mut Node) {
+/// Restarts a node that may have stopped serving or exited because of the full disk.
+fn force_restart(node: &mut Node) {
     match node.exit_code() {
         Some(_) => {}
         None => node.kill(),
@@ -58,44 +59,45 @@ fn start_again(node: &mut Node) {
     node.restart();
 }
 
-fn finish(mut fleet: Fleet, clients: Workload) {
-    start_again(&mut fleet.workers[1]);
+fn recover_and_check(mut fleet: Fleet, workload: Workload) {
+    force_restart(&mut fleet.workers[1]);
     fleet.wait_for_catch_up();
-    clients.set_ports(&fleet.ports());
-    clients.wait_for_progress(30);
-    clients.finish_and_check(&fleet.ports());
+    workload.set_ports(&fleet.ports());
+    workload.wait_for_progress(30);
+    workload.finish_and_check(&fleet.ports());
     fleet.assert_running();
 }
 
 #[test]
-fn a_follower() {
-    let Some((fleet, disk)) = with_a_small_disk() else { return };
-    lead(&fleet, 0);
-    let clients = Workload::start(&[fleet.workers[0].port, fleet.workers[2].port], WorkloadConfig::default());
-    clients.wait_for_progress(30);
-    // To the last byte: what it is sent it cannot write.
+fn group_stays_writable_when_a_follower_disk_is_full() {
+    let Some((fleet, disk)) = fleet_with_small_disk() else { return };
+    make_leader(&fleet, 0);
+    let workload =
+        Workload::start(&[fleet.workers[0].port, fleet.workers[2].port], WorkloadConfig::default());
+    workload.wait_for_progress(30);
+    // Fill the disk completely, so that the follower cannot append to its log.
     let ballast = fill(&disk, 0);
     let value = vec![b'x'; 1 << 20];
     for number in 0..40 {
         let reply = fleet.workers[0].request("PUT", &kv(format!("large/{number}")), &[], Some(&value));
         assert!(matches!(reply.status, 200 | 201), "{} {}", reply.status, reply.text());
     }
-    clients.wait_for_progress(50);
+    workload.wait_for_progress(50);
     assert_ne!(fleet.try_leader(), Some(1));
-    std::fs::remove_file(ballast).expect("the ballast");
-    finish(fleet, clients);
+    std::fs::remove_file(ballast).expect("remove the ballast file");
+    recover_and_check(fleet, workload);
 }
 
 #[test]
-fn the_leader() {
-    let Some((fleet, disk)) = with_a_small_disk() else { return };
-    lead(&fleet, 1);
-    let clients = Workload::start(&fleet.ports(), WorkloadConfig::default());
-    clients.wait_for_progress(30);
+fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
+    let Some((fleet, disk)) = fleet_with_small_disk() else { return };
+    make_leader(&fleet, 1);
+    let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
+    workload.wait_for_progress(30);
     fleet.workers[1].put("A", "happy");
     let ballast = fill(&disk, 10 << 20);
-    // It refuses writes with the word for it, or has given way to one that can take them.
-    wait_up_to(Duration::from_secs(30), "writes are refused or go elsewhere", || {
+    // The leader must reject writes with `disk_full` or yield to a member that has space.
+    wait_up_to(Duration::from_secs(30), "writes are rejected or the leader changes", || {
         let reply = fleet.workers[1].request("PUT", &kv("B"), &[], Some(b"x"));
         match reply.status {
             200 | 201 if fleet.try_leader() != Some(1) => Some(()),
@@ -107,11 +109,11 @@ fn the_leader() {
             status => panic!("{status} {}", reply.text()),
         }
     });
-    // What is there stays readable, through everybody.
+    // Existing data stays readable through every member.
     for worker in &fleet.workers {
         assert_eq!(worker.value("A").as_deref(), Some(b"happy".as_slice()));
     }
-    std::fs::remove_file(ballast).expect("the ballast");
-    clients.wait_for_progress(50);
-    finish(fleet, clients);
+    std::fs::remove_file(ballast).expect("remove the ballast file");
+    workload.wait_for_progress(50);
+    recover_and_check(fleet, workload);
 }

@@ -1,5 +1,5 @@
-//! "I restarted it and requests broke." SIGTERM under load: what was accepted is answered, the process is soon gone
-//! with exit code 0, and everything acknowledged is there at the next start.
+//! SIGTERM and SIGINT under load: every accepted request gets a reply, the process exits promptly with code
+//! 0, and every acknowledged write survives the restart.
 
 use crate::common::http_client::{connect, encode_request, read_reply};
 use crate::common::writers::{Load, WriteOutcome, Writer};
@@ -9,90 +9,94 @@ use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// What a client without patience for a second try does: each request on a connection of its own, until nobody listens
-/// any more.
-fn come_and_go(port: u16) -> u32 {
-    let mut answered = 0;
+/// Sends each request on a new connection, without retries, until the port is closed. Returns the number of
+/// successful requests.
+fn request_until_closed(port: u16) -> u32 {
+    let mut successes = 0;
     let bytes = encode_request(port, "GET", "/kv/A", &[("Connection", "close")], None);
     while let Ok(mut stream) = connect(port) {
         let reply = stream.write_all(&bytes).and_then(|()| read_reply(&mut BufReader::new(stream), false));
-        match reply.expect("who could connect is answered") {
-            reply if reply.status == 200 => answered += 1,
+        match reply.expect("every accepted connection gets a reply") {
+            reply if reply.status == 200 => successes += 1,
             reply => drop(reply.assert_problem(503, "closed")),
         }
     }
-    answered
+    successes
 }
 
 #[test]
-fn every_accepted_request_is_answered() {
+fn every_accepted_request_gets_a_reply() {
     let mut cluster = Cluster::start();
-    let mut dice = Rng::from_env();
+    let mut rng = Rng::from_env();
     let port = cluster.worker.port;
     cluster.worker.put("A", "happy");
     let mut writers: Vec<Writer> =
-        (0..16).map(|number| Writer::new(&format!("w{number}"), port, dice.next_u64(), 40_000)).collect();
+        (0..16).map(|number| Writer::new(&format!("w{number}"), port, rng.next_u64(), 40_000)).collect();
     for round in 0..5 {
         let load = Load::start(writers);
-        let others: Vec<_> = (0..4).map(|_| std::thread::spawn(move || come_and_go(port))).collect();
-        // Some are idle, and some do not end what they say: that holds nobody up.
-        let _idle: Vec<TcpStream> = (0..20).map(|_| half_sent(port)).collect();
-        wait_until("all are at work", || (load.acked() > 200).then_some(()));
-        // Ctrl-C is as good. 5 seconds are promised; the rest is for a loaded machine.
+        let readers: Vec<_> =
+            (0..4).map(|_| std::thread::spawn(move || request_until_closed(port))).collect();
+        // Connections that stall in the middle of a request must not delay the shutdown.
+        let _idle: Vec<TcpStream> = (0..20).map(|_| send_partial_request(port)).collect();
+        wait_until("the writers make progress", || (load.acked() > 200).then_some(()));
+        // The documented shutdown time is 5 seconds; the longer timeout allows for a loaded machine.
         cluster.worker.signal(if round % 2 == 0 { Signal::TERM } else { Signal::INT });
         assert_eq!(cluster.worker.wait(Duration::from_secs(15)), 0, "{}", cluster.worker.log());
-        assert!(others.into_iter().all(|other| other.join().expect("only answers") > 0));
+        assert!(readers.into_iter().all(|reader| reader.join().expect("reader thread panicked") > 0));
         writers = load.finish();
-        // Each of them keeps its connection, hears that it closes, and finds nobody when it comes back.
+        // Writers use keep-alive. They are told that the connection is closing and then fail to reconnect, so
+        // no outcome is unknown.
         let unknown = writers
             .iter()
             .flat_map(|writer| &writer.outcomes)
-            .filter(|(_, end)| *end == WriteOutcome::Unknown);
-        assert_eq!(unknown.count(), 0, "requests without an answer in round {round}");
+            .filter(|(_, outcome)| *outcome == WriteOutcome::Unknown);
+        assert_eq!(unknown.count(), 0, "requests without a reply in round {round}");
         cluster.worker.restart();
         writers.iter_mut().for_each(|writer| writer.check(&cluster.worker));
         assert_eq!(cluster.worker.value("half"), None);
     }
 }
 
-fn half_sent(port: u16) -> TcpStream {
-    let mut stream = connect(port).expect("a connection");
+fn send_partial_request(port: u16) -> TcpStream {
+    let mut stream = connect(port).expect("connect");
     stream
         .write_all(b"PUT /kv/half HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 100\r\n\r\nhalf")
-        .expect("half");
+        .expect("send a partial request");
     stream
 }
 
 #[test]
-fn what_waits_for_another_node_is_answered_if_that_comes_back_in_time() {
+fn forwarded_requests_complete_if_the_owner_replies_during_shutdown() {
     let mut cluster = Cluster::start();
     cluster.master.put("A", "happy");
     let port = cluster.master.port;
-    for comes_back in [true, false] {
+    for worker_resumes in [true, false] {
         cluster.worker.signal(Signal::STOP);
-        let waiting: Vec<_> = (0..20)
+        let pending: Vec<_> = (0..20)
             .map(|number| {
-                let path = format!("/kv/{comes_back}{number}");
+                let path = format!("/kv/{worker_resumes}{number}");
                 let mut stream = connect(port).unwrap();
                 stream.write_all(&encode_request(port, "PUT", &path, &[], Some(b"forwarded"))).unwrap();
                 stream
             })
             .collect();
-        // It has read them all once it has answered somebody who came later, on every thread that it has.
+        // These later requests reach every server thread, so once they complete the master has read all the
+        // pending puts.
         for _ in 0..50 {
             cluster.master.get("/livez").assert_status(200);
         }
         cluster.master.signal(Signal::TERM);
-        wait_until("it takes no more connections", || connect(port).err());
-        if comes_back {
+        wait_until("the master stops accepting connections", || connect(port).err());
+        if worker_resumes {
             cluster.worker.signal(Signal::CONT);
         }
-        for stream in waiting {
-            // Where the worker stays away an answer, or a connection that breaks, leaves the outcome open.
+        for stream in pending {
+            // If the worker stays paused, the outcome is unknown: the reply says so, or the connection
+            // breaks.
             match read_reply(&mut BufReader::new(stream), false) {
-                Ok(reply) if comes_back => drop(reply.assert_status(201)),
+                Ok(reply) if worker_resumes => drop(reply.assert_status(201)),
                 Ok(reply) => drop(reply.assert_problem(504, "unknown_outcome")),
-                Err(error) => assert!(!comes_back, "an accepted request is answered: {error}"),
+                Err(error) => assert!(!worker_resumes, "an accepted request got no reply: {error}"),
             }
         }
         assert_eq!(cluster.master.wait(Duration::from_secs(15)), 0, "{}", cluster.master.log());

@@ -1,18 +1,20 @@
-//! "Durable means slow." Each write waits for a sync of the log, and many writers share one: counted, not timed.
+//! Every write waits for an fsync of the Raft log, and concurrent writes share fsyncs. The test counts fsyncs
+//! instead of measuring time.
 
 use crate::common::{Cluster, Session, counter};
 
 #[test]
-fn a_lone_write_has_its_own_and_many_share() {
+fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     let cluster = Cluster::start();
-    let syncs =
-        || counter(&cluster.worker.get("/metrics").assert_status(200).text(), "catstore_log_syncs_total");
+    let fsyncs = || {
+        counter(&cluster.worker.get("/metrics").assert_status(200).text(), "catstore_raft_log_fsyncs_total")
+    };
     for number in 0..20 {
-        let before = syncs();
+        let before = fsyncs();
         cluster.worker.put("A", number.to_string());
-        assert!(syncs() > before, "write {number} was acknowledged, and nothing was synced");
+        assert!(fsyncs() > before, "write {number} was acknowledged without an fsync");
     }
-    let (before, port) = (syncs(), cluster.worker.port);
+    let (before, port) = (fsyncs(), cluster.worker.port);
     std::thread::scope(|scope| {
         for writer in 0..32 {
             scope.spawn(move || {
@@ -25,6 +27,6 @@ fn a_lone_write_has_its_own_and_many_share() {
             });
         }
     });
-    let shared = syncs() - before;
-    assert!(shared < 1920.0 * 0.7, "{shared} syncs for 1920 writes: hardly any were shared");
+    let used = fsyncs() - before;
+    assert!(used < 1920.0 * 0.7, "{used} fsyncs for 1920 writes: too little batching");
 }

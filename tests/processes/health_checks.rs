@@ -16,7 +16,7 @@ fn claims_to_lead(node: &Node) -> bool {
 }
 
 /// Waits until every kind of health check gives the expected result.
-fn await_health(node: &Node, healthy: bool) {
+fn wait_for_health(node: &Node, healthy: bool) {
     let status = if healthy { 200 } else { 503 };
     wait_until(&format!("the health checks of {} report {status}", node.ready_line), || {
         node.get("/livez").assert_status(200);
@@ -31,15 +31,15 @@ struct FreezableDisk(PathBuf);
 
 impl FreezableDisk {
     /// Returns `None` if this user cannot mount one.
-    fn mount(home: &TestEnv) -> Option<FreezableDisk> {
+    fn mount(env: &TestEnv) -> Option<FreezableDisk> {
         let script =
             "truncate -s 3G disk.img && mkfs.ext4 -q disk.img && mkdir disk && mount -o loop disk.img disk";
-        let output = Command::new("sh").args(["-c", script]).current_dir(home.path("")).output().unwrap();
+        let output = Command::new("sh").args(["-c", script]).current_dir(env.path("")).output().unwrap();
         if !output.status.success() {
             println!("skipped: {}", String::from_utf8_lossy(&output.stderr).trim());
             return None;
         }
-        Some(FreezableDisk(home.path("disk")))
+        Some(FreezableDisk(env.path("disk")))
     }
 
     /// Suspends writes until the result is dropped, which must happen before a node on this disk is killed.
@@ -65,69 +65,69 @@ impl Drop for Frozen<'_> {
 
 #[test]
 fn leader_with_a_hung_disk_stops_leading_and_forwards() {
-    let home = TestEnv::new();
-    let Some(disk) = FreezableDisk::mount(&home) else { return };
-    let master = home.master();
-    let first = home.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let env = TestEnv::new();
+    let Some(disk) = FreezableDisk::mount(&env) else { return };
+    let master = env.master();
+    let first = env.node_spec("worker", free_port(), &["--master", &master.address()]);
     let first = first.data(&disk.0.join("worker")).spawn();
-    let clones = [(); 2].map(|()| home.worker_with(&master, &["--clone", "0"]));
+    let clones = [(); 2].map(|()| env.worker_with(&master, &["--clone", "0"]));
     wait_until("all three vote", || {
-        let may_lose = home.status(&master)["groups"][0]["may_lose"].clone();
-        (may_lose == "any 1 of 3 may be lost").then_some(())
+        let tolerance = env.status(&master)["groups"][0]["fault_tolerance"].clone();
+        (tolerance == "tolerates 1 failure among 3 voters").then_some(())
     });
     let frozen = disk.freeze();
     wait_until("another member takes over", || {
         (redis(&clones[0], "SET a new") == Value::Simple("OK".into())).then_some(())
     });
-    await_health(&first, false);
+    wait_for_health(&first, false);
     assert_eq!(counter(&first.get("/metrics").text(), "catstore_leader"), 0.0);
     wait_until("exactly one member leads", || {
         (clones.iter().filter(|node| claims_to_lead(node)).count() == 1).then_some(())
     });
     wait_until("status shows it", || {
-        home.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
+        env.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
     });
     first.assert_value("a", "new");
     first.put("b", "forwarded");
     drop(frozen);
-    await_health(&first, true);
+    wait_for_health(&first, true);
 }
 
 #[test]
 fn idle_nodes_notice_a_hung_disk() {
-    let home = TestEnv::new();
-    let Some(disk) = FreezableDisk::mount(&home) else { return };
-    let master = home.node_spec("master", free_port(), &[]).data(&disk.0.join("master")).spawn();
-    let worker = home.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let env = TestEnv::new();
+    let Some(disk) = FreezableDisk::mount(&env) else { return };
+    let master = env.node_spec("master", free_port(), &[]).data(&disk.0.join("master")).spawn();
+    let worker = env.node_spec("worker", free_port(), &["--master", &master.address()]);
     let worker = worker.data(&disk.0.join("worker")).spawn();
     worker.put("a", "happy");
     let frozen = disk.freeze();
-    await_health(&worker, false);
-    await_health(&master, false);
+    wait_for_health(&worker, false);
+    wait_for_health(&master, false);
     wait_until("status shows both", || {
-        let status = home.run_at(&master, &["status"]).text();
+        let status = env.run_at(&master, &["status"]).text();
         (status.contains("master 0 is stalled") && status.contains("worker 0 is stalled")).then_some(())
     });
     assert_eq!(redis(&worker, "GET a"), Value::Bulk("happy".into()));
     drop(frozen);
-    await_health(&worker, true);
-    await_health(&master, true);
+    wait_for_health(&worker, true);
+    wait_for_health(&master, true);
 }
 
 #[test]
 fn nodes_that_only_forward_are_unhealthy_while_no_group_serves() {
-    let Cluster { worker, master, env: home } = &Cluster::start();
-    let learner = home.worker_with(master, &["--clone", "0"]);
-    let without_slots = home.worker(master);
+    let Cluster { worker, master, env } = &Cluster::start();
+    let learner = env.worker_with(master, &["--clone", "0"]);
+    let without_slots = env.worker(master);
     let forwarders = [master, &learner, &without_slots];
-    forwarders.iter().for_each(|node| await_health(node, true));
+    forwarders.iter().for_each(|node| wait_for_health(node, true));
     assert!(claims_to_lead(worker) && !claims_to_lead(&learner));
     worker.signal(Signal::STOP);
-    forwarders.iter().for_each(|node| await_health(node, false));
+    forwarders.iter().for_each(|node| wait_for_health(node, false));
     worker.signal(Signal::CONT);
-    forwarders.iter().for_each(|node| await_health(node, true));
+    forwarders.iter().for_each(|node| wait_for_health(node, true));
     without_slots.get("/close/2").assert_status(200);
-    await_health(&without_slots, false);
+    wait_for_health(&without_slots, false);
 }
 
 #[test]
@@ -138,17 +138,17 @@ fn member_that_cannot_send_to_its_group_is_unhealthy() {
     for port in fleet.worker_ports().into_iter().filter(|port| *port != follower.port) {
         fleet.net.as_ref().unwrap().set(follower.port, port, LinkState::Stalled);
     }
-    await_health(follower, false);
-    await_health(&fleet.workers[others[1]], true);
+    wait_for_health(follower, false);
+    wait_for_health(&fleet.workers[others[1]], true);
     fleet.heal();
-    await_health(follower, true);
+    wait_for_health(follower, true);
 }
 
 #[test]
 fn probes_need_no_token_and_reveal_nothing() {
-    let home = TestEnv::new();
-    home.run(&["token", "tokens"]).assert_exit(0);
-    let master = home.start("master", &["--token-file", "tokens"]);
+    let env = TestEnv::new();
+    env.run(&["token", "tokens"]).assert_exit(0);
+    let master = env.start("master", &["--token-file", "tokens"]);
     let headers = [("Host", "10.1.2.3:3000"), ("Catstore-Cluster", "x"), ("Catstore-Node", "10.0.0.1:1")];
     for path in ["/livez", "/readyz"] {
         master.request("HEAD", path, &headers, None).assert_status(200);
@@ -156,7 +156,7 @@ fn probes_need_no_token_and_reveal_nothing() {
         assert_eq!((reply.text().trim(), reply.header("catstore-cluster")), ("ok", None));
     }
     master.get("/health").assert_status(401);
-    let token = std::fs::read_to_string(home.path("here/tokens")).unwrap();
+    let token = std::fs::read_to_string(env.path("here/tokens")).unwrap();
     let bearer = format!("Bearer {}", token.split_whitespace().last().unwrap());
     master.request("POST", "/close", &[("Authorization", &bearer)], None).assert_status(200);
     master.get("/livez").assert_status(200);

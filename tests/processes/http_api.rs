@@ -1,5 +1,5 @@
-//! "The page promises a path and it does something else." Each row of the tables of paths, through each kind of node:
-//! the worker that holds the keys, its clone, a founder without slots and the master, which all forward.
+//! Every endpoint of the HTTP API behaves the same through each kind of node: the worker that owns the keys,
+//! and three nodes that forward (its clone, a worker without slots, and the master).
 
 use crate::common::mixed_cluster::{MixedCluster, edge_case_keys};
 use crate::common::node_process::kv;
@@ -7,28 +7,28 @@ use crate::common::{Node, Reply, Session, listed_keys, percent_encode, wait_unti
 use serde_json::{Value, json};
 
 #[test]
-fn every_node_answers_alike() {
-    let four = MixedCluster::start(&[]);
-    who_they_are(&four);
-    for (name, node) in four.nodes() {
+fn api_behaves_the_same_through_every_node() {
+    let mixed = MixedCluster::start(&[]);
+    check_status_endpoints(&mixed);
+    for (name, node) in mixed.nodes() {
         println!("through the {name}");
-        any_key(&four, node);
-        values(&four, node);
-        what_curl_sends(node);
-        classic_values(node);
-        conditions(node);
-        ranges(node);
-        batches(node);
-        repeats(&four, name, node);
-        clear(&four, node);
+        check_edge_case_keys(&mixed, node);
+        check_values(&mixed, node);
+        check_curl_requests(node);
+        check_legacy_values(node);
+        check_conditions(node);
+        check_ranges(node);
+        check_batches(node);
+        check_request_ids(&mixed, name, node);
+        check_clear(&mixed, node);
     }
-    lists(&four);
-    times_to_live(&four);
-    stale_reads(&four);
+    check_listing(&mixed);
+    check_ttls(&mixed);
+    check_stale_reads(&mixed);
 }
 
-fn who_they_are(four: &MixedCluster) {
-    for (name, node) in four.nodes() {
+fn check_status_endpoints(mixed: &MixedCluster) {
+    for (name, node) in mixed.nodes() {
         node.get("/health").assert_status(200);
         let metrics = node.get("/metrics").assert_status(200);
         assert!(metrics.header("content-type").is_some_and(|kind| kind.starts_with("text/plain")));
@@ -39,30 +39,30 @@ fn who_they_are(four: &MixedCluster) {
         });
         assert_eq!(view["slots"], json!([{"first": 0, "last": 16383, "group": 0}]), "{name}");
     }
-    for (index, node) in [&four.cluster.worker, &four.clone, &four.slotless].into_iter().enumerate() {
+    for (index, node) in [&mixed.cluster.worker, &mixed.clone, &mixed.slotless].into_iter().enumerate() {
         for path in ["/worker".to_owned(), format!("/worker/{index}/")] {
-            let facts = node.get(&path).assert_status(200).json();
-            assert_eq!((&facts["index"], &facts["state"]), (&json!(index), &json!("open")), "{facts}");
-            assert_eq!(facts["address"], format!("127.0.0.1:{}", node.port));
-            assert_eq!(facts["data"], node.data.display().to_string());
+            let report = node.get(&path).assert_status(200).json();
+            assert_eq!((&report["index"], &report["state"]), (&json!(index), &json!("open")), "{report}");
+            assert_eq!(report["address"], format!("127.0.0.1:{}", node.port));
+            assert_eq!(report["data"], node.data.display().to_string());
         }
         node.get("/worker/7").assert_problem(409, "conflict");
         assert!((400..500).contains(&node.get("/master").status));
     }
-    let status = four.cluster.master.get("/master/").assert_status(200).json();
+    let status = mixed.cluster.master.get("/master/").assert_status(200).json();
     assert_eq!((&status["state"], &status["workers"][2]["index"]), (&json!("open"), &json!(2)), "{status}");
-    assert!((400..500).contains(&four.cluster.master.get("/worker").status));
+    assert!((400..500).contains(&mixed.cluster.master.get("/worker").status));
 }
 
-fn any_key(four: &MixedCluster, node: &Node) {
+fn check_edge_case_keys(mixed: &MixedCluster, node: &Node) {
     let mut session = Session::new(node.port);
     for key in edge_case_keys() {
         let value = [b" \0\xff/%", key.as_slice()].concat();
         session.request("PUT", &kv(&key), &[], Some(&value)).assert_status(201);
-        four.nodes().iter().for_each(|(_, other)| other.assert_value(&key, &value));
+        mixed.nodes().iter().for_each(|(_, other)| other.assert_value(&key, &value));
         session.request("DELETE", &kv(&key), &[], None).assert_status(204);
         session.request("DELETE", &kv(&key), &[], None).assert_problem(404, "not_found");
-        // The classic paths name the same keys.
+        // The legacy paths address the same keys.
         let path = |verb: &str| format!("/{verb}/{}", percent_encode(&key));
         session
             .request("GET", &format!("{}/{}", path("put"), percent_encode(&value)), &[], None)
@@ -73,27 +73,28 @@ fn any_key(four: &MixedCluster, node: &Node) {
     }
 }
 
-/// Bytes come back as they were put, with their headers, and never as a page of ours.
-fn values(four: &MixedCluster, node: &Node) {
+/// Values round-trip with their headers, and are served so that a browser cannot run them in the node's
+/// origin.
+fn check_values(mixed: &MixedCluster, node: &Node) {
     let headers = [("Content-Type", "text/html"), ("Content-Encoding", "gzip")];
     for size in [0, 3, 400_000, (1 << 20) + 1] {
         let value: Vec<u8> = (0..=250).cycle().take(size).collect();
         let created = node.request("PUT", "/kv/cat", &headers, Some(&value)).assert_status(201);
         let replaced = node.request("PUT", "/kv/cat", &headers, Some(&value)).assert_status(200);
         assert!(replaced.version() > created.version());
-        for (name, other) in four.nodes() {
+        for (name, other) in mixed.nodes() {
             let read = other.get("/kv/cat").assert_status(200);
             let head = other.request("HEAD", "/kv/cat", &[], None).assert_status(200);
-            let classic = other.get("/get/cat").assert_status(200);
-            assert!(read.body == value && classic.body == value, "{size} bytes through the {name}");
-            assert_eq!((read.version(), classic.version()), (replaced.version(), replaced.version()));
+            let legacy = other.get("/get/cat").assert_status(200);
+            assert!(read.body == value && legacy.body == value, "{size} bytes through the {name}");
+            assert_eq!((read.version(), legacy.version()), (replaced.version(), replaced.version()));
             let length = size.to_string();
-            for (header, wanted) in
+            for (header, expected) in
                 [("content-type", "text/html"), ("content-encoding", "gzip"), ("content-length", &length)]
             {
                 assert_eq!(
                     (read.header(header), head.header(header)),
-                    (Some(wanted), Some(wanted)),
+                    (Some(expected), Some(expected)),
                     "{name}"
                 );
             }
@@ -103,7 +104,7 @@ fn values(four: &MixedCluster, node: &Node) {
                     "{header}"
                 );
             }
-            for (reply, cache) in [(&read, "no-cache"), (&classic, "no-store")] {
+            for (reply, cache) in [(&read, "no-cache"), (&legacy, "no-store")] {
                 assert_eq!(reply.header("cache-control"), Some(cache), "{name}");
                 assert_eq!(reply.header("x-content-type-options"), Some("nosniff"), "{name}");
                 let policy = reply.header("content-security-policy");
@@ -114,13 +115,13 @@ fn values(four: &MixedCluster, node: &Node) {
     }
 }
 
-/// It is stored as it was meant, or refused with a word of how to do it.
-fn what_curl_sends(node: &Node) {
+/// Requests that curl users commonly send are stored as intended or rejected with a hint.
+fn check_curl_requests(node: &Node) {
     node.put("cat", "meow");
     let form = [("Content-Type", "multipart/form-data; boundary=x")];
     let body = b"--x\r\nContent-Disposition: form-data; name=file\r\n\r\nmeow\r\n--x--\r\n";
-    let refused = node.request("PUT", "/kv/cat", &form, Some(body)).assert_problem(400, "bad_request");
-    assert!(refused.text().contains("curl -T"), "{}", refused.text());
+    let rejected = node.request("PUT", "/kv/cat", &form, Some(body)).assert_problem(400, "bad_request");
+    assert!(rejected.text().contains("curl -T"), "{}", rejected.text());
     node.request("PUT", "/kv/cat", &[], None).assert_problem(411, "length_required");
     node.assert_value("cat", "meow");
     let chunked = [("Transfer-Encoding", "chunked")];
@@ -129,8 +130,8 @@ fn what_curl_sends(node: &Node) {
     node.request("DELETE", "/kv/cat", &[], None).assert_status(204);
 }
 
-/// The value is the rest of the path.
-fn classic_values(node: &Node) {
+/// In `/put/KEY/VALUE`, the value is the entire rest of the path.
+fn check_legacy_values(node: &Node) {
     for (path, value) in [
         ("a/b/c", "a/b/c"),
         ("a%2Fb", "a/b"),
@@ -146,62 +147,65 @@ fn classic_values(node: &Node) {
     node.request("POST", "/put/A/happy", &[], None).assert_status(200);
     node.request("DELETE", "/delete/A", &[], None).assert_status(200);
     assert_eq!(node.value("A"), None);
-    // In the resource a slash of the key may stand plain.
+    // Under `/kv/`, slashes in a key need not be escaped.
     node.get("/put/a%2Fb%2fc/x").assert_status(200);
     assert_eq!(node.get("/kv/a/b%2Fc").assert_status(200).text(), "x");
     node.request("DELETE", "/kv/a/b/c", &[], None).assert_status(204);
 }
 
-fn conditions(node: &Node) {
-    let failed = |reply: Reply| drop(reply.assert_problem(412, "condition_failed"));
+fn check_conditions(node: &Node) {
+    let assert_failed = |reply: Reply| drop(reply.assert_problem(412, "condition_failed"));
     let put = |name: &str, tag: &str, body: &str| {
         node.request("PUT", "/kv/C", &[(name, tag)], Some(body.as_bytes()))
     };
     let delete = |tag: &str| node.request("DELETE", "/kv/C", &[("If-Match", tag)], None);
     let get = |tag: &str| node.request("GET", "/kv/C", &[("If-None-Match", tag)], None);
     let tag = |reply: &Reply| format!("\"{}\"", reply.version());
-    failed(put("If-Match", "\"1\"", "x"));
+    assert_failed(put("If-Match", "\"1\"", "x"));
     let old = tag(&put("If-None-Match", "*", "first").assert_status(201));
-    failed(put("If-None-Match", "*", "x"));
+    assert_failed(put("If-None-Match", "*", "x"));
     let second = put("If-Match", &old, "second").assert_status(200);
-    failed(put("If-Match", &old, "x"));
-    failed(delete(&old));
+    assert_failed(put("If-Match", &old, "x"));
+    assert_failed(delete(&old));
     get(&tag(&second)).assert_status(304);
     assert_eq!(get(&old).assert_status(200).text(), "second");
     delete(&tag(&second)).assert_status(204);
-    // A key that comes back never has an old version again.
-    let again = node.put("C", "again");
-    assert!(again.version() > second.version());
-    delete(&tag(&again)).assert_status(204);
+    // A recreated key never reuses a version.
+    let recreated = node.put("C", "again");
+    assert!(recreated.version() > second.version());
+    delete(&tag(&recreated)).assert_status(204);
 }
 
-fn ranges(node: &Node) {
-    // Long enough that an answer is passed on as it comes.
+fn check_ranges(node: &Node) {
+    // Large enough that forwarding nodes stream the reply.
     let value: Vec<u8> = (0..400_000u32).map(|number| (number / 7) as u8).collect();
     node.put("R", &value);
-    let ask = |range: &str, validator: &str| {
+    let get_range = |range: &str, validator: &str| {
         let headers = [("Range", range), ("If-Range", validator)];
         node.request("GET", "/kv/R", &headers[..if validator.is_empty() { 1 } else { 2 }], None)
     };
     for (range, first, last) in
         [("bytes=0-9", 0, 9), ("bytes=399990-9999999", 399_990, 399_999), ("bytes=-2", 399_998, 399_999)]
     {
-        let reply = ask(range, "").assert_status(206);
-        let place = format!("bytes {first}-{last}/400000");
-        assert_eq!(reply.header("content-range"), Some(place.as_str()));
+        let reply = get_range(range, "").assert_status(206);
+        let content_range = format!("bytes {first}-{last}/400000");
+        assert_eq!(reply.header("content-range"), Some(content_range.as_str()));
         assert!(reply.body == value[first..=last], "{range}");
     }
-    ask("bytes=400000-", "").assert_problem(416, "out_of_range");
-    assert!(ask("bytes=0-1,5-6", "").assert_status(200).body == value, "of several ranges comes the whole");
-    // A download goes on only in the same value.
-    let first = ask("bytes=0-3", "").assert_status(206);
-    let tag = first.header("etag").expect("a version");
-    ask("bytes=4-", tag).assert_status(206);
+    get_range("bytes=400000-", "").assert_problem(416, "out_of_range");
+    assert!(
+        get_range("bytes=0-1,5-6", "").assert_status(200).body == value,
+        "multiple ranges return the full value"
+    );
+    // `If-Range` resumes a download only if the value is unchanged.
+    let first = get_range("bytes=0-3", "").assert_status(206);
+    let tag = first.header("etag").expect("ETag header");
+    get_range("bytes=4-", tag).assert_status(206);
     node.put("R", "short");
-    assert_eq!(ask("bytes=4-", tag).assert_status(200).text(), "short");
+    assert_eq!(get_range("bytes=4-", tag).assert_status(200).text(), "short");
 }
 
-fn batches(node: &Node) {
+fn check_batches(node: &Node) {
     let mut session = Session::new(node.port);
     let mut batch = |ops: Value| session.batch(ops.as_array().expect("operations"));
     let reply = batch(json!([
@@ -213,7 +217,7 @@ fn batches(node: &Node) {
     let versions = reply.assert_status(200).json()["versions"].clone();
     assert!(versions[1].is_u64() && versions[2].is_null() && versions[3].is_null(), "{versions}");
     node.assert_value("{b}2", b"\xff\0");
-    // One check fails, and nothing of it happens.
+    // If one check fails, no operation is applied.
     let change = |version: &Value| {
         json!([
             {"op": "put", "key": "{b}1", "value": "2"},
@@ -231,19 +235,19 @@ fn batches(node: &Node) {
         .assert_problem(400, "cross_slot");
 }
 
-/// A repeat with a request id gets the first reply, through any node, and does nothing.
-fn repeats(four: &MixedCluster, name: &str, node: &Node) {
+/// A retry with the same request ID returns the original reply through any node and has no further effect.
+fn check_request_ids(mixed: &MixedCluster, name: &str, node: &Node) {
     let id = format!("put-{name}");
     let put = |node: &Node, body: &[u8]| {
         node.request("PUT", "/kv/once", &[("Catstore-Request-Id", &id)], Some(body))
     };
     let first = put(node, b"mine").assert_status(201).version();
-    node.put("once", "somebody else's");
-    for (_, other) in four.nodes() {
+    node.put("once", "overwritten");
+    for (_, other) in mixed.nodes() {
         assert_eq!(put(other, b"mine").assert_status(201).version(), first);
-        other.assert_value("once", "somebody else's");
+        other.assert_value("once", "overwritten");
     }
-    // It stands for one request: another one under it is refused.
+    // Reusing the ID for a different request is rejected.
     put(node, b"something else").assert_problem(409, "conflict");
     let id = format!("delete-{name}");
     for _ in 0..2 {
@@ -252,22 +256,22 @@ fn repeats(four: &MixedCluster, name: &str, node: &Node) {
     node.request("DELETE", "/kv/once", &[], None).assert_status(404);
 }
 
-fn clear(four: &MixedCluster, node: &Node) {
+fn check_clear(mixed: &MixedCluster, node: &Node) {
     node.get("/clear/0").assert_status(200);
     node.put("one", "x");
     let last = node.put("two", "x").version();
     assert_eq!(node.get("/clear/0").assert_status(200).json(), json!({"group": 0, "cleared": 2}));
-    for (name, other) in four.nodes() {
+    for (name, other) in mixed.nodes() {
         assert!(listed_keys(&other.get("/kv").assert_status(200).json()).is_empty(), "{name}");
     }
-    assert!(node.put("one", "x").version() > last, "versions go on");
+    assert!(node.put("one", "x").version() > last, "versions keep increasing after a clear");
     node.get("/clear/1").assert_problem(409, "conflict");
     node.get("/clear/9").assert_problem(404, "not_found");
     node.get("/clear/0").assert_status(200);
 }
 
-/// Every key, page by page.
-fn all_pages(node: &Node, limit: usize) -> Vec<Vec<u8>> {
+/// Lists all keys, `limit` per page.
+fn list_all(node: &Node, limit: usize) -> Vec<Vec<u8>> {
     use base64::Engine as _;
     let bytes = |value: &Value| match value["base64"].as_str() {
         Some(text) => base64::engine::general_purpose::STANDARD.decode(text).expect("base64"),
@@ -284,19 +288,20 @@ fn all_pages(node: &Node, limit: usize) -> Vec<Vec<u8>> {
     }
 }
 
-fn lists(four: &MixedCluster) {
+fn check_listing(mixed: &MixedCluster) {
     let mut keys = edge_case_keys();
     keys.extend((0..50).map(|number| format!("page/{number:03}").into_bytes()));
-    let mut session = Session::new(four.cluster.worker.port);
+    let mut session = Session::new(mixed.cluster.worker.port);
     for key in &keys {
         session.request("PUT", &kv(key), &[("Content-Type", "text/plain")], Some(b"four")).assert_status(201);
     }
     keys.sort();
-    let pages =
-        |from: usize, to: usize| -> Vec<String> { (from..to).map(|at| format!("page/{at:03}")).collect() };
-    for (name, node) in four.nodes() {
-        assert_eq!(all_pages(node, 7), keys, "{name}");
-        assert_eq!(all_pages(node, 1000), keys, "{name}");
+    let pages = |from: usize, to: usize| -> Vec<String> {
+        (from..to).map(|index| format!("page/{index:03}")).collect()
+    };
+    for (name, node) in mixed.nodes() {
+        assert_eq!(list_all(node, 7), keys, "{name}");
+        assert_eq!(list_all(node, 1000), keys, "{name}");
         let list = |query: &str| {
             listed_keys(&node.get(&format!("/kv?prefix=page/&{query}")).assert_status(200).json())
         };
@@ -304,25 +309,25 @@ fn lists(four: &MixedCluster) {
         assert_eq!(list("after=page/0395"), pages(40, 50), "{name}");
         assert_eq!(list("after=a"), pages(0, 50), "{name}");
         let entry = node.get("/kv?prefix=page/&values=true").assert_status(200).json()["keys"][0].clone();
-        let parts = ["size", "content_type", "value"].map(|part| entry[part].clone());
-        assert_eq!(parts, [json!(4), json!("text/plain"), json!("four")], "{entry}");
+        let fields = ["size", "content_type", "value"].map(|field| entry[field].clone());
+        assert_eq!(fields, [json!(4), json!("text/plain"), json!("four")], "{entry}");
         node.get("/kv?limit=10001").assert_problem(400, "bad_request");
     }
 }
 
-fn times_to_live(four: &MixedCluster) {
+fn check_ttls(mixed: &MixedCluster) {
     let put = |node: &Node, path: String| node.request("PUT", &path, &[], Some(b"x")).assert_status(201);
-    for (name, node) in four.nodes() {
+    for (name, node) in mixed.nodes() {
         put(node, format!("/kv/short-{name}?ttl=1s"));
         put(node, format!("/kv/long-{name}?ttl=1h"));
-        // The next put makes it stay.
+        // A put without a TTL removes the existing TTL.
         put(node, format!("/kv/kept-{name}?ttl=1s"));
         node.put(format!("kept-{name}"), "x");
     }
-    for (name, node) in four.nodes() {
+    for (name, node) in mixed.nodes() {
         let short = format!("/kv/short-{name}");
         wait_until("the key expires", || (node.get(&short).status == 404).then_some(()));
-        for (_, other) in four.nodes() {
+        for (_, other) in mixed.nodes() {
             other.get(&short).assert_problem(404, "not_found");
         }
         node.assert_value(format!("long-{name}"), "x");
@@ -331,12 +336,12 @@ fn times_to_live(four: &MixedCluster) {
     }
 }
 
-/// Any copy will do, and it says how old that may be.
-fn stale_reads(four: &MixedCluster) {
-    four.cluster.master.put("A", "happy");
-    for (name, node) in four.nodes() {
+/// Any replica can serve a stale read, and the reply reports its lag.
+fn check_stale_reads(mixed: &MixedCluster) {
+    mixed.cluster.master.put("A", "happy");
+    for (name, node) in mixed.nodes() {
         let stale = || Some(node.get("/kv/A?consistency=stale")).filter(|reply| reply.status == 200);
-        let reply = wait_until("the write has arrived", stale);
+        let reply = wait_until("the write is replicated", stale);
         let lag = reply.header("catstore-applied-lag").and_then(|lag| lag.parse::<u64>().ok());
         assert!(reply.text() == "happy" && lag.is_some(), "{name}: {reply:?}");
         assert_eq!(node.get("/kv/A").header("catstore-applied-lag"), None, "{name}");
@@ -345,30 +350,30 @@ fn stale_reads(four: &MixedCluster) {
 }
 
 #[test]
-fn a_limit_holds_on_every_way_in() {
-    let four = MixedCluster::start(&["--max-value", "1000"]);
-    let files = four.cluster.env.path("here");
-    let (fits, over) = ("v".repeat(1000), "v".repeat(1001));
+fn max_value_applies_to_every_write_path() {
+    let mixed = MixedCluster::start(&["--max-value", "1000"]);
+    let files = mixed.cluster.env.path("here");
+    let (fits, too_large) = ("v".repeat(1000), "v".repeat(1001));
     std::fs::write(files.join("fits 🐈"), &fits).unwrap();
-    std::fs::write(files.join("over"), &over).unwrap();
+    std::fs::write(files.join("over"), &too_large).unwrap();
     let file = format!("/put_file/F/{}", percent_encode("fits 🐈"));
-    for (name, node) in four.nodes() {
+    for (name, node) in mixed.nodes() {
         let put = |value: &str| node.request("PUT", "/kv/A", &[], Some(value.as_bytes()));
         let streamed = |value: &str| {
             let body = format!("{:x}\r\n{value}\r\n0\r\n\r\n", value.len());
             node.request("PUT", "/kv/A", &[("Transfer-Encoding", "chunked")], Some(body.as_bytes()))
         };
-        let classic = |value: &str| node.get(&format!("/put/A/{value}"));
+        let legacy = |value: &str| node.get(&format!("/put/A/{value}"));
         let batch =
             |value: &str| Session::new(node.port).batch(&[json!({"op": "put", "key": "A", "value": value})]);
-        for way in [&put as &dyn Fn(&str) -> Reply, &streamed, &classic, &batch] {
-            assert_eq!(way(&fits).status / 100, 2, "{name}");
-            way(&over).assert_problem(413, "value_too_large");
+        for send in [&put as &dyn Fn(&str) -> Reply, &streamed, &legacy, &batch] {
+            assert_eq!(send(&fits).status / 100, 2, "{name}");
+            send(&too_large).assert_problem(413, "value_too_large");
             node.assert_value("A", &fits);
         }
         assert_eq!(node.get(&format!("/kv/{}", "k".repeat(4097))).error_code(), "key_too_long", "{name}");
         if name == "master" {
-            // Files are a worker's.
+            // Only workers serve `/put_file`.
             assert!((400..500).contains(&node.get(&file).status));
             continue;
         }
@@ -377,8 +382,8 @@ fn a_limit_holds_on_every_way_in() {
         node.get("/put_file/F/absent").assert_problem(404, "not_found");
         node.assert_value("F", &fits);
     }
-    for line in [["put-file", "L", "over"], ["put", "L", &over]] {
-        let said = four.cluster.run(&line).assert_exit(4).stderr;
-        assert!(said.contains("1000"), "which limit? {said}");
+    for line in [["put-file", "L", "over"], ["put", "L", &too_large]] {
+        let stderr = mixed.cluster.run(&line).assert_exit(4).stderr;
+        assert!(stderr.contains("1000"), "the error must state the limit: {stderr}");
     }
 }

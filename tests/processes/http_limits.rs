@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 const MIB: usize = 1 << 20;
 
 #[test]
-fn a_malformed_batch_takes_little_memory_and_gets_a_short_error() {
+fn malformed_batch_uses_little_memory_and_gets_a_short_error() {
     let cluster = Cluster::start();
     let before = peak_resident(cluster.worker.pid());
     let nested = format!(r#"{{"ops":[{{"op":"put","key":[{}0]}}]}}"#, "[0],".repeat(2_000_000));
@@ -43,7 +43,7 @@ fn large_batches_do_not_share_a_log_entry() {
     let operations: Vec<Value> =
         (0..10_000).map(|number| json!({"op": "delete", "key": format!("{{t}}{number}")})).collect();
     let (port, body) = (cluster.worker.port, json!({"ops": operations}).to_string());
-    let last_index = || worker_status(&cluster.worker)["last"].as_u64().unwrap();
+    let last_index = || worker_status(&cluster.worker)["last_index"].as_u64().unwrap();
     let before = last_index();
     std::thread::scope(|scope| {
         for _ in 0..BATCHES {
@@ -56,7 +56,7 @@ fn large_batches_do_not_share_a_log_entry() {
 }
 
 #[test]
-fn a_batch_cannot_make_replicas_read_unlimited_computed_values() {
+fn batch_cannot_make_replicas_read_unlimited_computed_values() {
     const KEYS: usize = 264;
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
@@ -66,7 +66,7 @@ fn a_batch_cannot_make_replicas_read_unlimited_computed_values() {
     }
     let delete = |number: usize| json!({"op": "delete", "key": format!("{{t}}{number}")});
     let mut session = Session::new(cluster.worker.port);
-    session.batch(&(0..KEYS).map(delete).collect::<Vec<_>>()).assert_problem(413, "too_large");
+    session.batch(&(0..KEYS).map(delete).collect::<Vec<_>>()).assert_problem(413, "request_too_large");
     let version = cluster.worker.get("/kv/%7Bt%7D0").assert_status(200).version();
     session
         .batch(&vec![json!({"op": "check", "key": "{t}0", "version": version}); 10_000])
@@ -75,11 +75,11 @@ fn a_batch_cannot_make_replicas_read_unlimited_computed_values() {
 
 #[test]
 fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
-    let home = TestEnv::new();
-    let master = home.master();
-    let leader = home.worker_with(&master, &["--max-value", "3000000"]);
-    let follower = home.worker_with(&master, &["--clone", "0", "--max-value", "1000"]);
-    let group = Group { workers: vec![leader, follower], master, env: home };
+    let env = TestEnv::new();
+    let master = env.master();
+    let leader = env.worker_with(&master, &["--max-value", "3000000"]);
+    let follower = env.worker_with(&master, &["--clone", "0", "--max-value", "1000"]);
+    let group = Group { workers: vec![leader, follower], master, env };
     assert_eq!(group.wait_stable(), 0);
     let (leader, follower, master) = (&group.workers[0], &group.workers[1], &group.master);
 
@@ -100,38 +100,39 @@ fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
     put_chunk(1).assert_status(204);
     put_chunk(2).assert_problem(413, "value_too_large");
     master.request("DELETE", "/kv/A?upload=1", &[], None).assert_status(204);
-    // Only the completion reveals that this one is too large.
+    // This value exceeds the limit only with its last chunk, when the upload is completed.
     master.request("PUT", "/kv/A", &[], Some(&vec![7; 3_000_001])).assert_problem(413, "value_too_large");
     wait_until("the rejected chunks are removed", || {
-        (worker_status(leader)["loose_bytes"].as_u64().unwrap_or(0) == 0).then_some(())
+        (worker_status(leader)["unreferenced_bytes"].as_u64().unwrap_or(0) == 0).then_some(())
     });
     assert_eq!(master.value("A"), None);
 }
 
 #[test]
-fn a_header_that_is_too_long_to_forward_is_rejected() {
+fn header_too_long_to_forward_is_rejected() {
     let cluster = Cluster::start();
     cluster.worker.put("A", "happy");
     let tags = "\"0\",".repeat(10_000);
     for node in [&cluster.worker, &cluster.master] {
-        node.request("GET", "/kv/A", &[("If-None-Match", &tags)], None).assert_problem(413, "too_large");
+        node.request("GET", "/kv/A", &[("If-None-Match", &tags)], None)
+            .assert_problem(413, "request_too_large");
     }
 }
 
 #[test]
 fn clear_all_reports_a_partial_outcome() {
-    let home = TestEnv::new();
-    let master = home.master();
-    let (first, second) = (home.worker(&master), home.worker(&master));
+    let env = TestEnv::new();
+    let master = env.master();
+    let (first, second) = (env.worker(&master), env.worker(&master));
     for node in [&master, &first] {
         wait_until("both groups own slots", || {
             matches!(slot_counts(node.port), (groups, 0) if groups.len() == 2).then_some(())
         });
     }
     wait_until("both groups can be cleared", || {
-        (home.run_at(&master, &["clear", "--all", "--yes"]).code == 0).then_some(())
+        (env.run_at(&master, &["clear", "--all", "--yes"]).code == 0).then_some(())
     });
     second.get("/close/1").assert_status(200);
-    let error = home.run_at(&master, &["clear", "--all", "--yes"]).assert_exit(6).stderr;
+    let error = env.run_at(&master, &["clear", "--all", "--yes"]).assert_exit(6).stderr;
     assert!(error.contains("partial") && !error.contains("nothing was"), "{error}");
 }

@@ -1,5 +1,5 @@
-//! "It said 201, and the value was empty." A worker that has lost its routes does not know that it has company; what it is sent
-//! meanwhile arrives whole all the same.
+//! A worker that has lost its cached routing table does not know about other groups. A put that arrives
+//! before the table does must be forwarded with its body intact, or rejected.
 
 use crate::common::node_process::kv;
 use crate::common::{Session, TestEnv, list_files, sleep_ms, wait_until};
@@ -7,32 +7,33 @@ use catstore::cluster::slots::slot;
 use catstore::cluster::view::ClusterView;
 
 #[test]
-fn a_value_is_whole_though_its_owner_was_unknown_when_it_came() {
-    let home = TestEnv::new();
-    let mut master = home.start("master", &["--no-rebalance"]);
-    let mut first = home.worker(&master);
-    let second = home.worker(&master);
-    home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+fn put_received_before_the_routing_table_keeps_its_body() {
+    let env = TestEnv::new();
+    let mut master = env.start("master", &["--no-rebalance"]);
+    let mut first = env.worker(&master);
+    let second = env.worker(&master);
+    env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let moved = wait_until("a key belongs to the second group", || {
-        let view: ClusterView = serde_json::from_value(first.get("/cluster").json()).expect("routes");
+        let view: ClusterView =
+            serde_json::from_value(first.get("/cluster").json()).expect("a valid cluster view");
         keys.into_iter().find(|key| view.slots.owner(slot(key.as_bytes())) == Some(1))
     });
-    // Before the master hears of it: only the first worker knows where the key is now.
+    // Kill the master before it learns of the migration. Only the first worker knows the key's new owner.
     master.kill();
     first.stop();
     for file in list_files(&first.data) {
         if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("routes")) {
-            std::fs::remove_file(file).expect("its routes removed");
+            std::fs::remove_file(file).expect("remove the cached routing table");
         }
     }
     first.restart();
     let port = first.port;
     let put = std::thread::spawn(move || Session::new(port).request("PUT", &kv(moved), &[], Some(b"happy")));
-    // The request comes first, then the routes.
+    // Let the request arrive before the routing table.
     sleep_ms(500);
     master.restart();
-    let reply = put.join().expect("an answer");
+    let reply = put.join().expect("writer thread panicked");
     assert!(matches!(reply.status, 200 | 201 | 503), "{reply:?}");
     let written = (reply.status != 503).then_some(b"happy".as_slice());
     assert_eq!(second.value(moved).as_deref(), written, "{reply:?}");

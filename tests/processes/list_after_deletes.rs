@@ -1,29 +1,29 @@
-//! "I deleted a million keys, and now lists crawl." Soon a list no longer passes over what was deleted.
+//! Shortly after a mass deletion, listing no longer has to skip the tombstones.
 
 use crate::common::{Cluster, Session, wait_until};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// The shortest of a few lists.
-fn list(session: &mut Session, prefix: &str) -> Duration {
-    let one = |_| {
-        let began = Instant::now();
+/// Returns the fastest of five list requests for `prefix`, which must match no keys.
+fn list_latency(session: &mut Session, prefix: &str) -> Duration {
+    let measure = |_| {
+        let start = Instant::now();
         let page = session.request("GET", &format!("/kv?prefix={prefix}&limit=1"), &[], None);
         assert!(page.assert_status(200).json()["keys"].as_array().is_some_and(Vec::is_empty));
-        began.elapsed()
+        start.elapsed()
     };
-    (0..5).map(one).min().expect("five lists")
+    (0..5).map(measure).min().expect("five samples")
 }
 
 #[test]
-fn lists_are_fast_again_soon() {
+fn list_latency_recovers_after_mass_deletion() {
     let cluster = Cluster::start();
-    // Something is behind what is deleted, as in any store.
+    // Keep a live key after the deleted range, as a real store would have.
     cluster.worker.put("~", "last");
     let mut session = Session::new(cluster.worker.port);
     for op in ["put", "delete"] {
         for batch in 0..50 {
-            let keys = (0..1000).map(|number| format!("{{gone}}{batch:02}{number:03}"));
+            let keys = (0..1000).map(|number| format!("{{old}}{batch:02}{number:03}"));
             let ops: Vec<Value> = match op {
                 "put" => keys.map(|key| json!({"op": op, "key": key, "value": "v"})).collect(),
                 _ => keys.map(|key| json!({"op": op, "key": key})).collect(),
@@ -31,8 +31,8 @@ fn lists_are_fast_again_soon() {
             session.batch(&ops).assert_status(200);
         }
     }
-    wait_until("a list of what was deleted takes as long as one of what never was", || {
-        let (gone, never) = (list(&mut session, "%7Bgone%7D"), list(&mut session, "~~"));
-        (gone < 8 * never + Duration::from_millis(5)).then_some(())
+    wait_until("listing a deleted prefix is about as fast as listing an unused one", || {
+        let (deleted, unused) = (list_latency(&mut session, "%7Bold%7D"), list_latency(&mut session, "~~"));
+        (deleted < 8 * unused + Duration::from_millis(5)).then_some(())
     });
 }

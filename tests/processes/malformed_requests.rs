@@ -1,5 +1,4 @@
-//! "Somebody sends rubbish and it falls over." Bad input of every kind gets a clear error, changes nothing, and leaves
-//! the node serving everybody else.
+//! Malformed and abusive HTTP requests get a clear error, change nothing, and do not affect other clients.
 
 use crate::common::http_client::{connect, encode_request, read_reply};
 use crate::common::{Cluster, Node, Session, listed_keys, rss_bytes, wait_until};
@@ -8,20 +7,23 @@ use std::io::{BufReader, ErrorKind, Write};
 use std::net::Shutdown;
 
 #[test]
-fn rubbish_is_refused_and_changes_nothing() {
+fn malformed_requests_are_rejected_and_change_nothing() {
     let cluster = Cluster::start();
     for (name, node) in [("worker", &cluster.worker), ("master", &cluster.master)] {
-        println!("at the {name}");
-        what_is_not_there(node);
-        what_is_no_request(node);
-        other_hosts(node);
-        heads_without_end(node);
-        assert!(listed_keys(&node.get("/kv").assert_status(200).json()).is_empty(), "something was stored");
+        println!("testing the {name}");
+        check_invalid_api_requests(node);
+        check_invalid_http(node);
+        check_foreign_hosts(node);
+        check_oversized_headers(node);
+        assert!(
+            listed_keys(&node.get("/kv").assert_status(200).json()).is_empty(),
+            "a malformed request stored a key"
+        );
         assert!(rss_bytes(node.pid()) < 300 << 20, "{} bytes resident", rss_bytes(node.pid()));
     }
 }
 
-fn what_is_not_there(node: &Node) {
+fn check_invalid_api_requests(node: &Node) {
     node.get("/cat").assert_problem(404, "not_found");
     node.request("PATCH", "/kv/A", &[], Some(b"x")).assert_problem(405, "method_not_allowed");
     for path in ["/kv/%zz", "/kv/A%4", "/put/A/100%", "/kv?prefix=%zz"] {
@@ -32,8 +34,8 @@ fn what_is_not_there(node: &Node) {
     }
 }
 
-/// An answer or none is what these get, but never success.
-fn what_is_no_request(node: &Node) {
+/// Each of these gets a 4xx reply or a closed connection, never success.
+fn check_invalid_http(node: &Node) {
     let put = "PUT /kv/A HTTP/1.1\r\nHost: 127.0.0.1\r\n";
     let batch = "{\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"v\"}]}";
     for text in [
@@ -44,7 +46,7 @@ fn what_is_no_request(node: &Node) {
         format!("{put}Content-Length: 1\r\nContent-Length: 2\r\n\r\nvv"),
         format!("{put}Transfer-Encoding: chunked\r\n\r\nzz\r\nhappy\r\n0\r\n\r\n"),
         format!("{put}Transfer-Encoding: cat\r\n\r\nv"),
-        // Bodies that end too early are no values.
+        // Truncated bodies must not be stored.
         format!("{put}Content-Length: 10\r\n\r\nnine byte"),
         format!("{put}Content-Length: 1048576\r\n\r\n{}", "v".repeat(1 << 19)),
         format!("{put}Transfer-Encoding: chunked\r\n\r\n5\r\nhappy\r\n"),
@@ -64,31 +66,33 @@ fn what_is_no_request(node: &Node) {
     }
 }
 
-/// A name that is not ours may be another site's. The URL counts, not the header beside it (RFC 9112, 3.2.2).
-fn other_hosts(node: &Node) {
+/// An unknown host name may belong to another site. The host in an absolute URL takes precedence over the
+/// `Host` header (RFC 9112, section 3.2.2).
+fn check_foreign_hosts(node: &Node) {
     let port = node.port;
     let send = |target: &str, hosts: &str| {
-        node.send_raw(format!("GET {target} HTTP/1.1\r\n{hosts}\r\n").as_bytes()).expect("an answer")
+        node.send_raw(format!("GET {target} HTTP/1.1\r\n{hosts}\r\n").as_bytes()).expect("a reply")
     };
-    let ours = format!("Host: 127.0.0.1:{port}\r\n");
-    send("http://evil.example/put/A/evil", &ours).assert_problem(403, "forbidden");
-    for hosts in [format!("{ours}Host: evil.example\r\n"), String::new()] {
+    let valid_host = format!("Host: 127.0.0.1:{port}\r\n");
+    send("http://evil.example/put/A/evil", &valid_host).assert_problem(403, "forbidden");
+    for hosts in [format!("{valid_host}Host: evil.example\r\n"), String::new()] {
         assert!((400..500).contains(&send("/put/A/evil", &hosts).status), "{hosts:?}");
     }
-    send(&format!("http://127.0.0.1:{port}/put/A/new"), &ours).assert_status(200);
-    node.send_raw(b"GET /delete/A HTTP/1.0\r\n\r\n").expect("an answer").assert_status(200);
+    send(&format!("http://127.0.0.1:{port}/put/A/new"), &valid_host).assert_status(200);
+    node.send_raw(b"GET /delete/A HTTP/1.0\r\n\r\n").expect("a reply").assert_status(200);
 }
 
-fn heads_without_end(node: &Node) {
+fn check_oversized_headers(node: &Node) {
     let put = "PUT /kv/A HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n";
-    let many: String = (0..20_000).map(|number| format!("X-{number}: cat, cat, and more cats\r\n")).collect();
+    let many_headers: String =
+        (0..20_000).map(|number| format!("X-{number}: cat, cat, and more cats\r\n")).collect();
     let large = "x".repeat(1 << 20);
     for text in [
         format!("{put}X-Large: {large}\r\n\r\nv"),
-        format!("{put}{many}\r\nv"),
+        format!("{put}{many_headers}\r\nv"),
         format!("GET /put/A/{large} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"),
     ] {
-        // Who still sends when the connection is closed may not see the answer.
+        // The reply may be lost if the node closes the connection while the client is still sending.
         if let Ok(reply) = node.send_raw(text.as_bytes()) {
             assert_eq!(reply.status, 431);
         }
@@ -96,9 +100,9 @@ fn heads_without_end(node: &Node) {
 }
 
 #[test]
-fn connections_that_say_nothing_keep_nobody_from_being_served() {
+fn idle_connections_do_not_block_other_clients() {
     let cluster = Cluster::start();
-    // As many as this process may hold beside those of other tests.
+    // Leave enough file descriptors for the other tests in this process.
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(20_000);
     let count = (limit as usize / 8).min(2_000);
     for node in [&cluster.worker, &cluster.master] {
@@ -106,7 +110,7 @@ fn connections_that_say_nothing_keep_nobody_from_being_served() {
         for number in 0..count {
             let mut stream =
                 connect(node.port).unwrap_or_else(|error| panic!("connection {number}: {error}"));
-            // Half of them say nothing, half of them begin and stop.
+            // Half of the connections send nothing, and the other half stall in the middle of a body.
             if number % 2 == 0 {
                 let _ = stream.write_all(&encode_request(
                     node.port,
@@ -118,19 +122,20 @@ fn connections_that_say_nothing_keep_nobody_from_being_served() {
             }
             idle.push(stream);
         }
-        // Each request on a connection of its own.
+        // Each of these requests opens a new connection.
         (0..20).for_each(|number| drop(node.put("busy", number.to_string())));
-        // Whoever does not end his body is told, or cut off; who comes later is served.
+        // A client that never finishes its body gets a timeout error or is disconnected. Later clients are
+        // served.
         match read_reply(&mut BufReader::new(idle.swap_remove(0)), false) {
-            Ok(reply) => assert_eq!(reply.error_code(), "too_slow", "{}", reply.text()),
+            Ok(reply) => assert_eq!(reply.error_code(), "request_timeout", "{}", reply.text()),
             Err(error) => {
                 assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}")
             }
         }
         Session::new(node.port).request("GET", "/kv/busy", &[], None).assert_status(200);
         drop(idle);
-        let files = || std::fs::read_dir(format!("/proc/{}/fd", node.pid())).map_or(0, Iterator::count);
-        wait_until("the connections are closed", || (files() < count / 2).then_some(()));
+        let open_files = || std::fs::read_dir(format!("/proc/{}/fd", node.pid())).map_or(0, Iterator::count);
+        wait_until("the connections are closed", || (open_files() < count / 2).then_some(()));
         assert_eq!(node.value("idle"), None);
     }
 }

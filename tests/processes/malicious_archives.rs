@@ -4,7 +4,7 @@ use crate::common::Cluster;
 use std::fs;
 use tar::{Builder, EntryType, Header};
 
-/// The start of an archive: the header of one member, which has a checksum record like those of a backup.
+/// Builds the start of an archive: the header of one member, with a checksum record as in a real backup.
 fn archive(name: &str, kind: EntryType, size: u64) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     let records = [("path", name.as_bytes()), ("SCHILY.xattr.user.catstore.check", b"00000000")];
@@ -31,8 +31,8 @@ fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
         (archive("k", EntryType::GNUSparse, 64 << 20), "not a regular file"),
         (archive("k", EntryType::Symlink, 0), "not a regular file"),
         (archive("k", EntryType::Regular, 1 << 30), "claims 1073741824 bytes"),
-        (archive("k", EntryType::Regular, 1 << 60), "a value has at most"),
-        (archive(&"k".repeat(1 << 20), EntryType::Regular, 0), "headers exceed"),
+        (archive("k", EntryType::Regular, 1 << 60), "the maximum value size is"),
+        (archive(&"k".repeat(1 << 20), EntryType::Regular, 0), "headers of an entry exceed"),
     ] {
         fs::write(cluster.env.path("here/evil.tar"), archive).unwrap();
         for command in [&["restore", "evil.tar"][..], &["restore", "evil.tar", "--dry-run"]] {

@@ -1,35 +1,35 @@
-//! "Both machines with a master burned down." All masters' folders are gone, the workers live: `--recover` brings the
-//! cluster back, with every key readable and every index kept, and what the lost masters left never comes back.
+//! `catstore master --recover` rebuilds the topology from the workers after all master data directories are
+//! lost. Every key stays readable, workers keep their indexes, and the old masters cannot rejoin.
 
 use crate::common::{Node, TestEnv, copy_dir, wait_until};
 use serde_json::{Value, json};
 
 #[test]
-fn every_key_is_readable_and_every_index_kept() {
-    let home = TestEnv::new();
-    let mut first = home.master();
+fn recovery_preserves_keys_and_worker_indexes() {
+    let env = TestEnv::new();
+    let mut first = env.master();
     let port = first.port.to_string();
-    let mut second = home.start("master", &["--join", &port]);
-    let list = format!("{port},{}", second.port);
-    let worker = |words: &[&str]| home.start("worker", &[&["--master", list.as_str()], words].concat());
-    let founders = [worker(&[]), worker(&[])];
-    // While both have as many members: slots do not go to where there are fewer copies.
-    let whole = |master: &Node, voters: Value| {
-        wait_until("the groups are as they should be", || {
-            let groups = home.status(master)["groups"].clone();
-            let halves = groups[0]["slots"] == 8192 && groups[1]["slots"] == 8192;
-            (halves && groups[0]["voters"] == voters && groups[0]["leader"].is_number()).then_some(())
+    let mut second = env.start("master", &["--join", &port]);
+    let masters = format!("{port},{}", second.port);
+    let worker = |args: &[&str]| env.start("worker", &[&["--master", masters.as_str()], args].concat());
+    let first_workers = [worker(&[]), worker(&[])];
+    // Rebalance while both groups have one member, because slots never move to a group with fewer replicas.
+    let wait_for_groups = |master: &Node, voters: Value| {
+        wait_until("the groups have the expected slots and voters", || {
+            let groups = env.status(master)["groups"].clone();
+            let balanced = groups[0]["slots"] == 8192 && groups[1]["slots"] == 8192;
+            (balanced && groups[0]["voters"] == voters && groups[0]["leader"].is_number()).then_some(())
         });
     };
-    whole(&first, json!([0]));
+    wait_for_groups(&first, json!([0]));
     let mut workers: Vec<Node> =
-        founders.into_iter().chain([(); 2].map(|()| worker(&["--clone", "0"]))).collect();
-    whole(&first, json!([0, 2, 3]));
+        first_workers.into_iter().chain([(); 2].map(|()| worker(&["--clone", "0"]))).collect();
+    wait_for_groups(&first, json!([0, 2, 3]));
     for number in 0..200 {
         workers[0].put(format!("key-{number}"), format!("value-{number}"));
     }
     let uuids = |master: &Node| -> Vec<Value> {
-        home.status(master)["workers"]
+        env.status(master)["workers"]
             .as_array()
             .unwrap()
             .iter()
@@ -37,35 +37,35 @@ fn every_key_is_readable_and_every_index_kept() {
             .collect()
     };
     let before = uuids(&first);
-    let named = workers[1].port.to_string();
-    let recovery = home.node_spec("master", second.port, &["--recover", &named, "--yes"]);
-    // While a master lives there is nothing to recover.
+    let seed = workers[1].port.to_string();
+    let recovery = env.node_spec("master", second.port, &["--recover", &seed, "--yes"]);
+    // Recovery is rejected while a master is alive.
     second.kill();
-    let said = recovery.expect_failure().assert_exit(4).stderr;
-    assert!(said.contains("lives") && said.contains("--join"), "{said}");
+    let stderr = recovery.expect_failure().assert_exit(4).stderr;
+    assert!(stderr.contains("is running") && stderr.contains("--join"), "{stderr}");
     first.kill();
-    let rescued = home.path("rescued");
-    copy_dir(&first.data, &rescued);
+    let old_data = env.path("rescued");
+    copy_dir(&first.data, &old_data);
     [&first, &second].iter().for_each(|master| std::fs::remove_dir_all(&master.data).unwrap());
     workers[2].kill();
-    // Nothing is done before somebody agrees.
-    let said =
-        home.node_spec("master", second.port, &["--recover", &named]).expect_failure().assert_exit(2).stderr;
-    assert!(said.contains("say --yes") && said.contains("worker 3 of group 0"), "{said}");
-    // The workers find it where a lost one was.
+    // Recovery requires confirmation.
+    let stderr =
+        env.node_spec("master", second.port, &["--recover", &seed]).expect_failure().assert_exit(2).stderr;
+    assert!(stderr.contains("pass --yes") && stderr.contains("worker 3 of group 0"), "{stderr}");
+    // The new master reuses a lost master's address, so the workers find it.
     let master = recovery.spawn();
     workers[2].restart();
-    whole(&master, json!([0, 2, 3]));
+    wait_for_groups(&master, json!([0, 2, 3]));
     assert_eq!(uuids(&master), before);
     for number in 0..200 {
         master.assert_value(format!("key-{number}"), format!("value-{number}"));
     }
     workers[2].put("after", "all");
-    // What the lost masters left is refused: it asks the workers before it serves.
-    let said = first.spec.clone().data(&rescued).expect_failure().assert_exit(4).stderr;
-    assert!(said.contains("recovered without this one"), "{said}");
-    // A new worker gets an index that nobody had.
-    let new = home.worker_with(&master, &["--clone", "0"]);
+    // An old master checks with the workers before it serves, and learns that it was excluded.
+    let stderr = first.spec.clone().data(&old_data).expect_failure().assert_exit(4).stderr;
+    assert!(stderr.contains("this master was excluded by master recovery"), "{stderr}");
+    // A new worker gets an index that cannot have been used before.
+    let new = env.worker_with(&master, &["--clone", "0"]);
     assert!(new.ready_line.starts_with("ready worker 20 at "), "{}", new.ready_line);
     new.assert_value("after", "all");
 }

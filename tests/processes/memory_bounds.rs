@@ -1,5 +1,5 @@
-//! "A burst of large values ate the machine." Under any load memory is bounded: what does not fit is refused with
-//! `overloaded`, and nothing acknowledged gets lost over it.
+//! Memory stays bounded under bursts of large values and with slow readers. Excess requests are rejected with
+//! `overloaded`, and no acknowledged write is lost.
 
 use crate::common::http_client::{connect, encode_request, read_reply};
 use crate::common::node_process::kv;
@@ -9,93 +9,94 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-const LARGE: usize = 8 << 20;
-/// Less than what all the requests of a burst carry together.
-const BOUND: u64 = 700 << 20;
+const VALUE_SIZE: usize = 8 << 20;
+/// Less than the total size of the values in one burst.
+const MEMORY_LIMIT: u64 = 700 << 20;
 
-/// Looks at the memory of nodes again and again.
-struct Watch {
+/// Samples the memory usage of nodes in a background thread.
+struct MemoryMonitor {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<u64>,
 }
 
-impl Watch {
-    fn begin(nodes: &[&Node]) -> Watch {
+impl MemoryMonitor {
+    fn start(nodes: &[&Node]) -> MemoryMonitor {
         let nodes: Vec<u32> = nodes.iter().map(|node| node.pid()).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let mut most = 0;
+            let mut peak = 0;
             while !stopped.load(Ordering::Relaxed) {
-                most = nodes.iter().map(|node| anon_rss_bytes(*node)).fold(most, u64::max);
+                peak = nodes.iter().map(|node| anon_rss_bytes(*node)).fold(peak, u64::max);
                 sleep_ms(5);
             }
-            most
+            peak
         });
-        Watch { stop, thread }
+        MemoryMonitor { stop, thread }
     }
 
-    /// The most that one of them had.
-    fn end(self, what: &str) {
+    /// Stops sampling and asserts that no node reached [`MEMORY_LIMIT`].
+    fn assert_bounded(self, scenario: &str) {
         self.stop.store(true, Ordering::Relaxed);
-        let most = self.thread.join().expect("a thread");
-        println!("{what}: peak {} MiB", most >> 20);
-        assert!(most < BOUND, "{what}: {} MiB", most >> 20);
+        let peak = self.thread.join().expect("monitor thread panicked");
+        println!("{scenario}: peak {} MiB", peak >> 20);
+        assert!(peak < MEMORY_LIMIT, "{scenario}: {} MiB", peak >> 20);
     }
 }
 
-/// A hundred puts of 8 MiB at once through `node`.
+/// Sends 100 concurrent puts of 8 MiB through `node` and checks the replies.
 fn burst(cluster: &Cluster, node: &Node, name: &str) {
     let port = node.port;
     let threads: Vec<_> = (0..100)
         .map(|number: usize| {
             let path = kv(format!("{name} {number}"));
             std::thread::spawn(move || {
-                let value = vec![number as u8; LARGE];
+                let value = vec![number as u8; VALUE_SIZE];
                 Session::new(port).send("PUT", &path, &[], Some(&value)).ok()
             })
         })
         .collect();
     let start = std::time::Instant::now();
-    let replies: Vec<_> = threads.into_iter().map(|thread| thread.join().expect("a writer")).collect();
-    let took = start.elapsed();
+    let replies: Vec<_> =
+        threads.into_iter().map(|thread| thread.join().expect("writer thread panicked")).collect();
+    let elapsed = start.elapsed();
     let mut stored = 0;
     let mut session = Session::new(cluster.worker.port);
     for (number, reply) in replies.into_iter().enumerate() {
-        // A node may cut off a body that it refuses; then nobody knows from the outside.
+        // A node may close the connection when it rejects a body, so the client may not see a reply.
         let Some(reply) = reply else { continue };
         match reply.status {
             201 => {
                 let found = session
                     .request("GET", &format!("/kv/{}", percent_encode(format!("{name} {number}"))), &[], None)
                     .assert_status(200);
-                assert!(found.body == vec![number as u8; LARGE], "value {number} came back changed");
+                assert!(found.body == vec![number as u8; VALUE_SIZE], "value {number} is corrupt");
                 stored += 1;
             }
             503 => {
                 let reply = reply.assert_problem(503, "overloaded");
-                assert!(reply.header("retry-after").is_some(), "when again? {:?}", reply.headers);
+                assert!(reply.header("retry-after").is_some(), "missing Retry-After: {:?}", reply.headers);
             }
             504 => drop(reply.assert_problem(504, "unknown_outcome")),
             status => panic!("{status}: {}", reply.text()),
         }
     }
-    println!("{name}: {stored} of 100 stored in {took:?}");
+    println!("{name}: {stored} of 100 stored in {elapsed:?}");
     assert!(stored > 0);
     node.get("/health").assert_status(200);
 }
 
 #[test]
-fn bursts_of_large_values_and_readers_that_do_not_read() {
+fn memory_is_bounded_with_large_writes_and_stalled_readers() {
     let cluster = Cluster::start();
-    let watch = Watch::begin(&[&cluster.worker, &cluster.master]);
+    let monitor = MemoryMonitor::start(&[&cluster.worker, &cluster.master]);
     burst(&cluster, &cluster.worker, "at the owner");
     burst(&cluster, &cluster.master, "forwarded");
-    watch.end("two bursts");
-    cluster.worker.put("large", vec![b'x'; LARGE]);
+    monitor.assert_bounded("two bursts");
+    cluster.worker.put("large", vec![b'x'; VALUE_SIZE]);
     for node in [&cluster.worker, &cluster.master] {
-        let watch = Watch::begin(&[node]);
-        let mut lazy: Vec<_> = (0..150)
+        let monitor = MemoryMonitor::start(&[node]);
+        let mut stalled: Vec<_> = (0..150)
             .map(|_| {
                 let mut stream = connect(node.port).unwrap();
                 stream.write_all(&encode_request(node.port, "GET", "/kv/large", &[], None)).unwrap();
@@ -103,9 +104,9 @@ fn bursts_of_large_values_and_readers_that_do_not_read() {
             })
             .collect();
         for number in 0..20 {
-            // A node that is busy may say so, but never blames the client (408); it must not stay busy for as long as
-            // they do not read.
-            wait_until("somebody else is served", || {
+            // A busy node may reject requests, but must not blame the client (408), and must recover while
+            // the readers are still stalled.
+            wait_until("other clients are served", || {
                 let health = node.get("/health");
                 let put = node.request("PUT", "/kv/busy", &[], Some(number.to_string().as_bytes()));
                 for reply in [&health, &put] {
@@ -119,9 +120,9 @@ fn bursts_of_large_values_and_readers_that_do_not_read() {
                 (health.status == 200 && put.status < 300).then_some(())
             });
         }
-        watch.end("150 readers of 8 MiB that do not read");
-        // One that only was slow to begin gets it all, or a clean refusal.
-        let reply = read_reply(&mut BufReader::new(lazy.pop().unwrap()), false).unwrap();
-        assert!(reply.status == 503 || reply.body.len() == LARGE, "{}", reply.status);
+        monitor.assert_bounded("150 stalled readers of 8 MiB");
+        // A reader that resumes gets the complete value or a clean rejection.
+        let reply = read_reply(&mut BufReader::new(stalled.pop().unwrap()), false).unwrap();
+        assert!(reply.status == 503 || reply.body.len() == VALUE_SIZE, "{}", reply.status);
     }
 }

@@ -1,104 +1,104 @@
-//! "What if it moves my keys while I write them?" A second founder takes its share, and gives it back when it is
-//! drained; nobody who reads, writes or lists meanwhile sees an error, a stale value or a key less, and everything that
-//! belongs to a value comes along.
+//! Slots migrate to a new group and back again under load. Concurrent reads, writes and lists see no errors,
+//! stale values or missing keys, and each value keeps its metadata.
 
 use crate::common::node_process::kv;
 use crate::common::workload::{Workload, WorkloadConfig, keys_with_prefix};
 use crate::common::{Node, TestEnv, WAIT_TIMEOUT, fill, slot_counts, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Keys beside those of the clients.
+/// Number of preloaded keys, in addition to those of the workload.
 const KEYS: usize = 3000;
 
-/// A master whose migrations are slow enough to be met, and the worker that holds every slot.
-fn begin(home: &TestEnv) -> (Node, Node) {
-    let master = home.start("master", &["--move-rate", "300000"]);
-    let worker = home.worker(&master);
+/// Starts a master and one preloaded worker. Migrations are throttled so that they overlap with the workload.
+fn start_cluster(env: &TestEnv) -> (Node, Node) {
+    let master = env.start("master", &["--move-rate", "300000"]);
+    let worker = env.worker(&master);
     fill(&worker, KEYS / 100, 300);
     (master, worker)
 }
 
-fn await_shares(node: &Node, wanted: &[(u64, u64)]) {
-    wait_until(&format!("the shares are {wanted:?}"), || {
-        (slot_counts(node.port) == (wanted.to_vec(), 0)).then_some(())
+fn wait_for_slot_counts(node: &Node, expected: &[(u64, u64)]) {
+    wait_until(&format!("the slot counts are {expected:?}"), || {
+        (slot_counts(node.port) == (expected.to_vec(), 0)).then_some(())
     });
 }
 
-fn list_all(node: &Node) {
+fn assert_complete_listing(node: &Node) {
     assert_eq!(keys_with_prefix("%7Btag", node.port).len(), KEYS, "listed by {}", node.ready_line);
 }
 
 #[test]
-fn a_second_founder_takes_its_share_and_gives_it_back_and_nobody_notices() {
-    let home = TestEnv::new();
-    let (master, first) = begin(&home);
-    let clients = Workload::start(&[master.port, first.port], WorkloadConfig::default());
-    clients.wait_for_progress(100);
-    let mut second = home.worker(&master);
-    clients.set_ports(&[master.port, first.port, second.port]);
+fn adding_and_draining_a_group_is_transparent_to_clients() {
+    let env = TestEnv::new();
+    let (master, first) = start_cluster(&env);
+    let workload = Workload::start(&[master.port, first.port], WorkloadConfig::default());
+    workload.wait_for_progress(100);
+    let mut second = env.worker(&master);
+    workload.set_ports(&[master.port, first.port, second.port]);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let lister = scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                [&master, &first, &second].into_iter().for_each(list_all);
+                [&master, &first, &second].into_iter().for_each(assert_complete_listing);
             }
         });
-        await_shares(&master, &[(0, 8192), (1, 8192)]);
+        wait_for_slot_counts(&master, &[(0, 8192), (1, 8192)]);
         stop.store(true, Ordering::Relaxed);
-        lister.join().expect("lists that are complete");
+        lister.join().expect("every listing is complete");
     });
-    clients.wait_for_progress(100);
-    [&master, &first, &second].into_iter().for_each(list_all);
-    clients.set_ports(&[master.port, first.port]);
-    home.run_at(&master, &["drain", "--group", "1"]).assert_exit(0);
-    await_shares(&master, &[(0, 16384)]);
+    workload.wait_for_progress(100);
+    [&master, &first, &second].into_iter().for_each(assert_complete_listing);
+    workload.set_ports(&[master.port, first.port]);
+    env.run_at(&master, &["drain", "--group", "1"]).assert_exit(0);
+    wait_for_slot_counts(&master, &[(0, 16384)]);
     assert_eq!(second.wait(WAIT_TIMEOUT), 0, "{}", second.log());
-    clients.wait_for_progress(100);
-    assert_eq!(clients.failures(), 0, "{}", clients.last_failure());
-    list_all(&first);
-    clients.finish_and_check(&[master.port, first.port]);
+    workload.wait_for_progress(100);
+    assert_eq!(workload.failures(), 0, "{}", workload.last_failure());
+    assert_complete_listing(&first);
+    workload.finish_and_check(&[master.port, first.port]);
 }
 
 #[test]
-fn what_was_written_in_one_group_is_the_same_in_the_next() {
-    let home = TestEnv::new();
-    let (master, first) = begin(&home);
-    let films =
+fn migration_preserves_values_and_metadata() {
+    let env = TestEnv::new();
+    let (master, first) = start_cluster(&env);
+    let large_values =
         ["film 1", "film 2", "film 3", "film 4"].map(|key| (key, vec![key.as_bytes()[5]; (1 << 20) + 1]));
-    films.iter().for_each(|(key, film)| drop(first.put(key, film)));
-    // What a record is beside its bytes comes along: version, type, time, time to live, and the reply to a request id.
-    let typed = [("Content-Type", "text/cat"), ("Catstore-Request-Id", "once")];
+    large_values.iter().for_each(|(key, value)| drop(first.put(key, value)));
+    // Metadata migrates with the value: version, content type, modification time, TTL and the reply stored
+    // for a request ID.
+    let headers = [("Content-Type", "text/cat"), ("Catstore-Request-Id", "once")];
     let put = |node: &Node, key: &str| {
-        node.request("PUT", &format!("{}?ttl=1h", kv(key)), &typed, Some(b"meow"))
+        node.request("PUT", &format!("{}?ttl=1h", kv(key)), &headers, Some(b"meow"))
             .assert_status(201)
             .version()
     };
     let keys: Vec<String> = (0..64).map(|number| format!("typed/{number}")).collect();
     let before: Vec<_> = keys.iter().map(|key| (key, put(&first, key), first.get(&kv(key)))).collect();
-    let second = home.worker(&master);
-    await_shares(&master, &[(0, 8192), (1, 8192)]);
+    let second = env.worker(&master);
+    wait_for_slot_counts(&master, &[(0, 8192), (1, 8192)]);
     for (key, version, before) in &before {
         for node in [&master, &first, &second] {
-            let now = node.get(&kv(key)).assert_status(200);
-            assert_eq!(now.body, before.body);
+            let after = node.get(&kv(key)).assert_status(200);
+            assert_eq!(after.body, before.body);
             for name in ["etag", "content-type", "last-modified", "catstore-checksum"] {
-                assert_eq!(now.header(name), before.header(name), "{name} of {key}");
+                assert_eq!(after.header(name), before.header(name), "{name} of {key}");
             }
         }
-        // A repeat gets the first reply, wherever the key is by now; and versions go on.
+        // A retry gets the original reply from the key's current owner, and versions keep increasing.
         assert_eq!(put(&second, key), *version);
         assert!(second.put(key, "purr").version() > *version);
     }
-    films
+    large_values
         .iter()
-        .for_each(|(key, film)| [&master, &second].iter().for_each(|node| node.assert_value(key, film)));
-    // Neither side holds what is the other's.
+        .for_each(|(key, value)| [&master, &second].iter().for_each(|node| node.assert_value(key, value)));
+    // Each key ends up in exactly one group.
     let keys =
-        |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().expect("a number");
-    wait_until("the source has let go of what it gave", || {
-        (keys(&first) + keys(&second) == (KEYS + before.len() + films.len()) as u64).then_some(())
+        |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().expect("a key count");
+    wait_until("the source has deleted the migrated keys", || {
+        (keys(&first) + keys(&second) == (KEYS + before.len() + large_values.len()) as u64).then_some(())
     });
-    // Clear of one group clears its share and no more.
+    // Clearing one group leaves the other intact.
     master.request("POST", "/clear/1", &[], None).assert_status(200);
     wait_until("group 1 is empty", || (keys(&second) == 0).then_some(()));
     assert!(keys(&first) > 0);

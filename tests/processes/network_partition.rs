@@ -1,6 +1,6 @@
-//! "The network broke in two, and both halves went on." The leader is cut off from everybody else, in each way in which
-//! a network breaks, while clients talk to both sides: one side serves, nothing is lost, nothing is stale, and when the
-//! network is whole again, with whatever was still on its way, so is the group.
+//! The leader is partitioned from all other nodes, symmetrically and asymmetrically, while clients use both
+//! sides. Only the majority serves, no write is lost and no read is stale. The group converges after the
+//! partition heals, even though delayed messages are then delivered.
 
 use crate::common::fleet::try_get;
 use crate::common::net::LinkState;
@@ -8,48 +8,51 @@ use crate::common::workload::{Workload, WorkloadConfig};
 use crate::common::{Fleet, wait_until};
 use std::time::Duration;
 
-/// What becomes of what the leader says, and of what it is told.
-const CUTS: [(LinkState, LinkState); 4] = [
+/// The state of the leader's (outbound, inbound) links in each scenario.
+const PARTITIONS: [(LinkState, LinkState); 4] = [
     (LinkState::Stalled, LinkState::Stalled),
     (LinkState::Broken, LinkState::Broken),
     (LinkState::Stalled, LinkState::Open),
-    // It must notice by itself that nobody answers, and give way.
+    // The leader must detect the missing replies and step down by itself.
     (LinkState::Open, LinkState::Stalled),
 ];
 
 #[test]
-fn one_side_serves() {
+fn only_the_majority_serves_during_a_partition() {
     let mut fleet = Fleet::with_proxies(1, 3);
-    let habits = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };
-    let clients = Workload::start(&fleet.ports(), habits);
-    for (says, hears) in CUTS {
-        println!("the leader's words are {says:?}, and those to it {hears:?}");
-        clients.wait_for_progress(50);
+    let config = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };
+    let workload = Workload::start(&fleet.ports(), config);
+    for (outbound, inbound) in PARTITIONS {
+        println!("leader links: outbound {outbound:?}, inbound {inbound:?}");
+        workload.wait_for_progress(50);
         let leader = fleet.leader();
         let port = fleet.workers[leader].port;
         fleet.workers[leader].put("A", "before");
-        let net = fleet.net.as_ref().expect("links");
+        let net = fleet.net.as_ref().expect("the fleet has proxies");
         for other in fleet.ports().into_iter().filter(|other| *other != port) {
-            net.set(port, other, says);
-            net.set(other, port, hears);
+            net.set(port, other, outbound);
+            net.set(other, port, inbound);
         }
-        let new = wait_until("another one leads", || {
+        let new_leader = wait_until("the majority elects a new leader", || {
             let others: Vec<_> =
                 fleet.followers(leader).into_iter().filter_map(|index| fleet.worker_status(index)).collect();
-            let new = others.iter().find(|facts| facts["role"] == "leader")?["index"].as_u64()?;
-            others.iter().all(|facts| facts["leader"] == new).then_some(new as usize)
+            let new_leader = others.iter().find(|report| report["role"] == "leader")?["index"].as_u64()?;
+            others.iter().all(|report| report["leader"] == new_leader).then_some(new_leader as usize)
         });
-        fleet.workers[new].put("A", "after");
-        // It answers its own clients, but neither with what is old nor with what nobody else knows.
+        fleet.workers[new_leader].put("A", "after");
+        // Clients can still reach the old leader, which must not return a stale or uncommitted value.
         if let Some(reply) = try_get(port, "/kv/A") {
-            assert!(reply.status != 200 || reply.text() == "after", "read behind the cut: {reply:?}");
+            assert!(
+                reply.status != 200 || reply.text() == "after",
+                "stale read from the isolated leader: {reply:?}"
+            );
         }
-        // Many of them wait at the silent one.
-        clients.wait_for_progress(15);
+        // Progress is slow, because many clients are blocked on the isolated node.
+        workload.wait_for_progress(15);
         fleet.heal();
         fleet.wait_for_catch_up();
     }
-    clients.wait_for_progress(50);
-    clients.finish_and_check(&fleet.ports());
+    workload.wait_for_progress(50);
+    workload.finish_and_check(&fleet.ports());
     fleet.assert_running();
 }

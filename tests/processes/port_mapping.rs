@@ -1,5 +1,5 @@
-//! "In containers, `catstore status` says that everything is down." Behind a mapped port a node has another address for whoever asks it
-//! than in its cluster, and the other nodes cannot be reached. Commands work through the node that was named.
+//! The CLI works through a mapped port, as with containers. The node's advertised address differs from the
+//! one the client uses and the other nodes are unreachable, so every command must go through the given node.
 
 use crate::common::{BINARY, CmdOutput, Node, TestEnv, run_command, wait_until};
 use std::io;
@@ -8,30 +8,31 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::sync::mpsc::channel;
 
-/// Gives this thread, and what it starts, a network of its own that has nothing but loopback.
-fn leave_the_network() -> io::Result<()> {
-    let done = |result: i32| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
-    // SAFETY: it takes flags and no memory.
-    done(unsafe { libc::unshare(libc::CLONE_NEWNET) })?;
-    // SAFETY: the request is plain data, and zeros are valid for it.
+/// Moves this thread and its future children into a new network namespace that has only a loopback interface.
+fn enter_network_namespace() -> io::Result<()> {
+    let check = |result: i32| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    // SAFETY: `unshare` takes only flags and accesses no memory.
+    check(unsafe { libc::unshare(libc::CLONE_NEWNET) })?;
+    // SAFETY: `ifreq` is a plain C struct for which all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { zeroed() };
     request.ifr_name[0] = b'l' as libc::c_char;
     request.ifr_name[1] = b'o' as libc::c_char;
     request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
     let socket = UdpSocket::bind("0.0.0.0:0")?;
-    // SAFETY: the socket is open, and the request is of the kind that this call reads.
-    done(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &request) })
+    // SAFETY: the socket is open, and `SIOCSIFFLAGS` expects a pointer to an `ifreq`.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &request) })
 }
 
-/// Carries bytes both ways between whoever connects to `listener` and `inside`, from the network of this thread.
-fn map(listener: TcpListener, inside: SocketAddr) {
+/// Proxies connections from `listener` to `inside`, connecting from this thread's network namespace.
+fn forward_port(listener: TcpListener, inside: SocketAddr) {
     for outer in listener.incoming().map_while(Result::ok) {
         let Ok(inner) = TcpStream::connect(inside) else { continue };
-        for (mut from, mut to) in
-            [(outer.try_clone().expect("a socket"), inner.try_clone().expect("a socket")), (inner, outer)]
-        {
+        for (mut from, mut to) in [
+            (outer.try_clone().expect("clone the socket"), inner.try_clone().expect("clone the socket")),
+            (inner, outer),
+        ] {
             std::thread::spawn(move || {
-                // Connections end as they like.
+                // Either side may close the connection at any time.
                 let _ = io::copy(&mut from, &mut to);
                 let _ = to.shutdown(std::net::Shutdown::Write);
             });
@@ -40,43 +41,42 @@ fn map(listener: TcpListener, inside: SocketAddr) {
 }
 
 #[test]
-fn commands_work_through_the_node_that_was_named() {
-    let mapped =
-        ["the master's port", "a worker's port"].map(|_| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let ports = [0, 1].map(|at: usize| mapped[at].local_addr().expect("its number").port());
+fn cli_works_through_a_mapped_port() {
+    let mapped = ["master", "worker"].map(|_| TcpListener::bind("127.0.0.1:0").expect("bind a port"));
+    let ports = [0, 1].map(|index: usize| mapped[index].local_addr().expect("local address").port());
     let (sender, started) = channel();
     std::thread::spawn(move || {
-        if let Err(error) = leave_the_network() {
-            return println!("skipped: this system gives no network to a thread: {error}");
+        if let Err(error) = enter_network_namespace() {
+            return println!("skipped: cannot create a network namespace: {error}");
         }
-        let home = TestEnv::new();
-        // Outside nobody has this address.
+        let env = TestEnv::new();
+        // Nothing listens on this address outside the namespace.
         let host = "127.9.9.9";
-        let master = home.start("master", &["--host", host]);
+        let master = env.start("master", &["--host", host]);
         let seed = format!("{host}:{}", master.port);
         let start =
-            |words: &[&str]| home.start("worker", &[&["--host", host, "--master", &seed], words].concat());
+            |args: &[&str]| env.start("worker", &[&["--host", host, "--master", &seed], args].concat());
         let workers = vec![start(&[]), start(&["--clone", "0"])];
         let inside = [master.port, workers[1].port].map(|port| SocketAddr::from(([127, 9, 9, 9], port)));
-        sender.send((home, master, workers)).expect("the test");
+        sender.send((env, master, workers)).expect("the test is waiting");
         let [first, second] = mapped;
-        std::thread::spawn(move || map(second, inside[1]));
-        map(first, inside[0]);
+        std::thread::spawn(move || forward_port(second, inside[1]));
+        forward_port(first, inside[0]);
     });
-    let Ok((home, _master, _workers)) = started.recv() as Result<(TestEnv, Node, Vec<Node>), _> else {
+    let Ok((env, _master, _workers)) = started.recv() as Result<(TestEnv, Node, Vec<Node>), _> else {
         return;
     };
 
     for port in ports {
-        let run = |words: &[&str]| -> CmdOutput {
-            let mut command = home.command(BINARY);
-            command.args(words).env("CATSTORE_MASTER", port.to_string());
+        let run = |args: &[&str]| -> CmdOutput {
+            let mut command = env.command(BINARY);
+            command.args(args).env("CATSTORE_MASTER", port.to_string());
             run_command(command, &[])
         };
         run(&["put", "A", "happy"]).assert_exit(0);
         assert_eq!(run(&["get", "A"]).assert_exit(0).text(), "happy");
         let status = || run(&["status", "--json"]).assert_exit(0).json();
-        wait_until("all are up", || {
+        wait_until("all nodes are up", || {
             let status = status();
             assert_eq!(status["masters"][0]["state"], "open", "{status}");
             let workers = status["workers"].as_array()?;
@@ -85,14 +85,16 @@ fn commands_work_through_the_node_that_was_named() {
         });
         run(&["verify"]).assert_exit(0);
         run(&["close", "0"]).assert_exit(0);
-        wait_until("it is closed", || (status()["workers"][0]["facts"]["state"] == "closed").then_some(()));
+        wait_until("worker 0 is closed", || {
+            (status()["workers"][0]["report"]["state"] == "closed").then_some(())
+        });
         run(&["open", "0"]).assert_exit(0);
         run(&["rebalance", "--dry-run"]).assert_exit(0);
     }
-    let mut command = home.command(BINARY);
+    let mut command = env.command(BINARY);
     command.args(["close", "--master", &ports[0].to_string()]);
     run_command(command, &[]).assert_exit(0);
-    let mut command = home.command(BINARY);
+    let mut command = env.command(BINARY);
     command.args(["open", "--master", &ports[0].to_string()]);
     run_command(command, &[]).assert_exit(0);
 }

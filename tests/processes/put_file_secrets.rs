@@ -6,16 +6,16 @@ use std::os::unix::fs::symlink;
 
 #[test]
 fn keys_tokens_and_data_directories_are_not_readable() {
-    let home = TestEnv::new();
-    let path = |name: &str| home.path("here").join(name);
-    home.run(&["token", "--tls", "cat"]).assert_exit(0);
-    let client = home.run(&["token", "--role", "read", "--for", "a/"]).assert_exit(0).text();
+    let env = TestEnv::new();
+    let path = |name: &str| env.path("here").join(name);
+    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    let client = env.run(&["token", "--role", "read", "--for", "a/"]).assert_exit(0).text();
     fs::write(path("client.txt"), client).unwrap();
-    home.run(&["token", "other-cluster"]).assert_exit(0);
+    env.run(&["token", "other-cluster"]).assert_exit(0);
     fs::write(path("tokens"), "admin secret").unwrap();
-    let master = home.node_spec("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).spawn();
-    let worker = home.worker_with(&master, &["--token-file", "tokens", "--files", "/"]);
-    // The node keeps using the old tokens, although the file is no longer recognizable.
+    let master = env.node_spec("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).spawn();
+    let worker = env.worker_with(&master, &["--token-file", "tokens", "--files", "/"]);
+    // The node keeps using the old tokens, although the file no longer parses as a token file.
     fs::write(path("tokens"), "admin secret oops").unwrap();
 
     fs::write(

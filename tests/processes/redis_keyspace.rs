@@ -1,4 +1,5 @@
-//! Redis commands on the whole keyspace: counts are exact, flushes are complete, scans end, and all are bounded.
+//! Redis commands on the entire keyspace: counts are exact, flushes are complete, scans terminate, and
+//! resource use is bounded.
 
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::{Cluster, Node, TestEnv, slot_counts, wait_until};
@@ -10,12 +11,12 @@ fn connect(node: &Node) -> Redis {
     Redis::connect(node.port).unwrap()
 }
 
-fn call(redis: &mut Redis, words: &[&str]) -> Value {
-    redis.send(&encode_command(words)).unwrap();
+fn call(redis: &mut Redis, args: &[&str]) -> Value {
+    redis.send(&encode_command(args)).unwrap();
     redis.read().unwrap()
 }
 
-fn ask(node: &Node, database: u8, command: &str) -> Value {
+fn query_db(node: &Node, database: u8, command: &str) -> Value {
     let mut redis = connect(node);
     redis.query(&format!("SELECT {database}")).unwrap();
     redis.query(command).unwrap()
@@ -49,7 +50,7 @@ fn fill(redis: &mut Redis, prefix: &str, count: usize, arguments: &[&str]) {
     (0..count).for_each(|_| assert_eq!(redis.read().unwrap(), ok()));
 }
 
-/// The next cursor and the number of keys.
+/// Runs one `SCAN` and returns the next cursor and the number of keys.
 fn scan(redis: &mut Redis, cursor: &str, options: &str) -> (String, usize) {
     let mut reply = items(redis.query(&format!("SCAN {cursor} {options}")).unwrap());
     (text(reply.remove(0)), items(reply.remove(0)).len())
@@ -64,9 +65,9 @@ fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
     let lines: String = expected.iter().filter(|(_, keys, _)| *keys > 0).map(line).collect();
     for node in nodes {
         for (database, keys, _) in expected {
-            assert_eq!(ask(node, *database, "DBSIZE"), Value::Integer(*keys), "database {database}");
+            assert_eq!(query_db(node, *database, "DBSIZE"), Value::Integer(*keys), "database {database}");
         }
-        let section = || Some(text(ask(node, 0, "INFO keyspace"))).filter(|info| !info.is_empty());
+        let section = || Some(text(query_db(node, 0, "INFO keyspace"))).filter(|info| !info.is_empty());
         assert_eq!(wait_until("INFO has a keyspace section", section), format!("# Keyspace\r\n{lines}"));
     }
 }
@@ -104,10 +105,10 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     assert_counts(&[&cluster.worker], &expected);
     wait_until("worker 0 is drained", || (cluster.run(&["drain", "0"]).code == 0).then_some(()));
     assert_counts(&[&clone], &expected);
-    assert_eq!(ask(&clone, 0, "FLUSHALL"), ok());
-    assert_eq!(ask(&clone, 3, "SET new x"), ok());
+    assert_eq!(query_db(&clone, 0, "FLUSHALL"), ok());
+    assert_eq!(query_db(&clone, 3, "SET new x"), ok());
     assert_counts(&[&clone], &[(0, 0, 0), (3, 1, 0)]);
-    let info = text(ask(&clone, 0, "INFO Stats clients"));
+    let info = text(query_db(&clone, 0, "INFO Stats clients"));
     assert!(
         info.contains("# Stats") && !info.contains("# Server") && !info.contains("keyspace_hits"),
         "{info}"
@@ -116,9 +117,9 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
 
 #[test]
 fn counts_and_flushes_are_exact_around_migrations() {
-    let home = TestEnv::new();
-    let master = home.start("master", &["--move-rate", "150000", "--no-rebalance"]);
-    let (source, target) = (home.worker(&master), home.worker(&master));
+    let env = TestEnv::new();
+    let master = env.start("master", &["--move-rate", "150000", "--no-rebalance"]);
+    let (source, target) = (env.worker(&master), env.worker(&master));
     let nodes = [&master, &source, &target];
     let mut redis = connect(&source);
     fill(&mut redis, "large", 3000, &[&"x".repeat(1000)]);
@@ -128,25 +129,25 @@ fn counts_and_flushes_are_exact_around_migrations() {
     }
     let stored = |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().unwrap();
     let start_migration = || {
-        home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+        env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
         wait_until("the target has imported keys", || (stored(&target) > 0).then_some(()));
     };
     let all = [(0, 3000, 0), (1, 500, 500), (2, 500, 500)];
     start_migration();
     assert_counts(&nodes, &all);
-    home.run_at(&master, &["rebalance", "--auto", "off"]).assert_exit(0);
+    env.run_at(&master, &["rebalance", "--auto", "off"]).assert_exit(0);
     wait_until("the migration is aborted", || {
         assert_counts(&nodes, &all);
         (slot_counts(master.port).1 == 0 && stored(&target) == 0).then_some(())
     });
 
     start_migration();
-    assert_eq!(ask(&target, 0, "FLUSHDB"), ok());
+    assert_eq!(query_db(&target, 0, "FLUSHDB"), ok());
     wait_until("the migration is finished", || {
         assert_counts(&nodes, &[(0, 0, 0), all[1], all[2]]);
         (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    assert_eq!(ask(&source, 1, "FLUSHDB"), ok());
+    assert_eq!(query_db(&source, 1, "FLUSHDB"), ok());
     assert_counts(&nodes, &[(0, 0, 0), (1, 0, 0), all[2]]);
     assert_eq!(stored(&source) + stored(&target), 500);
 }
@@ -156,23 +157,23 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
     let cluster = Cluster::start();
     let mut second = add_group(&cluster);
     fill(&mut connect(&second), "key", 200, &["x"]);
-    let slots = |node: &Node| ask(node, 0, "CLUSTER SLOTS");
+    let slots = |node: &Node| query_db(node, 0, "CLUSTER SLOTS");
     let agree = || slots(&cluster.master) == slots(&second) && slots(&cluster.worker) == slots(&second);
     wait_until("all nodes advertise the same topology", || agree().then_some(()));
     let primary = |range| items(items(range).remove(2)).remove(1);
     let primaries: Vec<Value> = items(slots(&second)).into_iter().map(primary).collect();
     assert_eq!(primaries, [Value::Integer(cluster.worker.port.into())]);
-    assert_eq!(text(ask(&second, 0, "CLUSTER NODES")).matches("master").count(), 1);
-    assert_eq!(items(ask(&second, 0, "CLUSTER SHARDS")).len(), 1);
+    assert_eq!(text(query_db(&second, 0, "CLUSTER NODES")).matches("master").count(), 1);
+    assert_eq!(items(query_db(&second, 0, "CLUSTER SHARDS")).len(), 1);
     for node in [&cluster.master, &cluster.worker, &second] {
-        assert_eq!(ask(node, 0, "DBSIZE"), Value::Integer(200));
-        assert_eq!(items(ask(node, 0, "KEYS *")).len(), 200);
+        assert_eq!(query_db(node, 0, "DBSIZE"), Value::Integer(200));
+        assert_eq!(items(query_db(node, 0, "KEYS *")).len(), 200);
     }
 
     second.kill();
-    assert_error(ask(&cluster.worker, 0, "FLUSHALL"), "partially applied");
-    assert!(!text(ask(&cluster.worker, 0, "INFO")).contains("# Keyspace"));
-    let state = || text(ask(&cluster.worker, 0, "CLUSTER INFO"));
+    assert_error(query_db(&cluster.worker, 0, "FLUSHALL"), "partially applied");
+    assert!(!text(query_db(&cluster.worker, 0, "INFO")).contains("# Keyspace"));
+    let state = || text(query_db(&cluster.worker, 0, "CLUSTER INFO"));
     wait_until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
 }
 
@@ -181,7 +182,7 @@ fn cluster_clients_are_not_sent_to_a_dead_primary() {
     let mut cluster = Cluster::start();
     let second = add_group(&cluster);
     cluster.worker.kill();
-    let primary = || items(items(items(ask(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
+    let primary = || items(items(items(query_db(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
     wait_until("the live worker is the primary", || {
         (primary() == Value::Integer(second.port.into())).then_some(())
     });
@@ -208,11 +209,11 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 }
 
 #[test]
-fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
-    let home = TestEnv::new();
-    std::fs::write(home.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
-    let master = home.start("master", &["--token-file", "tokens"]);
-    let worker = home.worker_with(&master, &["--token-file", "tokens"]);
+fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
+    let env = TestEnv::new();
+    std::fs::write(env.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
+    let master = env.start("master", &["--token-file", "tokens"]);
+    let worker = env.worker_with(&master, &["--token-file", "tokens"]);
     let login = |node, token| {
         let mut redis = connect(node);
         assert_eq!(call(&mut redis, &["AUTH", token]), ok());
@@ -249,7 +250,7 @@ fn expensive_arguments_are_rejected() {
         (vec!["KEYS", &long], "exceeds 8192 bytes"),
         (vec!["KEYS", &backtracking], "too expensive"),
         (vec!["SCAN", "0", "COUNT", "100", "MATCH", &backtracking], "too expensive"),
-        (vec!["CONFIG", "GET", &long], "at most 256 bytes"),
+        (vec!["CONFIG", "GET", &long], "limited to 256 bytes"),
         (vec!["CLIENT", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["HELLO", "2", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {long}")], "exceeds 65536 bytes"),

@@ -1,4 +1,5 @@
-//! Redis requests that exceed a limit get an error that names it, change nothing, and leave the group serving.
+//! Redis requests that exceed a limit get an error that names the limit, change nothing, and leave the group
+//! available.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{Cluster, Group, TestEnv, slot_counts, wait_until};
@@ -56,10 +57,10 @@ fn expensive_commands_in_a_pipeline_are_spread_over_log_entries() {
 fn replies_are_limited() {
     let cluster = Cluster::start();
     cluster.worker.put("chunked", "v".repeat(8 * MIB));
-    cluster.worker.put("whole", "v".repeat(MIB));
+    cluster.worker.put("inline", "v".repeat(MIB));
     for node in [&cluster.worker, &cluster.master] {
         let mut client = Redis::connect(node.port).unwrap();
-        for key in ["chunked", "whole"] {
+        for key in ["chunked", "inline"] {
             let mget = format!("MGET{}", format!(" {key}").repeat(80));
             client.query(&mget).unwrap().assert_error("limited to 64 MiB");
             client.transaction(&[&format!("EXPIRE {key} 1000"), &mget]).assert_error("EXECABORT");
@@ -89,19 +90,19 @@ fn max_value_applies_to_every_command() {
 }
 
 #[test]
-fn the_largest_row_can_be_migrated_and_cloned() {
-    let home = TestEnv::new();
-    let master = home.master();
-    let first = home.worker(&master);
+fn largest_row_can_be_migrated_and_cloned() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let first = env.worker(&master);
     let value = "v".repeat(8 * MIB - 100);
     let mut client = Redis::connect(first.port).unwrap();
     for key in ["{a}1", "{a}2", "{a}3"] {
         assert_eq!(client.call(&["MSET", key, &value, "{a}", "1"]), Value::ok());
     }
-    let _second = home.worker(&master);
+    let _second = env.worker(&master);
     wait_until("both groups own slots", || {
         (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let clone = home.worker_with(&master, &["--clone", "1"]);
+    let clone = env.worker_with(&master, &["--clone", "1"]);
     assert!(clone.get("/kv/%7Ba%7D3?consistency=stale").assert_status(200).body == value.as_bytes());
 }

@@ -1,6 +1,5 @@
-//! "The leader died, and now my counter is wrong." Redis clients work while leaders are killed: what INCR, SET NX,
-//! GETDEL and MULTI answered can be explained by one order of events. Only what was called unknown, or what a
-//! connection took with it when it broke, may have happened or not.
+//! `GET`, `INCR`, `SET NX`, `GETDEL` and `MULTI` stay linearizable while leaders are killed. An operation is
+//! indeterminate only if its reply says that the outcome is unknown or its connection broke.
 
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::{Fleet, Rng, sleep_ms, wait_until};
@@ -12,40 +11,40 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
-/// No client works longer than this, so that a test whose cluster is stuck fails instead of waiting for ever.
-const LIMIT: Duration = Duration::from_secs(300);
+/// Upper bound on each client's run time, so that a stuck cluster fails the test instead of hanging it.
+const MAX_RUN_TIME: Duration = Duration::from_secs(300);
 
-/// What became of a command or a transaction.
+/// The outcome of a command or transaction.
 enum Outcome {
-    /// Its replies.
+    /// Executed, with these replies.
     Done(Vec<Value>),
-    /// Certainly nothing.
-    Refused,
-    /// Nobody knows.
+    /// Definitely not executed.
+    Rejected,
+    /// May or may not have been executed.
     Unknown,
 }
 
-/// A client that goes to another node when its own is gone.
+/// A client that reconnects to a random node when its connection breaks.
 struct Client<'a> {
     ports: &'a [u16],
-    dice: Rng,
+    rng: Rng,
     connection: Option<Redis>,
 }
 
 impl Client<'_> {
     fn new(ports: &[u16], seed: usize) -> Client<'_> {
-        Client { ports, dice: Rng::new(seed as u64), connection: None }
+        Client { ports, rng: Rng::new(seed as u64), connection: None }
     }
 
     /// Sends one command, or several as a transaction.
-    fn ask(&mut self, commands: &[String]) -> Outcome {
+    fn execute(&mut self, commands: &[String]) -> Outcome {
         if self.connection.is_none() {
-            let port = self.ports[self.dice.below(self.ports.len() as u64) as usize];
+            let port = self.ports[self.rng.below(self.ports.len() as u64) as usize];
             self.connection = Redis::connect(port).ok();
         }
-        let Some(connection) = &mut self.connection else { return Outcome::Refused };
+        let Some(connection) = &mut self.connection else { return Outcome::Rejected };
         match exchange(connection, commands) {
-            Ok(reply) => judge(reply),
+            Ok(reply) => classify(reply),
             Err(_) => {
                 self.connection = None;
                 Outcome::Unknown
@@ -54,7 +53,7 @@ impl Client<'_> {
     }
 }
 
-/// The last reply, which is that of EXEC if there are several commands.
+/// Sends the commands and returns the last reply, which is that of `EXEC` if there are several.
 fn exchange(connection: &mut Redis, commands: &[String]) -> std::io::Result<Value> {
     if let [command] = commands {
         return connection.query(command);
@@ -69,7 +68,7 @@ fn exchange(connection: &mut Redis, commands: &[String]) -> std::io::Result<Valu
     connection.read()
 }
 
-fn judge(reply: Value) -> Outcome {
+fn classify(reply: Value) -> Outcome {
     let replies = if let Value::Array(replies) = reply { replies } else { vec![reply] };
     let error =
         replies.iter().find_map(|reply| if let Value::Error(text) = reply { Some(text) } else { None });
@@ -77,16 +76,16 @@ fn judge(reply: Value) -> Outcome {
         None => Outcome::Done(replies),
         Some(text) if text.starts_with("ERR outcome unknown") => Outcome::Unknown,
         Some(text) => {
-            let word = text.split(' ').next().unwrap_or_default();
-            assert!(["LOADING", "TRYAGAIN", "CLUSTERDOWN", "EXECABORT"].contains(&word), "{text}");
-            Outcome::Refused
+            let prefix = text.split(' ').next().unwrap_or_default();
+            assert!(["LOADING", "TRYAGAIN", "CLUSTERDOWN", "EXECABORT"].contains(&prefix), "{text}");
+            Outcome::Rejected
         }
     }
 }
 
-/// Has clients call `work`, which says whether anything was done, while five leaders are killed one after the other,
-/// each after so many steps, and come back. Gives how many steps were done.
-fn under_kills(
+/// Runs `work` in a loop on `clients` threads while the leader is killed and restarted five times, once every
+/// `steps` successful calls. `work` returns whether it succeeded. Returns the number of successful calls.
+fn run_with_leader_kills(
     fleet: &mut Fleet,
     clients: usize,
     steps: u64,
@@ -94,15 +93,15 @@ fn under_kills(
 ) -> u64 {
     let (ports, start) = (fleet.ports(), Instant::now());
     let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-    let more = |what: &str| {
+    let wait_for_progress = |description: &str| {
         let goal = done.load(Ordering::Relaxed) + steps / 2;
-        wait_until(what, || (done.load(Ordering::Relaxed) >= goal).then_some(()));
+        wait_until(description, || (done.load(Ordering::Relaxed) >= goal).then_some(()));
     };
     std::thread::scope(|scope| {
         for number in 0..clients {
             let (mut client, work, done, stop) = (Client::new(&ports, number), &work, &done, &stop);
             scope.spawn(move || {
-                while !stop.load(Ordering::Relaxed) && start.elapsed() < LIMIT {
+                while !stop.load(Ordering::Relaxed) && start.elapsed() < MAX_RUN_TIME {
                     if work(number, &mut client) {
                         done.fetch_add(1, Ordering::Relaxed);
                     } else {
@@ -112,10 +111,10 @@ fn under_kills(
             });
         }
         for _ in 0..5 {
-            more("the clients are at work");
+            wait_for_progress("the clients make progress");
             let leader = fleet.leader();
             fleet.workers[leader].kill();
-            more("the clients are at work without the leader");
+            wait_for_progress("the clients make progress after the leader is killed");
             fleet.workers[leader].restart();
             fleet.wait_for_catch_up();
         }
@@ -124,7 +123,7 @@ fn under_kills(
     done.into_inner()
 }
 
-/// A command on one of two keys, 0 and 1, which have their slot in common.
+/// A command on key 0 or 1 of a pair. Both keys are in the same slot.
 #[derive(Debug, Clone, Copy)]
 enum Command {
     Get(usize),
@@ -134,12 +133,12 @@ enum Command {
 }
 
 impl Command {
-    fn by_chance(dice: &mut Rng) -> Command {
-        let key = dice.below(2) as usize;
-        match dice.below(4) {
+    fn random(rng: &mut Rng) -> Command {
+        let key = rng.below(2) as usize;
+        match rng.below(4) {
             0 => Command::Get(key),
             1 => Command::Incr(key),
-            2 => Command::SetNx(key, dice.below(1 << 40) as i64),
+            2 => Command::SetNx(key, rng.below(1 << 40) as i64),
             _ => Command::GetDel(key),
         }
     }
@@ -153,7 +152,7 @@ impl Command {
         }
     }
 
-    /// What it does to the keys, and what it answers.
+    /// Applies the command to the model and returns the expected reply.
     fn run(self, keys: &mut [Option<i64>; 2]) -> Option<i64> {
         match self {
             Command::Get(key) => keys[key],
@@ -173,29 +172,29 @@ impl Command {
     }
 }
 
-/// How an OK is written down beside numbers.
+/// Represents the reply `OK` in a history of integers.
 const OK: i64 = -1;
 
-fn number(reply: &Value) -> Option<i64> {
+fn reply_to_integer(reply: &Value) -> Option<i64> {
     match reply {
         Value::Nil => None,
         Value::Integer(number) => Some(*number),
         Value::Simple(text) if text == "OK" => Some(OK),
-        Value::Bulk(text) => Some(String::from_utf8_lossy(text).parse().expect("a number")),
-        other => panic!("not an answer: {other:?}"),
+        Value::Bulk(text) => Some(String::from_utf8_lossy(text).parse().expect("an integer value")),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
-/// A command, or a transaction; without replies if its outcome is unknown.
+/// A command or transaction. `replies` is `None` if its outcome is unknown.
 #[derive(Debug, Clone)]
 struct Operation {
     commands: Vec<Command>,
     replies: Option<Vec<Option<i64>>>,
 }
 
-struct Pair;
+struct PairModel;
 
-impl Specification for Pair {
+impl Specification for PairModel {
     type State = [Option<i64>; 2];
     type Operation = Operation;
 
@@ -206,12 +205,12 @@ impl Specification for Pair {
     fn apply(operation: &Operation, state: &Self::State) -> (bool, Self::State) {
         let mut state = *state;
         let replies: Vec<_> = operation.commands.iter().map(|command| command.run(&mut state)).collect();
-        (operation.replies.as_ref().is_none_or(|told| *told == replies), state)
+        (operation.replies.as_ref().is_none_or(|observed| *observed == replies), state)
     }
 }
 
-/// An operation, when it was asked for and when its answer came. What is unknown ends after everything else: to take
-/// effect last is the same as never.
+/// An operation with its invocation and response times. An indeterminate operation responds after all others,
+/// because taking effect last is indistinguishable from never taking effect.
 type Event = (Duration, Duration, Operation);
 
 fn is_linearizable(events: &[Event]) -> bool {
@@ -220,52 +219,53 @@ fn is_linearizable(events: &[Event]) -> bool {
         actions.push((*invoked, 0, process, Action::Call(operation.clone())));
         actions.push((*returned, 1, process, Action::Response(operation.clone())));
     }
-    actions.sort_by_key(|(at, kind, process, _)| (*at, *kind, *process));
+    actions.sort_by_key(|(time, kind, process, _)| (*time, *kind, *process));
     let actions = actions.into_iter().map(|(_, _, process, action)| (process, action)).collect();
-    WGLChecker::<Pair>::is_linearizable(History::from_actions(actions))
+    WGLChecker::<PairModel>::is_linearizable(History::from_actions(actions))
 }
 
 #[test]
-fn a_history_is_linearizable() {
+fn history_is_linearizable_across_leader_failures() {
     let mut fleet = Fleet::new(1, 3);
     let start = Instant::now();
     let pairs: Mutex<BTreeMap<u64, Vec<Event>>> = Mutex::default();
-    let ask = |client: &mut Client, pair: u64, commands: Vec<Command>| {
+    let record = |client: &mut Client, pair: u64, commands: Vec<Command>| {
         let lines: Vec<String> = commands.iter().map(|command| command.line(pair)).collect();
         let invoked = start.elapsed();
-        let (returned, replies) = match client.ask(&lines) {
-            Outcome::Done(replies) => (start.elapsed(), Some(replies.iter().map(number).collect())),
+        let (returned, replies) = match client.execute(&lines) {
+            Outcome::Done(replies) => (start.elapsed(), Some(replies.iter().map(reply_to_integer).collect())),
             Outcome::Unknown => (Duration::MAX, None),
-            Outcome::Refused => return false,
+            Outcome::Rejected => return false,
         };
         let is_known = replies.is_some();
         let event = (invoked, returned, Operation { commands, replies });
-        pairs.lock().expect("the history").entry(pair).or_default().push(event);
+        pairs.lock().expect("history lock poisoned").entry(pair).or_default().push(event);
         is_known
     };
-    let asked = AtomicU64::new(0);
-    let done = under_kills(&mut fleet, 12, 1000, |_, client| {
-        // All work on the same few pairs, and go on to others before a history is too long to be checked.
-        let pair = asked.fetch_add(1, Ordering::Relaxed) / 300 * 6 + client.dice.below(6);
-        let length = 1 + client.dice.below(3);
-        let commands = (0..length).map(|_| Command::by_chance(&mut client.dice)).collect();
-        ask(client, pair, commands)
+    let issued = AtomicU64::new(0);
+    let done = run_with_leader_kills(&mut fleet, 12, 1000, |_, client| {
+        // All clients contend on a few pairs, and move on to new ones before a history becomes too long to
+        // check.
+        let pair = issued.fetch_add(1, Ordering::Relaxed) / 300 * 6 + client.rng.below(6);
+        let length = 1 + client.rng.below(3);
+        let commands = (0..length).map(|_| Command::random(&mut client.rng)).collect();
+        record(client, pair, commands)
     });
-    // What every node says in the end belongs to the history.
-    let all: Vec<u64> = pairs.lock().expect("the history").keys().copied().collect();
+    // Add a final read of every pair through every node to the history.
+    let pair_ids: Vec<u64> = pairs.lock().expect("history lock poisoned").keys().copied().collect();
     for port in fleet.ports() {
         let ports = [port];
         let mut client = Client::new(&ports, 0);
-        for pair in &all {
+        for pair in &pair_ids {
             let both = || vec![Command::Get(0), Command::Get(1)];
-            wait_until("a pair is read", || ask(&mut client, *pair, both()).then_some(()));
+            wait_until("a pair is read", || record(&mut client, *pair, both()).then_some(()));
         }
     }
-    let pairs = pairs.into_inner().expect("the history");
+    let pairs = pairs.into_inner().expect("history lock poisoned");
     let unknown = pairs.values().flatten().filter(|event| event.2.replies.is_none()).count();
-    println!("{done} operations on {} pairs, and {unknown} of unknown outcome", pairs.len());
+    println!("{done} operations on {} pairs, {unknown} with an unknown outcome", pairs.len());
     for (pair, events) in pairs {
-        assert!(is_linearizable(&events), "no order explains what was told of pair {pair}:\n{events:#?}");
+        assert!(is_linearizable(&events), "the history of pair {pair} is not linearizable:\n{events:#?}");
     }
     fleet.assert_running();
 }

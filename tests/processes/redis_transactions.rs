@@ -1,4 +1,5 @@
-//! Isolation and atomicity of multi-key commands and `MULTI`, and the errors of commands that only some groups executed.
+//! Isolation and atomicity of multi-key commands and `MULTI`, and error reporting when only some groups
+//! execute a command.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{Cluster, TestEnv, counter, slot_counts, wait_until};
@@ -45,7 +46,7 @@ fn multi_key_reads_never_see_part_of_a_write() {
 }
 
 #[test]
-fn an_aborted_transaction_has_no_effect() {
+fn aborted_transaction_has_no_effect() {
     let cluster = Cluster::start();
     let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
     client.query("SET keep 1").unwrap();
@@ -59,14 +60,14 @@ fn an_aborted_transaction_has_no_effect() {
     }
 
     client.transaction(&["SET keep 2", "DBSIZE", "SET keep 3"]).assert_error("EXECABORT");
-    client.call(&["WATCH", ""]).assert_error("a key has");
+    client.call(&["WATCH", ""]).assert_error("key length must be");
     client.transaction(&["SET keep 2"]).assert_error("EXECABORT");
     assert_eq!(client.query("GET keep").unwrap(), bulk("1"));
     assert_eq!(client.transaction(&["FLUSHDB"]), Value::Array(vec![Value::ok()]));
 }
 
 #[test]
-fn a_chunked_value_is_read_at_its_place_in_a_transaction_or_pipeline() {
+fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
     let cluster = Cluster::start();
     let value = "v".repeat(3 << 20);
     for node in [&cluster.worker, &cluster.master] {
@@ -84,10 +85,10 @@ fn a_chunked_value_is_read_at_its_place_in_a_transaction_or_pipeline() {
 }
 
 #[test]
-fn a_partial_write_is_not_reported_as_a_failure_that_wrote_nothing() {
-    let home = TestEnv::new();
-    let master = home.master();
-    let (first, mut second) = (home.worker(&master), home.worker(&master));
+fn partial_write_is_reported_as_an_unknown_outcome() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let (first, mut second) = (env.worker(&master), env.worker(&master));
     wait_until("both groups own slots", || {
         (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
@@ -100,7 +101,7 @@ fn a_partial_write_is_not_reported_as_a_failure_that_wrote_nothing() {
     replies[0].assert_error("ERR outcome");
     client.query("SET a 1").unwrap().assert_error("LOADING nothing was done");
 
-    // The results of a failed command must not be taken for those of the next one.
+    // The results of a failed command must not be mistaken for those of the next one.
     client.query("SET c 3").unwrap();
     let replies = client.pipeline(&["MGET a b", "GET c"]);
     replies[0].assert_error("LOADING");

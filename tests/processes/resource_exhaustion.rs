@@ -1,5 +1,5 @@
-//! "For a moment the system had none left, and the node was dead until somebody started it again." Without threads, or
-//! without files, a node refuses what it cannot do, and goes on when it can.
+//! A node that temporarily cannot create threads or open files rejects the affected requests and recovers
+//! without a restart.
 
 use crate::common::cgroup::Cgroup;
 use crate::common::node_process::kv;
@@ -7,20 +7,20 @@ use crate::common::{Cluster, Node, Session, TestEnv, all_workers_alive, free_por
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use std::time::{Duration, Instant};
 
-const LARGE: usize = 3 << 20;
-/// Enough for several tables.
+const LARGE_VALUE_SIZE: usize = 3 << 20;
+/// Enough keys to fill several tables.
 const KEYS: usize = 600;
 
-/// Reads, writes and lists for a while; whoever cannot be served is told so.
-fn use_it(worker: &Node, time: Duration) {
-    let began = Instant::now();
-    while began.elapsed() < time {
+/// Sends reads, writes and lists for `duration`. Every reply must be a success or a 503.
+fn send_requests_for(worker: &Node, duration: Duration) {
+    let start = Instant::now();
+    while start.elapsed() < duration {
         for (method, path, body) in [
             ("PUT", "/kv/small", Some(&b"x"[..])),
             ("GET", "/kv/large", None),
             ("GET", "/kv?values=true", None),
         ] {
-            // A connection that breaks off is an answer too.
+            // A dropped connection is acceptable too.
             let Ok(reply) = Session::new(worker.port).send(method, path, &[], body) else { continue };
             assert!(matches!(reply.status, 200 | 201 | 503), "{} {}", reply.status, reply.text());
         }
@@ -29,33 +29,33 @@ fn use_it(worker: &Node, time: Duration) {
 }
 
 #[test]
-fn no_thread_can_be_made_for_a_moment() {
-    let Some(group) = Cgroup::new("pids") else { return };
-    let home = TestEnv::new();
-    let master = home.master();
-    let mut launch = home.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
-    launch.cgroup_procs = Some(group.procs_file());
-    let worker = launch.spawn();
-    worker.put("large", vec![7; LARGE]);
-    group.set_limit("1");
-    // Several heartbeats, and longer than idle threads live.
-    use_it(&worker, Duration::from_secs(12));
-    group.set_limit("max");
-    wait_until("the master hears of the worker", || all_workers_alive(&master).then_some(()));
+fn worker_recovers_from_thread_exhaustion() {
+    let Some(cgroup) = Cgroup::new("pids") else { return };
+    let env = TestEnv::new();
+    let master = env.master();
+    let mut spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
+    spec.cgroup_procs = Some(cgroup.procs_file());
+    let worker = spec.spawn();
+    worker.put("large", vec![7; LARGE_VALUE_SIZE]);
+    cgroup.set_limit("1");
+    // Long enough for several heartbeats and for idle threads to exit.
+    send_requests_for(&worker, Duration::from_secs(12));
+    cgroup.set_limit("max");
+    wait_until("the master sees the worker as alive", || all_workers_alive(&master).then_some(()));
     worker.put("after", "x");
-    assert!(worker.value("large") == Some(vec![7; LARGE]));
+    assert!(worker.value("large") == Some(vec![7; LARGE_VALUE_SIZE]));
     drop(worker);
 }
 
 #[test]
-fn no_file_can_be_opened_for_a_moment() {
+fn worker_recovers_from_file_descriptor_exhaustion() {
     let mut cluster = Cluster::start();
     let value = |number: usize| vec![number as u8; 60_000];
     let mut session = Session::new(cluster.worker.port);
     for number in 0..KEYS {
         session.request("PUT", &kv(number.to_string()), &[], Some(&value(number))).assert_status(201);
     }
-    // Nothing is in memory, and hardly a table is open.
+    // After a restart, the caches are empty and almost no table is open.
     cluster.worker.stop();
     cluster.worker.restart();
     let pid = Pid::from_raw(cluster.worker.pid() as i32);
@@ -63,24 +63,25 @@ fn no_file_can_be_opened_for_a_moment() {
     for session in [&mut reader, &mut writer] {
         session.request("GET", "/health", &[], None).assert_status(200);
     }
-    // Nodes take as many as they may.
-    let most = getrlimit(Resource::Nofile).maximum;
-    prlimit(pid, Resource::Nofile, Rlimit { current: Some(3), maximum: most })
-        .expect("a limit of open files");
-    let refused = (0..KEYS).find(|number| {
+    // Nodes raise their soft limit to the hard limit.
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(3), maximum: hard_limit })
+        .expect("lower the open file limit");
+    let rejected = (0..KEYS).find(|number| {
         let reply = reader.request("GET", &kv(number.to_string()), &[], None);
         reply.status != 200 && reply.assert_problem(503, "overloaded").status == 503
     });
-    let refused = refused.expect("a key whose table is not open");
-    // To write a key its old version is looked at: that waits.
-    let path = kv(refused.to_string());
-    let writing = std::thread::spawn(move || writer.request("PUT", &path, &[], Some(b"new")));
+    let rejected = rejected.expect("a key whose table is not open");
+    // A write must read the key's previous version, so it blocks until files can be opened again.
+    let path = kv(rejected.to_string());
+    let pending_write = std::thread::spawn(move || writer.request("PUT", &path, &[], Some(b"new")));
     sleep_ms(1500);
-    prlimit(pid, Resource::Nofile, Rlimit { current: most, maximum: most }).expect("the limit that was");
-    writing.join().expect("a writer").assert_status(200);
-    for number in (0..KEYS).filter(|number| *number != refused) {
+    prlimit(pid, Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit })
+        .expect("restore the open file limit");
+    pending_write.join().expect("writer thread panicked").assert_status(200);
+    for number in (0..KEYS).filter(|number| *number != rejected) {
         assert!(cluster.worker.value(number.to_string()) == Some(value(number)), "key {number}");
     }
-    assert_eq!(cluster.worker.value(refused.to_string()).as_deref(), Some(&b"new"[..]));
+    assert_eq!(cluster.worker.value(rejected.to_string()).as_deref(), Some(&b"new"[..]));
     cluster.worker.get("/health").assert_status(200);
 }

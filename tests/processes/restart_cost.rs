@@ -3,7 +3,7 @@
 use crate::common::{Cluster, Node, Session, list_files};
 use std::path::PathBuf;
 
-/// The newest log segment, and whether a spare file is waiting to be recycled.
+/// Returns the newest log segment, and whether a spare file is waiting to be recycled.
 fn segments(node: &Node) -> (PathBuf, bool) {
     let mut files = list_files(&node.data.join("log"));
     let has_spare = files.iter().any(|file| file.ends_with("spare-0") || file.ends_with("spare-1"));

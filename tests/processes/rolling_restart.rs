@@ -1,6 +1,6 @@
-//! "I restarted one machine after the other, by the book, and requests failed all the same." Each member in turn is
-//! stopped, closed, killed or stands still, and comes back. No request fails, neither through the nodes that stay, by
-//! clients that never repeat anything, nor through the client library, which finds its way by itself.
+//! Each member in turn is stopped, closed, killed or paused, and then brought back. No request may fail,
+//! either for clients without retries that use the remaining nodes, or for the client library, which fails
+//! over by itself.
 
 use crate::common::fleet::voter_count;
 use crate::common::library_load::LibraryLoad;
@@ -8,59 +8,58 @@ use crate::common::workload::{Workload, WorkloadConfig};
 use crate::common::{Fleet, Node};
 use rustix::process::Signal;
 
-type Deed = fn(&mut Node, usize);
-/// What befalls a member, and what brings it back.
-type Trouble = (Deed, Deed);
+type Action = fn(&mut Node, usize);
+/// An action that takes a member out of service, and one that brings it back.
+type Disruption = (Action, Action);
 
-const RESTART: Trouble = (|node, _| node.stop(), |node, _| node.restart());
-const CLOSE: Trouble = (
+const RESTART: Disruption = (|node, _| node.stop(), |node, _| node.restart());
+const CLOSE: Disruption = (
     |node, index| drop(node.get(&format!("/close/{index}")).assert_status(200)),
     |node, index| drop(node.get(&format!("/worker/{index}")).assert_status(200)),
 );
-const KILL: Trouble = (|node, _| node.kill(), |node, _| node.restart());
-const PAUSE: Trouble = (|node, _| node.signal(Signal::STOP), |node, _| node.signal(Signal::CONT));
+const KILL: Disruption = (|node, _| node.kill(), |node, _| node.restart());
+const PAUSE: Disruption = (|node, _| node.signal(Signal::STOP), |node, _| node.signal(Signal::CONT));
 
-/// Of 100 writes `with_id` carry a request id.
-fn nobody_notices(members: usize, with_id: u64, troubles: [Trouble; 2]) {
+/// Applies each disruption to every member under load. `request_id_percent` is the share of writes that carry
+/// a request ID.
+fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruptions: [Disruption; 2]) {
     let mut fleet = Fleet::new(1, members);
-    let clients = Workload::start(
-        &fleet.ports(),
-        WorkloadConfig { request_id_percent: with_id, ..WorkloadConfig::default() },
-    );
+    let workload =
+        Workload::start(&fleet.ports(), WorkloadConfig { request_id_percent, ..WorkloadConfig::default() });
     let library = LibraryLoad::start(&fleet.ports());
-    for (round, (begin, end)) in troubles.into_iter().enumerate() {
+    for (round, (disrupt, restore)) in disruptions.into_iter().enumerate() {
         for index in 0..members {
-            let (port, led) = (fleet.workers[index].port, fleet.leader() == index);
-            let stays: Vec<u16> = fleet.ports().into_iter().filter(|stays| *stays != port).collect();
-            clients.set_ports(&stays);
-            clients.wait_for_progress(30);
-            begin(&mut fleet.workers[index], index);
-            clients.wait_for_progress(30);
-            end(&mut fleet.workers[index], index);
-            clients.wait_for_progress(30);
+            let (port, was_leader) = (fleet.workers[index].port, fleet.leader() == index);
+            let remaining: Vec<u16> = fleet.ports().into_iter().filter(|other| *other != port).collect();
+            workload.set_ports(&remaining);
+            workload.wait_for_progress(30);
+            disrupt(&mut fleet.workers[index], index);
+            workload.wait_for_progress(30);
+            restore(&mut fleet.workers[index], index);
+            workload.wait_for_progress(30);
             fleet.wait_for_catch_up();
             fleet.wait_for_voters(voter_count(members));
-            let what = format!("round {round}, worker {index} at {port} (leader: {led})");
-            assert_eq!(clients.failures(), 0, "{what}: requests failed: {}", clients.last_failure());
+            let context = format!("round {round}, worker {index} at {port} (leader: {was_leader})");
+            assert_eq!(workload.failures(), 0, "{context}: requests failed: {}", workload.last_failure());
         }
     }
     library.finish().assert_no_errors();
-    clients.finish_and_check(&fleet.ports());
+    workload.finish_and_check(&fleet.ports());
     fleet.assert_running();
 }
 
 #[test]
-fn that_a_member_of_three_is_restarted_or_closed() {
-    nobody_notices(3, 0, [RESTART, CLOSE]);
+fn no_request_fails_when_one_of_three_is_restarted_or_closed() {
+    assert_no_failed_requests(3, 0, [RESTART, CLOSE]);
 }
 
 #[test]
-fn that_a_member_of_two_is_restarted() {
-    nobody_notices(2, 0, [RESTART, RESTART]);
+fn no_request_fails_when_one_of_two_is_restarted() {
+    assert_no_failed_requests(2, 0, [RESTART, RESTART]);
 }
 
-/// A write that may have been done is repeated only if it carries a request id.
+/// A write with an unknown outcome is retried only if it carries a request ID, so all writes need one here.
 #[test]
-fn that_a_member_of_three_is_killed_or_stands_still() {
-    nobody_notices(3, 100, [KILL, PAUSE]);
+fn no_request_fails_when_one_of_three_is_killed_or_paused() {
+    assert_no_failed_requests(3, 100, [KILL, PAUSE]);
 }

@@ -9,17 +9,18 @@ use crate::common::{
 
 const MIB: u64 = 1 << 20;
 
-/// The size of a subdirectory of the node's data directory.
+/// Returns the size in bytes of a subdirectory of the node's data directory.
 fn size(node: &Node, directory: &str) -> u64 {
     list_files(&node.data.join(directory)).iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
-/// Runs `command KEY arguments...` for `count` keys. The keys are long, so that few of them make a large index.
+/// Runs `command KEY arguments...` for `count` keys. The keys are long, so that few of them make a large
+/// index.
 fn for_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
-    let (mut redis, mut dice) = (Redis::connect(node.port).unwrap(), Rng::new(1));
+    let (mut redis, mut rng) = (Redis::connect(node.port).unwrap(), Rng::new(1));
     for _ in 0..count / 500 {
-        let one = |_| encode_command(&[&[command.as_bytes(), &dice.bytes(200)], arguments].concat());
-        let pipeline: Vec<u8> = (0..500).flat_map(one).collect();
+        let encode = |_| encode_command(&[&[command.as_bytes(), &rng.bytes(200)], arguments].concat());
+        let pipeline: Vec<u8> = (0..500).flat_map(encode).collect();
         // The commands are idempotent, and may time out on a loaded machine.
         wait_until("a pipeline succeeds", || {
             redis.send(&pipeline).unwrap();
@@ -48,16 +49,16 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
     group.workers[(leader + 1) % 3].kill_and_restart();
 
     // The leader holds the snapshots that it sent to the others for a minute, and keeps its files until then.
-    let await_followers = |directory: &str, limit: u64| {
+    let wait_for_followers = |directory: &str, limit: u64| {
         wait_up_to(2 * WAIT_TIMEOUT, &format!("{directory}/ has shrunk on both followers"), || {
             (group.workers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
         });
     };
-    await_followers("state", 5 * MIB);
+    wait_for_followers("state", 5 * MIB);
     group.master.assert_value("kept", &chunked[..1000]);
     // One live value may keep its whole segment, because the value log tolerates that much garbage.
     group.master.request("DELETE", "/kv/kept", &[], None).assert_status(204);
-    await_followers("log", 8 * MIB);
+    wait_for_followers("log", 8 * MIB);
 }
 
 #[test]
@@ -72,12 +73,12 @@ fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
 }
 
 #[test]
-fn a_full_disk_accepts_writes_again_after_its_keys_expire() {
-    let home = TestEnv::new();
-    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=256m") else { return };
-    let master = home.master();
+fn full_disk_accepts_writes_again_after_its_keys_expire() {
+    let env = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(env.path("disk"), "size=256m") else { return };
+    let master = env.master();
     let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
-    let worker = home.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
     for_keys(&worker, 40_000, "SET", &[&[b'v'; 250]]);
     // Writes resume only if all but 8 MiB of the node's files are released.
     let ballast = free_bytes(&disk.path) as u64 + size(&worker, "") - (128 + 8) * MIB;

@@ -1,4 +1,5 @@
-//! A limited token can neither fill nor collide in anything that other tenants depend on.
+//! A restricted token cannot exhaust or interfere with the uploads, request IDs and list capacity of other
+//! tenants.
 
 use crate::common::http_client::{connect, encode_request};
 use crate::common::tenants::{
@@ -10,7 +11,8 @@ use std::net::TcpStream;
 
 const MIB: usize = 1 << 20;
 
-/// Calls `send` for each number below `count`, over many connections to `node`. Returns how many calls got a 2xx reply.
+/// Calls `send` for each number below `count`, over many connections to `node`. Returns how many calls got a
+/// 2xx reply.
 fn flood(node: &Node, count: usize, send: impl Fn(&mut Session, usize) -> Reply + Sync) -> usize {
     const CONNECTIONS: usize = 64;
     let (port, send) = (node.port, &send);
@@ -60,7 +62,7 @@ fn unfinished_uploads_count_only_against_their_tenant() {
 }
 
 #[test]
-fn an_upload_is_invisible_to_other_tenants() {
+fn upload_is_invisible_to_other_tenants() {
     let cluster = TenantCluster::start(1);
     let path = "/kv/t/file?upload=1";
     WRITER.put(&cluster.master, &format!("{path}&part=0"), b"happy").assert_status(204);
@@ -135,7 +137,7 @@ fn request_ids_count_only_against_their_tenant() {
 }
 
 #[test]
-fn a_backlog_of_lists_does_not_delay_other_tenants() {
+fn list_backlog_does_not_delay_other_tenants() {
     const BACKLOG: usize = 400;
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];

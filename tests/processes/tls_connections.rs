@@ -1,5 +1,5 @@
-//! "Somebody listens on the network, or stands in for a node." TLS for both protocols and between nodes; what is not right is refused
-//! with a word that says why; and every secret can be changed while the cluster serves.
+//! TLS for HTTP, Redis and node-to-node traffic. Invalid certificates are rejected with the reason, and
+//! tokens, certificates and the CA can be rotated while the cluster serves requests.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{BINARY, CmdOutput, Node, Rng, TestEnv, free_port, run_command, wait_until};
@@ -7,7 +7,7 @@ use catstore::client::Client;
 use std::fs;
 use std::sync::Mutex;
 
-const NODE: [&str; 8] = [
+const TLS_ARGS: [&str; 8] = [
     "--tls-cert",
     "cat.pem",
     "--tls-key",
@@ -18,134 +18,145 @@ const NODE: [&str; 8] = [
     "catstore-token",
 ];
 
-/// A master, and a group of so many workers.
-fn cluster(home: &TestEnv, workers: usize) -> Vec<Node> {
-    home.run(&["token", "--tls", "cat"]).assert_exit(0);
-    let mut nodes = vec![home.start("master", &NODE)];
+/// Starts a master and a group of `workers` members, all with TLS. The master is the first node returned.
+fn start_cluster(env: &TestEnv, workers: usize) -> Vec<Node> {
+    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    let mut nodes = vec![env.start("master", &TLS_ARGS)];
     for _ in 0..workers {
-        nodes.push(home.worker_with(&nodes[0], &[&NODE[..], &["--clone", "0"]].concat()));
+        nodes.push(env.worker_with(&nodes[0], &[&TLS_ARGS[..], &["--clone", "0"]].concat()));
     }
     nodes
 }
 
-fn shell(home: &TestEnv, node: &Node, line: &str) -> CmdOutput {
-    let mut command = home.command("sh");
+fn shell(env: &TestEnv, node: &Node, line: &str) -> CmdOutput {
+    let mut command = env.command("sh");
     command.args(["-ec", line]).env("CAT", BINARY).env("PORT", node.port.to_string());
     command.env("CATSTORE_MASTER", node.address()).env("CATSTORE_TOKEN_FILE", "catstore-token");
     run_command(command, &[])
 }
 
 #[test]
-fn both_protocols_speak_tls_and_nothing_else() {
-    let home = TestEnv::new();
-    let nodes = cluster(&home, 1);
-    // Longer than what sockets hold, so that TLS has to keep some of it back.
+fn http_and_redis_require_tls() {
+    let env = TestEnv::new();
+    let nodes = start_cluster(&env, 1);
+    // Larger than the socket buffers, so that the TLS layer has to buffer output.
     let value = Rng::from_env().bytes(9 << 20);
-    fs::write(home.path("here/film"), &value).expect("a file");
+    fs::write(env.path("here/film"), &value).expect("write the file");
     for node in &nodes {
-        let run = |line: &str| shell(&home, node, line);
+        let run = |line: &str| shell(&env, node, line);
         run("$CAT put-file film film --ca catstore-ca.pem --master https://localhost:$PORT").assert_exit(0);
         let curl =
             "curl -f --cacert catstore-ca.pem -u :$(cat catstore-token) https://localhost:$PORT/kv/film";
         assert!(run(curl).assert_exit(0).stdout == value);
         let redis = "redis-cli --tls --cacert catstore-ca.pem -a $(cat catstore-token) -p $PORT get film";
         assert!(run(redis).assert_exit(0).stdout.starts_with(&value));
-        assert!(run("$CAT get film").assert_exit(4).stderr.contains("only TLS"));
+        assert!(run("$CAT get film").assert_exit(4).stderr.contains("requires TLS"));
         let plain = Redis::connect(node.port).and_then(|mut redis| redis.query("PING"));
-        assert!(matches!(plain, Ok(Value::Error(text)) if text.contains("only TLS")));
+        assert!(matches!(plain, Ok(Value::Error(text)) if text.contains("requires TLS")));
         for (version, code) in [("1", 1), ("1_1", 1), ("1_2", 0), ("1_3", 0)] {
-            let strictly =
+            let strict_flags =
                 "-CAfile catstore-ca.pem -x509_strict -verify_return_error -cipher ALL:@SECLEVEL=0";
-            let said = run(&format!("openssl s_client -connect 127.0.0.1:$PORT -tls{version} {strictly}"));
+            let output =
+                run(&format!("openssl s_client -connect 127.0.0.1:$PORT -tls{version} {strict_flags}"));
             assert_eq!(
-                said.assert_exit(code).stderr.contains("SSL alert number"),
+                output.assert_exit(code).stderr.contains("SSL alert number"),
                 code == 1,
-                "the node says no"
+                "the node must reject exactly the obsolete TLS versions"
             );
         }
     }
 }
 
 #[test]
-fn a_certificate_that_is_not_right_is_refused_with_the_reason() {
-    let home = TestEnv::new();
-    let master = &cluster(&home, 0)[0];
-    let refused = |node: &Node, line: &str, word: &str| {
-        let said = shell(&home, node, line).assert_exit(3).stderr;
-        assert!(said.contains(word), "{said}");
+fn invalid_certificate_is_rejected_with_the_reason() {
+    let env = TestEnv::new();
+    let master = &start_cluster(&env, 0)[0];
+    let assert_rejected = |node: &Node, line: &str, reason: &str| {
+        let stderr = shell(&env, node, line).assert_exit(3).stderr;
+        assert!(stderr.contains(reason), "{stderr}");
     };
     let other = "mkdir other; $CAT token other/token --tls cat; $CAT put A x --ca other/catstore-ca.pem";
-    refused(master, other, "another authority");
-    refused(master, "faketime -f +900d $CAT put A x --ca catstore-ca.pem", "has expired");
-    refused(master, "$CAT put A x --ca catstore-ca.pem --master [::ffff:127.0.0.1]:$PORT", "wrong name");
-    refused(&home.master(), "$CAT put A x --ca catstore-ca.pem", "does not speak TLS");
-    let start = |words: &[&str]| home.node_spec("master", free_port(), words).expect_failure().stderr;
-    assert!(start(&[&NODE[..], &["--advertise", "dog"]].concat()).contains("wrong name"));
-    assert!(start(&NODE[..4]).contains("--ca"));
+    assert_rejected(master, other, "another authority");
+    assert_rejected(master, "faketime -f +900d $CAT put A x --ca catstore-ca.pem", "has expired");
+    assert_rejected(
+        master,
+        "$CAT put A x --ca catstore-ca.pem --master [::ffff:127.0.0.1]:$PORT",
+        "wrong name",
+    );
+    assert_rejected(&env.master(), "$CAT put A x --ca catstore-ca.pem", "does not speak TLS");
+    let start = |args: &[&str]| env.node_spec("master", free_port(), args).expect_failure().stderr;
+    assert!(start(&[&TLS_ARGS[..], &["--advertise", "dog"]].concat()).contains("wrong name"));
+    assert!(start(&TLS_ARGS[..4]).contains("--ca"));
     assert!(
-        start(&NODE.map(|word| if word == "cat.key" { "other/cat.key" } else { word })).contains("its key")
+        start(&TLS_ARGS.map(|arg| if arg == "cat.key" { "other/cat.key" } else { arg })).contains("its key")
     );
 }
 
 #[test]
-fn tokens_certificates_and_the_authority_change_under_load() {
-    let home = TestEnv::new();
-    let mut nodes = cluster(&home, 3);
-    let read = |name: &str| fs::read_to_string(home.path("here").join(name)).expect("a file");
-    let (old, old_ca) = (read("catstore-token").trim().to_owned(), read("catstore-ca.pem"));
+fn tokens_certificates_and_ca_rotate_under_load() {
+    let env = TestEnv::new();
+    let mut nodes = start_cluster(&env, 3);
+    let read = |name: &str| fs::read_to_string(env.path("here").join(name)).expect("read the file");
+    let (old_token, old_ca) = (read("catstore-token").trim().to_owned(), read("catstore-ca.pem"));
     let replace = |name: &str, text: &str| {
-        fs::write(home.path("next"), text).expect("a file");
-        fs::rename(home.path("next"), home.path("here").join(name)).expect("its name");
+        fs::write(env.path("next"), text).expect("write the file");
+        fs::rename(env.path("next"), env.path("here").join(name)).expect("rename the file");
     };
-    let reloaded = |name: &str, times: usize| {
-        let has = |node: &Node| node.log().matches(&format!("reloaded {name}")).count() >= times;
-        wait_until("all nodes have read it", || nodes.iter().all(has).then_some(()));
+    let wait_for_reload = |name: &str, times: usize| {
+        let has_reloaded = |node: &Node| node.log().matches(&format!("reloaded {name}")).count() >= times;
+        wait_until("all nodes have reloaded the file", || nodes.iter().all(has_reloaded).then_some(()));
     };
-    // curl repeats nothing. Each round is new connections, to all nodes, and most of these forward.
-    let (token, stop) = (Mutex::new(old.clone()), std::sync::mpsc::sync_channel(0));
+    // curl does not retry. Each round opens new connections to all nodes, most of which forward the requests.
+    let (token, stop) = (Mutex::new(old_token.clone()), std::sync::mpsc::sync_channel(0));
     std::thread::scope(|scope| {
-        let ((round, rounds), token, nodes, home) = (stop, &token, &nodes, &home);
+        let ((round, rounds), token, nodes, env) = (stop, &token, &nodes, &env);
         scope.spawn(move || {
             while round.try_send(()) != Err(std::sync::mpsc::TrySendError::Disconnected(())) {
                 let urls: String =
-                    nodes.iter().map(|it| format!(" 'https://{}/kv/[1-20]'", it.address())).collect();
-                let token = token.lock().expect("a token").clone();
+                    nodes.iter().map(|node| format!(" 'https://{}/kv/[1-20]'", node.address())).collect();
+                let token = token.lock().expect("token lock poisoned").clone();
                 let curl =
                     "curl -sSZ --parallel-max 8 --fail-early --fail-with-body --cacert catstore-ca.pem";
-                shell(home, &nodes[0], &format!("{curl} -u :{token} -X PUT -d x{urls}")).assert_exit(0);
+                shell(env, &nodes[0], &format!("{curl} -u :{token} -X PUT -d x{urls}")).assert_exit(0);
             }
         });
-        let a_whole_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
+        let wait_for_full_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
         for (step, text) in
-            [format!("{old}\nadmin new"), format!("admin new\n{old}"), "admin new".into()].iter().enumerate()
+            [format!("{old_token}\nadmin new"), format!("admin new\n{old_token}"), "admin new".into()]
+                .iter()
+                .enumerate()
         {
             replace("catstore-token", text);
-            reloaded("catstore-token", step + 1);
-            *token.lock().expect("a token") = "new".into();
-            a_whole_round();
+            wait_for_reload("catstore-token", step + 1);
+            *token.lock().expect("token lock poisoned") = "new".into();
+            wait_for_full_round();
         }
-        home.run(&["token", "--tls", "cat"]).assert_exit(0);
-        reloaded("cat.pem", 1);
-        shell(home, &nodes[0], "mkdir new; $CAT token new/token --tls cat").assert_exit(0);
+        env.run(&["token", "--tls", "cat"]).assert_exit(0);
+        wait_for_reload("cat.pem", 1);
+        shell(env, &nodes[0], "mkdir new; $CAT token new/token --tls cat").assert_exit(0);
         replace("catstore-ca.pem", &(old_ca.clone() + &read("new/catstore-ca.pem")));
-        a_whole_round();
-        // For a while the key is not that of the certificate.
+        wait_for_full_round();
+        // The key and the certificate temporarily do not match.
         replace("cat.key", &read("new/cat.key"));
-        a_whole_round();
+        wait_for_full_round();
         replace("cat.pem", &read("new/cat.pem"));
-        reloaded("cat.pem", 2);
-        a_whole_round();
+        wait_for_reload("cat.pem", 2);
+        wait_for_full_round();
         replace("catstore-ca.pem", &read("new/catstore-ca.pem"));
-        a_whole_round();
+        wait_for_full_round();
     });
-    // Nodes that ran all the time make new connections to this one, and believe it.
+    // The nodes that kept running must trust the restarted node when they reconnect to it.
     nodes[1].kill_and_restart();
     replace("old-ca.pem", &old_ca);
     let connect = |token: &str, ca: &str| {
-        Client::builder(&nodes[0].address()).token(Some(token.into())).ca(Some(home.path(ca))).connect()
+        Client::builder(&nodes[0].address()).token(Some(token.into())).ca_file(Some(env.path(ca))).connect()
     };
-    let client = connect("new", "here/catstore-ca.pem").expect("a client");
-    let version = client.put("A", "happy").expect("a put").version;
-    wait_until("it has caught up", || client.worker_report(0).ok().filter(|facts| facts.version >= version));
-    assert!(connect(&old, "here/catstore-ca.pem").is_err() && connect("new", "here/old-ca.pem").is_err());
+    let client = connect("new", "here/catstore-ca.pem").expect("connect");
+    let version = client.put("A", "happy").expect("the write succeeds").version;
+    wait_until("the restarted worker has caught up", || {
+        client.worker_report(0).ok().filter(|report| report.version >= version)
+    });
+    assert!(
+        connect(&old_token, "here/catstore-ca.pem").is_err() && connect("new", "here/old-ca.pem").is_err()
+    );
 }

@@ -1,6 +1,6 @@
-//! "It died while my file went up, and what is there now?" kill -9 at any moment of an upload, of the leader or of a
-//! follower: afterwards the key is absent, or old, or new, entire; what was acknowledged survives the loss of any one
-//! disk; and what is in nobody's way any more gives its space back.
+//! Chunked uploads are atomic when a leader or follower is killed at any point: the key is absent or has the
+//! complete old or new value. Acknowledged values survive the loss of one replica, and the space of
+//! unreferenced chunks is reclaimed.
 
 use crate::common::group::{Group, stored_bytes};
 use crate::common::node_process::kv;
@@ -9,11 +9,11 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-const PART: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 
-/// A value whose bytes name it.
-fn value(number: usize, parts: usize) -> Vec<u8> {
-    let mut bytes = Rng::new(number as u64 + 1).bytes(parts * PART + 100 + number);
+/// Returns a deterministic value whose first eight bytes encode `number`.
+fn value(number: usize, chunks: usize) -> Vec<u8> {
+    let mut bytes = Rng::new(number as u64 + 1).bytes(chunks * CHUNK_SIZE + 100 + number);
     bytes[..8].copy_from_slice(&(number as u64).to_be_bytes());
     bytes
 }
@@ -24,7 +24,7 @@ fn put(port: u16, key: &str, bytes: &[u8]) -> Option<u16> {
 }
 
 fn get(node: &Node, key: &str) -> Option<Vec<u8>> {
-    wait_until("an answer", || {
+    wait_until("the read succeeds", || {
         let reply = Session::with_timeout(node.port, Duration::from_secs(15))
             .send("GET", &kv(key), &[], None)
             .ok()?;
@@ -37,27 +37,28 @@ fn get(node: &Node, key: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_key_is_absent_or_old_or_new_whoever_dies() {
+fn upload_is_atomic_when_a_replica_is_killed() {
     let mut group = Group::start(3, &[]);
-    let mut dice = Rng::from_env();
+    let mut rng = Rng::from_env();
     let mut acknowledged: Vec<Option<usize>> = vec![None; 3];
     let mut possible: Vec<Vec<Option<usize>>> = vec![vec![None]; 3];
     for round in 0..20 {
         let key = round % 3;
-        let victim = dice.below(3) as usize;
-        let door = (victim + 1 + dice.below(2) as usize) % 3;
-        let (port, delay) = (group.workers[door].port, dice.below(250));
-        let sent = std::thread::spawn(move || put(port, &format!("key {key}"), &value(round, 1 + round % 4)));
+        let victim = rng.below(3) as usize;
+        let gateway = (victim + 1 + rng.below(2) as usize) % 3;
+        let (port, delay) = (group.workers[gateway].port, rng.below(250));
+        let upload =
+            std::thread::spawn(move || put(port, &format!("key {key}"), &value(round, 1 + round % 4)));
         sleep_ms(delay);
         group.workers[victim].kill();
-        sleep_ms(dice.below(300));
+        sleep_ms(rng.below(300));
         group.workers[victim].restart();
-        match sent.join().unwrap() {
+        match upload.join().unwrap() {
             Some(200 | 201) => {
                 acknowledged[key] = Some(round);
                 possible[key] = vec![Some(round)];
             }
-            // 503: certainly not written. Anything else: it may have been.
+            // A 503 means that nothing was written. After any other failure, the write may have been applied.
             Some(503) => {}
             _ => possible[key].push(Some(round)),
         }
@@ -72,12 +73,15 @@ fn a_key_is_absent_or_old_or_new_whoever_dies() {
                 possible[key]
             );
             if let (Some(number), Some(bytes)) = (number, read) {
-                assert!(bytes == value(number, 1 + number % 4), "round {round}: key {key} is not entire");
+                assert!(
+                    bytes == value(number, 1 + number % 4),
+                    "round {round}: key {key} is incomplete or corrupt"
+                );
             }
         }
     }
-    assert!(acknowledged.iter().any(Option::is_some), "nothing was ever acknowledged");
-    // One disk is lost for good: what was acknowledged is on the others.
+    assert!(acknowledged.iter().any(Option::is_some), "no upload was acknowledged");
+    // Lose one replica permanently. The others must have every acknowledged value.
     let lost = group.wait_stable();
     group.workers[lost].kill();
     for (key, possible) in possible.iter().enumerate() {
@@ -90,29 +94,30 @@ fn a_key_is_absent_or_old_or_new_whoever_dies() {
     }
 }
 
-/// Whoever reads a file while it is replaced gets the old one to its end, however slowly; then its space comes back.
+/// A slow reader gets the complete old value even if the key is overwritten meanwhile. The space is reclaimed
+/// afterwards.
 #[test]
-fn a_slow_reader_gets_one_value_to_its_end() {
+fn slow_reader_gets_the_complete_old_value() {
     let group = Group::start(3, &[]);
     let leader = &group.workers[group.wait_stable()];
-    let rests = |what: &str, size: usize| {
+    let wait_for_stored_bytes = |description: &str, size: usize| {
         for node in &group.workers {
-            wait_until(what, || (stored_bytes(node) == size).then_some(()));
+            wait_until(description, || (stored_bytes(node) == size).then_some(()));
         }
     };
     assert_eq!(put(leader.port, "film", &value(1, 12)), Some(201));
     assert_eq!(put(leader.port, "gone", &value(2, 3)), Some(201));
     let mut socket = TcpStream::connect(("127.0.0.1", leader.port)).unwrap();
     write!(socket, "GET /kv/film HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-    let mut got = vec![0; 1000];
-    socket.read_exact(&mut got).unwrap();
+    let mut received = vec![0; 1000];
+    socket.read_exact(&mut received).unwrap();
     assert_eq!(put(leader.port, "film", &value(3, 1)), Some(200));
     leader.request("DELETE", "/kv/gone", &[], None).assert_status(204);
-    // Sweeps go by while nothing is read.
+    // Let several garbage collection passes run while the reader is stalled.
     sleep_ms(4000);
-    socket.read_to_end(&mut got).unwrap();
-    assert!(got.ends_with(&value(1, 12)), "{} bytes came", got.len());
-    rests("what nobody needs is gone", value(3, 1).len() + "film".len());
+    socket.read_to_end(&mut received).unwrap();
+    assert!(received.ends_with(&value(1, 12)), "received {} bytes", received.len());
+    wait_for_stored_bytes("unreferenced chunks are removed", value(3, 1).len() + "film".len());
     leader.get("/clear/0").assert_status(200);
-    rests("nothing is left", 0);
+    wait_for_stored_bytes("the store is empty", 0);
 }

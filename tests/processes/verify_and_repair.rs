@@ -1,95 +1,101 @@
-//! "A disk has rotted my files, and nobody noticed." Bits are flipped in values and tables of members; `catstore
-//! verify` finds each, mends what another member has, and names what nobody has whole.
+//! `catstore verify` detects bit flips in values and tables, repairs values from another replica, and reports
+//! keys that have no intact replica.
 
 use crate::common::group::Group;
 use crate::common::{Node, Rng, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-const PART: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 
-/// A group of three with small values and a large one, which is given.
-fn group() -> (Group, Vec<u8>) {
+/// Starts a three-member group with 50 small values and a large one. Returns the group and the large value.
+fn start_group() -> (Group, Vec<u8>) {
     let group = Group::start(3, &[]);
-    let mut dice = Rng::from_env();
+    let mut rng = Rng::from_env();
     for number in 0..50 {
-        group.workers[0].put(format!("small/{number}"), dice.bytes(if number == 7 { 2000 } else { 200 }));
+        group.workers[0].put(format!("small/{number}"), rng.bytes(if number == 7 { 2000 } else { 200 }));
     }
-    let large = dice.bytes(3 * PART + 17);
+    let large = rng.bytes(3 * CHUNK_SIZE + 17);
     group.workers[0].put("large", &large);
     group.wait_stable();
     (group, large)
 }
 
 #[test]
-fn a_flipped_bit_is_mended_where_somebody_has_the_value_whole() {
-    let (mut group, large) = group();
+fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
+    let (mut group, large) = start_group();
     let leader = group.wait_stable();
     let follower = (leader + 1) % 3;
     let small = group.workers[0].value("small/7").unwrap();
-    for (index, bytes) in [(leader, &large[..PART]), (follower, &large[PART..2 * PART]), (follower, &small)] {
+    for (index, bytes) in
+        [(leader, &large[..CHUNK_SIZE]), (follower, &large[CHUNK_SIZE..2 * CHUNK_SIZE]), (follower, &small)]
+    {
         assert!(corrupt_bytes(&group.workers[index].data, bytes) > 0);
     }
-    // Whoever reads before gets what is right.
+    // Reads return correct data even before `verify` runs.
     group.nodes().iter().for_each(|(_, node)| node.assert_value("small/7", &small));
-    let said = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
-    assert!(said.lines().count() == 3 && said.contains(" damaged, and mended"), "{said}");
-    let whole = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
-    assert_eq!(whole.matches(": 51 keys, ").count(), 3, "{whole}");
-    assert_eq!(whole.matches("everything is whole").count(), 3, "{whole}");
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    assert!(
+        output.lines().count() == 3
+            && (output.contains(" corrupt value repaired") || output.contains(" corrupt values repaired")),
+        "{output}"
+    );
+    let second_run = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    assert_eq!(second_run.matches(": 51 keys, ").count(), 3, "{second_run}");
+    assert_eq!(second_run.matches(": intact").count(), 3, "{second_run}");
     group.nodes().iter().for_each(|(_, node)| node.assert_value("large", &large));
-    // Nobody has it whole any more: it is named, and never given.
-    group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &large[..PART]) > 0));
-    let said = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
-    assert!(said.contains("1 key is hurt and could not be mended: large;"), "{said}");
+    // With every replica corrupt, the key is reported and its value is never served.
+    group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &large[..CHUNK_SIZE]) > 0));
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
+    assert!(output.contains("1 key is corrupt and could not be repaired: large;"), "{output}");
     for (_, node) in group.nodes() {
-        let reply = node.get("/kv/large").assert_problem(503, "value_hurt");
+        let reply = node.get("/kv/large").assert_problem(503, "value_unrecoverable");
         assert!(reply.text().contains("the value of large"), "{}", reply.text());
         node.assert_value("small/7", &small);
     }
     assert!(group.env.run_at(&group.master, &["get", "large"]).assert_exit(5).stdout.is_empty());
-    // The folder of a worker that does not run can be verified too.
+    // The data directory of a stopped worker can be verified offline.
     group.workers[follower].stop();
-    let folder = group.workers[follower].data.display().to_string();
-    let said = group.env.run(&["verify", "--data", &folder]).assert_exit(5).stderr;
-    assert!(said.contains("large"), "{said}");
+    let dir = group.workers[follower].data.display().to_string();
+    let output = group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr;
+    assert!(output.contains("large"), "{output}");
     group.workers[follower].restart();
-    // Put again, it is whole again.
+    // Overwriting the key fixes it.
     group.workers[0].put("large", &large);
     group.wait_stable();
     group.env.run_at(&group.master, &["verify"]).assert_exit(0);
 }
 
-/// Flips a bit in the largest table of a worker, which has it open. It is restarted before, so that its rows are in
-/// tables and not in memory.
-fn rot_a_table(node: &mut Node) {
+/// Flips a bit in the largest table of a running worker. The worker is restarted first to flush its memtable.
+fn corrupt_table(node: &mut Node) {
     node.stop();
     node.restart();
-    let tables =
-        list_files(&node.data).into_iter().filter(|file| file.extension().is_some_and(|end| end == "ldb"));
+    let tables = list_files(&node.data)
+        .into_iter()
+        .filter(|file| file.extension().is_some_and(|extension| extension == "ldb"));
     let table = tables.max_by_key(|file| fs::metadata(file).map_or(0, |meta| meta.len())).expect("a table");
-    let file = fs::OpenOptions::new().read(true).write(true).open(table).expect("the table");
+    let file = fs::OpenOptions::new().read(true).write(true).open(table).expect("open the table");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, 300).expect("a byte of it");
-    file.write_all_at(&[byte[0] ^ 4], 300).expect("the damage");
+    file.read_exact_at(&mut byte, 300).expect("read a byte");
+    file.write_all_at(&[byte[0] ^ 4], 300).expect("write the flipped byte");
 }
 
-/// Such a worker stops as soon as somebody reads there, the others serve, and another one takes its place.
+/// A worker exits when it reads a corrupt table. The other members keep serving, and it can be replaced.
 #[test]
-fn a_worker_whose_tables_are_damaged_stops_and_is_replaced() {
-    let (mut group, large) = group();
-    rot_a_table(&mut group.workers[1]);
+fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
+    let (mut group, large) = start_group();
+    corrupt_table(&mut group.workers[1]);
     group.wait_stable();
-    let said = group.env.run_at(&group.master, &["verify", "1"]).assert_exit(5).stderr;
-    assert!(said.contains("worker 1 has stopped, because its store is damaged"), "{said}");
-    let mut damaged = group.workers.remove(1);
-    assert_eq!(damaged.wait(WAIT_TIMEOUT), 5, "{}", damaged.log());
+    let output = group.env.run_at(&group.master, &["verify", "1"]).assert_exit(5).stderr;
+    assert!(output.contains("worker 1 stopped because its store is corrupt"), "{output}");
+    let mut corrupt_worker = group.workers.remove(1);
+    assert_eq!(corrupt_worker.wait(WAIT_TIMEOUT), 5, "{}", corrupt_worker.log());
     let master = group.master.port.to_string();
-    let launch = group.env.node_spec("worker", free_port(), &["--master", &master, "--replace", "1"]);
+    let spec = group.env.node_spec("worker", free_port(), &["--master", &master, "--replace", "1"]);
     // The masters must have seen that it is down.
-    group.workers.push(wait_until("it may be replaced", || launch.try_spawn().ok()));
+    group.workers.push(wait_until("the replacement is accepted", || spec.try_spawn().ok()));
     group.wait_stable();
-    let said = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
-    assert_eq!(said.matches("everything is whole").count(), 3, "{said}");
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    assert_eq!(output.matches(": intact").count(), 3, "{output}");
     group.workers.iter().for_each(|node| node.assert_value("large", &large));
 }

@@ -1,5 +1,4 @@
-//! "The machine's clock was wrong for a moment, and my keys were gone." A time to live ends when its time has passed,
-//! whatever the time of day says.
+//! TTLs measure elapsed time: a jump of the wall clock neither expires keys early nor keeps them alive.
 
 use crate::common::fake_clock::FakeClock;
 use crate::common::free_port;
@@ -10,7 +9,7 @@ fn put(node: &Node, key: &str, ttl: &str) {
     node.request("PUT", &format!("{}?ttl={ttl}", kv(key)), &[], Some(b"x")).assert_status(201);
 }
 
-/// Takes the lock `key` for a second, as soon as it is free.
+/// Waits until the lock `key` is free and acquires it for one second.
 fn lock(node: &Node, key: &str) {
     wait_until("the lock is free", || {
         let path = format!("{}?ttl=1s", kv(key));
@@ -20,27 +19,27 @@ fn lock(node: &Node, key: &str) {
 }
 
 #[test]
-fn a_time_of_day_that_is_wrong_for_seconds_ends_nothing() {
-    let home = TestEnv::new();
-    let Some(day) = FakeClock::new(&home) else { return };
-    let master = home.master();
-    let launch = home.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
-    let mut worker = day.apply_to(launch).spawn();
+fn wall_clock_jumps_do_not_affect_ttls() {
+    let env = TestEnv::new();
+    let Some(clock) = FakeClock::new(&env) else { return };
+    let master = env.master();
+    let spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
+    let mut worker = clock.apply_to(spec).spawn();
     put(&worker, "before", "10m");
-    for shift in ["+1h", "-20000d"] {
-        day.set_offset(shift);
-        wait_until("the jump is noticed", || worker.log().contains("the time of day jumped").then_some(()));
-        put(&worker, &format!("at {shift}"), "10m");
+    for offset in ["+1h", "-20000d"] {
+        clock.set_offset(offset);
+        wait_until("the jump is noticed", || worker.log().contains("the wall clock jumped").then_some(()));
+        put(&worker, &format!("at {offset}"), "10m");
         lock(&worker, "lock");
         worker.stop();
         worker.restart();
         lock(&worker, "lock");
         worker.kill_and_restart();
         lock(&worker, "lock");
-        day.set_offset("+0");
+        clock.set_offset("+0");
         lock(&worker, "lock");
-        for key in ["before", &format!("at {shift}")] {
-            assert!(worker.value(key).is_some(), "{key} is gone after {shift}");
+        for key in ["before", &format!("at {offset}")] {
+            assert!(worker.value(key).is_some(), "{key} is gone after {offset}");
         }
     }
 }
