@@ -1,16 +1,15 @@
-//! The arrows between the rooms of the house, checked on the sources: who may name whom, who may do I/O, and where
-//! `unsafe` and the storage libraries live. Code below `#[cfg(test)]` may look where it
-//! wants and is left out.
+//! Checks the architecture's layering rules against the source code: which modules may depend on which, which
+//! may perform I/O, and where `unsafe` and certain crates are allowed. Test code is exempt.
 
-// A test stops at the first surprise, in its helpers too.
+// Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::fs;
 use std::path::Path;
 
-/// Room, and the other rooms that it may name.
-const ARROWS: &[(&str, &[&str])] = &[
+/// Each top-level module and the other top-level modules that it may use.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("main", &["cmd", "error", "stderr"]),
     ("cmd", &["client", "server", "cluster", "error", "reload", "stderr", "system"]),
     ("client", &["cluster", "error", "system", "tls"]),
@@ -25,8 +24,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("stderr", &[]),
 ];
 
-/// Crate, and the places (a room, or a file of one) that may name it.
-const CRATES: &[(&str, &[&str])] = &[
+/// Restricted crates and the modules or files that may use them.
+const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("leveldb", &["store/leveldb.rs"]),
     ("leveldb_sys", &["store/leveldb.rs"]),
     ("quick_cache", &["store/leveldb.rs"]),
@@ -41,8 +40,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("clap", &["cmd", "main"]),
 ];
 
-/// What decides takes time, disk, network and chance from outside.
-const PURE: &[&str] = &[
+/// Deterministic code. Its callers provide time, I/O and randomness.
+const DETERMINISTIC: &[&str] = &[
     "cluster",
     "replica/core.rs",
     "replica/member.rs",
@@ -54,8 +53,8 @@ const PURE: &[&str] = &[
     "replica/command.rs",
 ];
 
-/// What pure code may not name.
-const OUTSIDE: &[&str] = &[
+/// Paths that deterministic code must not use.
+const NONDETERMINISTIC_PATHS: &[&str] = &[
     "std::fs",
     "std::net",
     "std::thread",
@@ -72,24 +71,24 @@ const OUTSIDE: &[&str] = &[
 ];
 
 #[test]
-fn the_sources_keep_the_arrows() {
+fn sources_follow_the_layering_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
-    collect(&root, &root, &mut files);
-    assert!(files.len() > 20, "only {} files of src were found", files.len());
+    collect_sources(&root, &root, &mut files);
+    assert!(files.len() > 20, "found only {} files in src", files.len());
     let violations: Vec<String> = files.iter().flat_map(|(name, source)| check(name, source)).collect();
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 #[test]
-fn planted_violations_are_seen() {
-    for (name, source, seen) in [
+fn checker_detects_violations() {
+    for (name, source, expected) in [
         ("store/log.rs", "use crate::server::Thing;", "server"),
         ("store/log.rs", "fn f() { super::super::replica::go() }", "replica"),
         ("cmd/put.rs", "use crate::{client::Client, store::{keys, log}};", "store"),
         ("main.rs", "use catstore::store;", "store"),
         ("client/mod.rs", "use crate::*;", "*"),
-        ("store/folder.rs", "use leveldb::database::Database;", "leveldb"),
+        ("store/directory.rs", "use leveldb::database::Database;", "leveldb"),
         ("store/mod.rs", "fn f() { println!(\"{}\", ::leveldb::version()) }", "leveldb"),
         ("cluster/view.rs", "use std::{net::IpAddr, fmt};", "std::net"),
         ("replica/core.rs", "use std::time::Instant;\nfn f() { Instant::now(); }", "Instant::now"),
@@ -98,8 +97,8 @@ fn planted_violations_are_seen() {
     ] {
         let violations = check(name, source);
         assert!(
-            violations.iter().any(|line| line.contains(&format!("`{seen}`"))),
-            "{name}: {source}\nshould have been refused for {seen}; got {violations:?}"
+            violations.iter().any(|line| line.contains(&format!("`{expected}`"))),
+            "{name}: {source}\nexpected a violation for {expected}, got {violations:?}"
         );
     }
     for (name, source) in [
@@ -115,24 +114,24 @@ fn planted_violations_are_seen() {
     }
 }
 
-/// A file that no `mod` names is not compiled, and nobody would miss its tests.
+/// A test file without a `mod` declaration would be skipped silently.
 #[test]
-fn every_file_with_tests_of_processes_is_run() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/processes");
-    let main = fs::read_to_string(folder.join("main.rs")).unwrap();
-    for entry in fs::read_dir(folder).unwrap() {
+fn every_process_test_file_is_declared() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/processes");
+    let main = fs::read_to_string(dir.join("main.rs")).unwrap();
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        let named = name == "main" || main.lines().any(|line| line == format!("mod {name};"));
-        assert!(named, "{} is not a module of tests/processes/main.rs", path.display());
+        let declared = name == "main" || main.lines().any(|line| line == format!("mod {name};"));
+        assert!(declared, "{} is not a module of tests/processes/main.rs", path.display());
     }
 }
 
-fn collect(root: &Path, folder: &Path, files: &mut Vec<(String, String)>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn collect_sources(root: &Path, dir: &Path, files: &mut Vec<(String, String)>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            collect(root, &path, files);
+            collect_sources(root, &path, files);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let name = path.strip_prefix(root).unwrap().display().to_string();
             files.push((name, fs::read_to_string(&path).unwrap()));
@@ -140,75 +139,78 @@ fn collect(root: &Path, folder: &Path, files: &mut Vec<(String, String)>) {
     }
 }
 
-/// What is wrong with one file; `name` is its path below `src`.
+/// Returns the violations in one file. `name` is its path relative to `src`.
 fn check(name: &str, source: &str) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
     if name == "lib.rs" || is_test {
-        return wrong;
+        return violations;
     }
-    // `store/log.rs` is the module `store::log`, `store/mod.rs` is `store`.
+    // `store/log.rs` is the module `store::log`; `store/mod.rs` is `store`.
     let module: Vec<&str> = name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-    let room = module[0];
-    let within = |places: &[&str]| places.iter().any(|place| *place == room || *place == name);
-    let may = ARROWS.iter().find(|(from, _)| *from == room).map_or(&[][..], |(_, to)| to);
+    let layer = module[0];
+    let within =
+        |locations: &[&str]| locations.iter().any(|location| *location == layer || *location == name);
+    let allowed = ALLOWED_DEPENDENCIES.iter().find(|(from, _)| *from == layer).map_or(&[][..], |(_, to)| to);
     let mut found = Vec::new();
-    paths(source.parse().expect("a source of Rust"), &[], &mut found);
+    collect_paths(source.parse().expect("valid Rust source"), &[], &mut found);
     for path in found {
         let path = absolute(path, &module);
         let text = path.join("::");
-        if path[0] == "unsafe" && room != "store" {
-            wrong.push(format!("src/{name}: `unsafe` lives in src/store only"));
+        if path[0] == "unsafe" && layer != "store" {
+            violations.push(format!("src/{name}: `unsafe` is allowed only in src/store"));
         }
         if let Some(target) = path.get(1).filter(|_| path[0] == "crate")
-            && target != room
-            && !may.contains(&target.as_str())
+            && target != layer
+            && !allowed.contains(&target.as_str())
         {
-            wrong.push(format!("src/{name}: {room} may not name `{target}` ({text})"));
+            violations.push(format!("src/{name}: {layer} must not depend on `{target}` ({text})"));
         }
-        if let Some((_, places)) = CRATES.iter().find(|(library, _)| path.len() > 1 && path[0] == *library)
-            && !within(places)
+        if let Some((_, locations)) =
+            RESTRICTED_CRATES.iter().find(|(library, _)| path.len() > 1 && path[0] == *library)
+            && !within(locations)
         {
-            wrong.push(format!("src/{name}: only {places:?} may name `{}` ({text})", path[0]));
+            violations.push(format!("src/{name}: only {locations:?} may use `{}` ({text})", path[0]));
         }
-        let names = |outside: &&&str| format!("::{text}::").contains(&format!("::{outside}::"));
-        if let Some(outside) = OUTSIDE.iter().find(names).filter(|_| within(PURE)) {
-            wrong.push(format!("src/{name}: decides, and may not name `{outside}` ({text})"));
+        let is_used = |forbidden: &&&str| format!("::{text}::").contains(&format!("::{forbidden}::"));
+        if let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used).filter(|_| within(DETERMINISTIC))
+        {
+            violations.push(format!("src/{name}: deterministic code must not use `{forbidden}` ({text})"));
         }
     }
-    wrong
+    violations
 }
 
-/// The path as the crate sees it, from the module `here`.
-fn absolute(path: Vec<String>, here: &[&str]) -> Vec<String> {
-    let supers = path.iter().take_while(|word| *word == "super").count();
+/// Resolves `self`, `super` and `catstore` in a path that occurs in the module `current`.
+fn absolute(path: Vec<String>, current: &[&str]) -> Vec<String> {
+    let supers = path.iter().take_while(|segment| *segment == "super").count();
     let (up, skip) = match path[0].as_str() {
-        "catstore" => (here.len(), 1),
+        "catstore" => (current.len(), 1),
         "self" => (0, 1),
         "super" => (supers, supers),
         _ => return path,
     };
-    let base = here[..here.len().saturating_sub(up)].iter().map(|word| (*word).to_owned());
+    let base = current[..current.len().saturating_sub(up)].iter().map(|segment| (*segment).to_owned());
     ["crate".to_owned()].into_iter().chain(base).chain(path.into_iter().skip(skip)).collect()
 }
 
-/// Every path that the tokens name: single words too, and those of `use` trees, which go on from `prefix`. Attributes
-/// are left out, with all that one for tests stands above.
-fn paths(tokens: TokenStream, prefix: &[String], found: &mut Vec<Vec<String>>) {
+/// Collects every path in `tokens`, including single identifiers. Paths in a `use` tree start with `prefix`.
+/// Attributes and `#[cfg(test)]` items are skipped.
+fn collect_paths(tokens: TokenStream, prefix: &[String], found: &mut Vec<Vec<String>>) {
     let mut path = prefix.to_vec();
-    // Whether `::` was the last token.
-    let mut goes_on = !prefix.is_empty();
+    // Whether the previous token was `::`.
+    let mut continues = !prefix.is_empty();
     let mut tokens = tokens.into_iter().peekable();
     while let Some(token) = tokens.next() {
         let before_colon = tokens.peek().is_some_and(|next| next.to_string() == ":");
         match token {
-            TokenTree::Punct(mark) if mark.as_char() == ':' && before_colon => {
+            TokenTree::Punct(punct) if punct.as_char() == ':' && before_colon => {
                 tokens.next();
-                goes_on = true;
+                continues = true;
                 continue;
             }
-            TokenTree::Punct(mark) if mark.as_char() == '*' && goes_on => path.push("*".to_owned()),
-            TokenTree::Punct(mark) if mark.as_char() == '#' => {
+            TokenTree::Punct(punct) if punct.as_char() == '*' && continues => path.push("*".to_owned()),
+            TokenTree::Punct(punct) if punct.as_char() == '#' => {
                 let attribute = tokens.next_if(|next| matches!(next, TokenTree::Group(_)));
                 if attribute.is_some_and(|attribute| attribute.to_string().replace(' ', "") == "[cfg(test)]")
                 {
@@ -219,24 +221,26 @@ fn paths(tokens: TokenStream, prefix: &[String], found: &mut Vec<Vec<String>>) {
                     tokens.by_ref().find(ends);
                 }
             }
-            TokenTree::Ident(word) => {
-                if !goes_on && !path.is_empty() {
+            TokenTree::Ident(segment) => {
+                if !continues && !path.is_empty() {
                     found.push(std::mem::take(&mut path));
                 }
-                path.push(word.to_string());
-                goes_on = false;
+                path.push(segment.to_string());
+                continues = false;
                 continue;
             }
-            TokenTree::Group(group) if goes_on => paths(group.stream(), &std::mem::take(&mut path), found),
-            TokenTree::Group(group) => paths(group.stream(), &[], found),
+            TokenTree::Group(group) if continues => {
+                collect_paths(group.stream(), &std::mem::take(&mut path), found)
+            }
+            TokenTree::Group(group) => collect_paths(group.stream(), &[], found),
             _ => {}
         }
-        // Whatever else comes ends a path; in a `use` tree the next one begins where this one did.
+        // Any other token ends the path. In a `use` tree, the next path starts with the same prefix.
         if path.len() > prefix.len() {
             found.push(path);
         }
         path = prefix.to_vec();
-        goes_on = !prefix.is_empty();
+        continues = !prefix.is_empty();
     }
     if path.len() > prefix.len() {
         found.push(path);

@@ -1,15 +1,14 @@
-//! Clients: each does one operation after another, follows hints, asks again where that is safe, and writes down what
-//! it was answered and when. It finds the group of a key by routes that may be old; who is asked in vain says so, and it looks
-//! at newer ones.
+//! Simulated clients. Each runs one operation at a time, follows redirects, retries when that is safe, and
+//! records its results in the history. Routing tables may be stale and are refreshed after a redirect.
 
-use crate::history::{Did, History, Versions, puts, stamp};
+use crate::history::{History, Observation, Versions, puts, stamp};
+use crate::injected_bugs::Bug;
 use crate::keys::{self, key};
 use crate::node::{Nodes, at};
-use crate::planted::Bug;
-use crate::system::{MS, Place, SECOND, System};
+use crate::system::{Endpoint, MS, SECOND, System};
 use crate::upload::Upload;
-use crate::worker::Question;
-use crate::world::{Answer, Caller};
+use crate::worker::ClientOp;
+use crate::world::{Caller, Response};
 use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
 use catstore::cluster::slots::{SlotTable, slot};
 use catstore::error::ErrorCode;
@@ -21,88 +20,88 @@ use catstore::replica::topology::TopologyMachine;
 use catstore::store::record::checksum;
 use std::collections::BTreeMap;
 
-/// A client.
 pub struct Client {
     number: u64,
-    /// Who leads each group, as far as it knows.
+    /// Last known leader of each group.
     leaders: BTreeMap<u32, u64>,
-    /// Who owns which slot, as far as it knows.
+    /// Cached slot ownership.
     table: SlotTable,
     task: Option<Task>,
     attempts: u64,
-    /// The last value that it knows of a key: the key's number, and the version.
-    known: Option<(u64, u64)>,
-    /// A request with an id that was answered, to send it again some time.
-    past: Option<(Request, Reply)>,
-    /// The number of the last request of its session.
+    /// Key number and version of the most recently observed value.
+    last_seen: Option<(u64, u64)>,
+    /// A completed request with an ID and its reply, kept for a later replay.
+    replayable: Option<(Request, Reply)>,
+    /// Sequence number of the latest request in the client's session.
     session: u64,
-    /// Milliseconds between operations.
-    pause: u64,
-    /// It hurries until then: it reads from this worker only, and writes there or wherever it can.
-    pub hurry: (u64, u64),
-    /// It writes nothing before then.
-    pub quiet: u64,
-    /// Operations that came to an end.
+    /// Mean delay between operations, in milliseconds.
+    delay: u64,
+    /// End time and target worker of a burst. During a burst the client sends requests rapidly: all reads and
+    /// half of the writes go to the target.
+    pub burst: (u64, u64),
+    /// The client starts no new writes before this time.
+    pub read_only_until: u64,
+    /// Number of finished operations.
     pub done: u64,
-    /// Requests to send again, and what they must be answered.
-    pub audit: Vec<(Request, Reply)>,
-    /// When an operation was answered last.
-    answered: u64,
+    /// Requests to replay, with the replies they must receive.
+    pub replays: Vec<(Request, Reply)>,
+    /// Time of the last completed operation.
+    last_completed: u64,
 }
 
-/// An operation under way.
+/// An operation in progress.
 struct Task {
-    question: Question,
-    /// The parts of the value that it puts, if that is in parts.
+    op: ClientOp,
+    /// Upload state, if the operation puts a chunked value.
     upload: Option<Upload>,
-    /// The answer that a repeat of an old request must get.
-    repeats: Option<Reply>,
+    /// The expected reply, if the operation replays an earlier request.
+    expected_reply: Option<Reply>,
     invoked: u64,
-    /// The versions that had been seen then.
+    /// The newest versions observed by any client at invocation time.
     before: Versions,
     attempt: u64,
     tries: u64,
-    /// The group that was asked last, and its worker.
-    asked: Option<(u32, u64)>,
-    /// True if some attempt may have been done.
+    /// Group and worker of the latest attempt.
+    target: Option<(u32, u64)>,
+    /// Whether an earlier attempt may have taken effect.
     uncertain: bool,
 }
 
 impl Client {
-    /// A client that rests for so many milliseconds between operations.
-    pub fn new(number: u64, pause: u64) -> Client {
+    /// Creates a client that waits `pause` milliseconds between operations on average.
+    pub fn new(number: u64, delay: u64) -> Client {
         Client {
             number,
             leaders: BTreeMap::new(),
             table: SlotTable::default(),
             task: None,
             attempts: 0,
-            known: None,
-            past: None,
+            last_seen: None,
+            replayable: None,
             session: 0,
-            pause,
-            hurry: (0, 0),
-            quiet: 0,
+            delay,
+            burst: (0, 0),
+            read_only_until: 0,
             done: 0,
-            audit: Vec::new(),
-            answered: 0,
+            replays: Vec::new(),
+            last_completed: 0,
         }
     }
 
-    /// What must hold at the end: it was answered lately, and every repeat was.
-    pub fn judge(&self, now: u64) -> Result<(), String> {
-        let (silent, left) = ((now - self.answered) / MS, self.audit.len());
-        match silent > 10_000 || left > 0 {
+    /// Checks that the client completed an operation recently and has replayed all of its requests.
+    pub fn check_liveness(&self, now: u64) -> Result<(), String> {
+        let (idle_ms, pending) = ((now - self.last_completed) / MS, self.replays.len());
+        match idle_ms > 10_000 || pending > 0 {
             true => Err(format!(
-                "client {} was answered {silent} ms ago, {left} requests are not repeated yet",
+                "client {} last completed an operation {idle_ms} ms ago; {pending} replays are pending",
                 self.number
             )),
             false => Ok(()),
         }
     }
 
-    /// Begins the next operation, or the next attempt of the one under way.
-    pub fn act(
+    /// Starts the next operation, or the next attempt of the current one.
+    pub fn step(
         &mut self,
         sys: &mut System,
         history: &mut History,
@@ -110,257 +109,260 @@ impl Client {
         workers: &Nodes<Keyspace>,
     ) {
         let number = self.number;
-        let everybody: Vec<u64> =
-            workers.groups().into_iter().flat_map(|group| workers.there(group)).collect();
-        if everybody.is_empty() {
-            return sys.after(SECOND, move |world| world.act(number));
+        let all_nodes: Vec<u64> =
+            workers.groups().into_iter().flat_map(|group| workers.member_ids(group)).collect();
+        if all_nodes.is_empty() {
+            return sys.after(SECOND, move |world| world.run_client(number));
         }
         if self.table.ranges().is_empty()
-            && let Some(master) = sys.pick(&masters.there(MASTERS))
+            && let Some(master) = sys.pick(&masters.member_ids(MASTERS))
         {
-            self.table = masters
-                .up(master)
-                .map_or(SlotTable::default(), |(_, up)| up.member.machine().publish().slots.clone());
+            self.table = masters.process(master).map_or(SlotTable::default(), |(_, process)| {
+                process.member.machine().publish().slots.clone()
+            });
         }
-        let task = self.task.take().unwrap_or_else(|| self.choose(sys, history));
+        let task = self.task.take().unwrap_or_else(|| self.choose_task(sys, history));
         let task = self.task.insert(task);
-        let slot = slot_of(&task.question);
+        let slot = slot_of(&task.op);
         let owner = match slot {
             Some(slot) => self.table.owner(slot),
-            // What is about all keys of a group stays there.
-            None => task.asked.map(|(group, _)| group).or_else(|| sys.pick(&workers.groups())),
+            // A group-wide operation stays with the group it was first sent to.
+            None => task.target.map(|(group, _)| group).or_else(|| sys.pick(&workers.groups())),
         };
-        let members = owner.map(|owner| workers.there(owner)).filter(|members| !members.is_empty());
-        let members = members.unwrap_or_else(|| everybody.clone());
+        let members = owner.map(|owner| workers.member_ids(owner)).filter(|members| !members.is_empty());
+        let members = members.unwrap_or_else(|| all_nodes.clone());
         self.attempts += 1;
         task.attempt = self.attempts;
         task.tries += 1;
         let commits = !task.uncertain && task.upload.as_ref().is_none_or(Upload::is_complete);
-        if commits || matches!(task.question, Question::Read(_)) {
-            // Nothing is written before its command is on its way, and of reads the last attempt counts.
+        if commits || matches!(task.op, ClientOp::Read(_)) {
+            // A write cannot take effect before its final command is sent, and only the last attempt of a
+            // read counts.
             (task.invoked, task.before) = (sys.now, history.newest.clone());
         }
-        let hurries = self.hurry.0 > sys.now && members.contains(&self.hurry.1);
+        let in_burst = self.burst.0 > sys.now && members.contains(&self.burst.1);
         let leader = owner.and_then(|owner| self.leaders.get(&owner).copied()).filter(|_| !sys.one_in(12));
-        let known = match &task.question {
-            Question::ReadStale(_) => None,
-            Question::Read(_) if hurries => Some(self.hurry.1),
-            _ if hurries => Some(self.hurry.1).filter(|_| sys.one_in(2)),
-            // Anybody may be asked.
-            _ if slot.is_some() && sys.one_in(20) => sys.pick(&everybody),
+        let preferred = match &task.op {
+            ClientOp::ReadStale(_) => None,
+            ClientOp::Read(_) if in_burst => Some(self.burst.1),
+            _ if in_burst => Some(self.burst.1).filter(|_| sys.one_in(2)),
+            // Occasionally send to a worker of any group.
+            _ if slot.is_some() && sys.one_in(20) => sys.pick(&all_nodes),
             _ => leader,
         };
-        let Some(to) = known.or_else(|| sys.pick(&members)) else { return };
-        task.asked = workers.0.get(&to).map(|node| (node.group, to));
+        let Some(to) = preferred.or_else(|| sys.pick(&members)) else { return };
+        task.target = workers.0.get(&to).map(|node| (node.group, to));
         let (attempt, caller) = (self.attempts, Caller::Client(number, self.attempts));
-        if let Some(delay) = sys.send(Place::Client(number), Place::Worker(to)).first() {
-            let question = match (&task.upload, &task.question) {
-                (Some(upload), Question::Write(request)) => Question::Write(upload.next(request)),
-                _ => task.question.clone(),
+        if let Some(delay) = sys.send(Endpoint::Client(number), Endpoint::Worker(to)).first() {
+            let op = match (&task.upload, &task.op) {
+                (Some(upload), ClientOp::Write(request)) => ClientOp::Write(upload.next(request)),
+                _ => task.op.clone(),
             };
-            at::<Keyspace>(sys, to, *delay, move |node, sys| node.question(sys, caller, question));
+            at::<Keyspace>(sys, to, *delay, move |node, sys| node.handle_op(sys, caller, op));
         }
-        let (least, most) = match sys.between(0, 3) {
-            _ if hurries => (20, 120),
+        let (min, max) = match sys.between(0, 3) {
+            _ if in_burst => (20, 120),
             0 => (50, 500),
             _ => (500, 3000),
         };
-        let patience = sys.between(least, most) * MS;
-        sys.after(patience, move |world| {
-            world.clients[number as usize].lose_patience(&mut world.sys, &mut world.history, attempt);
+        let timeout = sys.between(min, max) * MS;
+        sys.after(timeout, move |world| {
+            world.clients[number as usize].on_timeout(&mut world.sys, &mut world.history, attempt);
         });
     }
 
-    /// An attempt was not answered in time.
-    fn lose_patience(&mut self, sys: &mut System, history: &mut History, attempt: u64) {
+    /// Handles an attempt that timed out.
+    fn on_timeout(&mut self, sys: &mut System, history: &mut History, attempt: u64) {
         let Some(task) = self.task.as_ref().filter(|task| task.attempt == attempt) else { return };
-        task.asked.and_then(|(group, _)| self.leaders.remove(&group));
-        self.unknown(sys, history);
+        task.target.and_then(|(group, _)| self.leaders.remove(&group));
+        self.on_unknown_outcome(sys, history);
     }
 
-    /// An answer.
-    pub fn answer(&mut self, sys: &mut System, history: &mut History, attempt: u64, answer: Answer) {
+    pub fn on_response(&mut self, sys: &mut System, history: &mut History, attempt: u64, response: Response) {
         let Some(task) = self.task.as_mut().filter(|task| task.attempt == attempt) else { return };
-        match answer {
-            Answer::Refused(ErrorCode::UnknownOutcome, _) => self.unknown(sys, history),
-            Answer::Key(Reply::PartStored) => self.part_stored(sys),
-            Answer::Key(reply) if reply.refuses_an_upload() => {
+        match response {
+            Response::Rejected(ErrorCode::UnknownOutcome, _) => self.on_unknown_outcome(sys, history),
+            Response::Key(Reply::PartStored) => self.chunk_stored(sys),
+            Response::Key(reply) if reply.refuses_an_upload() => {
                 if !sys.counts.contains_key("clear") {
-                    return sys.fail(format!("the parts of an upload are gone: {reply:?}"));
+                    return sys.fail(format!("upload lost its chunks: {reply:?}"));
                 }
-                if let (Some(upload), Question::Write(request)) = (&mut task.upload, &task.question)
+                if let (Some(upload), ClientOp::Write(request)) = (&mut task.upload, &task.op)
                     && let Command::Put(put) = &request.command
                 {
                     *upload = Upload::new(sys, put);
                 }
-                self.again_or_end(sys, history);
+                self.retry_or_give_up(sys, history);
             }
-            Answer::Refused(_, leader) => {
-                if let Some((group, _)) = task.asked {
+            Response::Rejected(_, leader) => {
+                if let Some((group, _)) = task.target {
                     self.leaders.remove(&group);
                     self.leaders.extend(leader.map(|leader| (group, leader)));
                 }
-                self.again_or_end(sys, history);
+                self.retry_or_give_up(sys, history);
             }
-            // A copy that is not there yet owns no slot.
-            Answer::Moved(_) if matches!(task.question, Question::ReadStale(_)) => self.rest(sys),
-            Answer::Moved(hint) => {
-                sys.count("asked the wrong group");
-                let slot = slot_of(&task.question)
-                    .map(|slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
+            // A replica that has not received its data yet owns no slots.
+            Response::Moved(_) if matches!(task.op, ClientOp::ReadStale(_)) => self.schedule_next(sys),
+            Response::Moved(hint) => {
+                sys.count("request sent to wrong group");
+                let slot =
+                    slot_of(&task.op).map(|slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
                 match (slot, hint) {
                     (Some(slot), Some(group)) if !sys.one_in(4) => self.table.assign(&slot, group),
                     _ => self.table = SlotTable::default(),
                 }
-                self.again_or_end(sys, history);
+                self.retry_or_give_up(sys, history);
             }
-            answer => self.close(sys, history, answer),
+            response => self.complete(sys, history, response),
         }
     }
 
-    /// Nobody knows whether the attempt was done: only a request with an id, a part of a value, or a read is asked again.
-    fn unknown(&mut self, sys: &mut System, history: &mut History) {
+    /// Handles an attempt with an unknown outcome. Only reads, chunks, and writes with an ID are safe to
+    /// retry.
+    fn on_unknown_outcome(&mut self, sys: &mut System, history: &mut History) {
         let Some(task) = &mut self.task else { return };
-        let arrives = task.upload.as_ref().is_some_and(|upload| !upload.is_complete());
-        task.uncertain |= !arrives;
-        if !arrives && matches!(&task.question, Question::Write(request) if request.id.is_none()) {
+        let is_chunk = task.upload.as_ref().is_some_and(|upload| !upload.is_complete());
+        task.uncertain |= !is_chunk;
+        if !is_chunk && matches!(&task.op, ClientOp::Write(request) if request.id.is_none()) {
             self.give_up(sys, history);
         } else {
-            self.again_or_end(sys, history);
+            self.retry_or_give_up(sys, history);
         }
     }
 
-    fn again_or_end(&mut self, sys: &mut System, history: &mut History) {
-        let (number, hurries) = (self.number, self.hurry.0 > sys.now);
+    fn retry_or_give_up(&mut self, sys: &mut System, history: &mut History) {
+        let (number, in_burst) = (self.number, self.burst.0 > sys.now);
         let Some(task) = &mut self.task else { return };
         if task.tries >= 12 {
             return self.give_up(sys, history);
         }
-        // Until it asks again it hears nothing.
+        // Ignore late responses until the next attempt starts.
         task.attempt = 0;
-        let pause = sys.between(5, 40) * if hurries { task.tries.min(4) } else { task.tries };
-        sys.after(pause * MS, move |world| world.act(number));
+        let delay = sys.between(5, 40) * if in_burst { task.tries.min(4) } else { task.tries };
+        sys.after(delay * MS, move |world| world.run_client(number));
     }
 
-    /// A part of the value is stored.
-    fn part_stored(&mut self, sys: &mut System) {
+    /// Continues or abandons the upload after a chunk was stored.
+    fn chunk_stored(&mut self, sys: &mut System) {
         let number = self.number;
         let Some(task) = &mut self.task else { return };
         let Some(upload) = &mut task.upload else { return };
         (task.attempt, task.tries) = (0, if task.uncertain { task.tries } else { 0 });
-        let goes_on = upload.part_stored();
-        if (!goes_on || sys.bug == Bug::UploadForgotten)
-            && let Some((_, worker)) = task.asked
+        let continues = upload.chunk_stored();
+        if (!continues || sys.bug == Bug::UploadAbortedEarly)
+            && let Some((_, worker)) = task.target
         {
-            let request = Request { id: None, command: upload.end() };
-            sys.after(MS, move |world| world.write(worker, Caller::Nobody, request));
+            let request = Request { id: None, command: upload.abort_command() };
+            sys.after(MS, move |world| world.write(worker, Caller::Detached, request));
         }
-        if !goes_on && !task.uncertain {
-            sys.count("upload broken off");
-            return self.rest(sys);
+        if !continues && !task.uncertain {
+            sys.count("upload abandoned");
+            return self.schedule_next(sys);
         }
-        let pause = if sys.one_in(10) { 2000 * MS } else { 20 * MS };
-        let pause = sys.between(0, pause);
-        sys.after(pause, move |world| world.act(number));
+        let delay = if sys.one_in(10) { 2000 * MS } else { 20 * MS };
+        let delay = sys.between(0, delay);
+        sys.after(delay, move |world| world.run_client(number));
     }
 
     fn give_up(&mut self, sys: &mut System, history: &mut History) {
-        if let Some(task) = self.task.take().filter(|task| task.uncertain && task.repeats.is_none())
-            && let Question::Write(request) = task.question
+        if let Some(task) = self.task.take().filter(|task| task.uncertain && task.expected_reply.is_none())
+            && let ClientOp::Write(request) = task.op
         {
-            sys.count("write given up");
-            history.add(task.invoked, None, Did::Write(request.command, None));
+            sys.count("write abandoned");
+            history.add(task.invoked, None, Observation::Write(request.command, None));
         }
-        self.rest(sys);
+        self.schedule_next(sys);
     }
 
-    fn rest(&mut self, sys: &mut System) {
+    fn schedule_next(&mut self, sys: &mut System) {
         let number = self.number;
         self.task = None;
         self.done += 1;
-        let pause = if self.hurry.0 > sys.now { 8 } else { self.pause };
-        let pause = sys.between(0, 2 * pause * MS);
-        sys.after(pause, move |world| world.act(number));
+        let delay = if self.burst.0 > sys.now { 8 } else { self.delay };
+        let delay = sys.between(0, 2 * delay * MS);
+        sys.after(delay, move |world| world.run_client(number));
     }
 
-    /// An operation was done.
-    fn close(&mut self, sys: &mut System, history: &mut History, answer: Answer) {
+    /// Records a completed operation.
+    fn complete(&mut self, sys: &mut System, history: &mut History, response: Response) {
         let Some(task) = self.task.take() else { return };
         let (invoked, returned, before) = (task.invoked, Some(sys.now), &task.before);
-        self.answered = sys.now;
-        match (task.question, answer) {
-            (Question::Write(request), Answer::Key(reply)) if task.repeats.is_some() => {
-                sys.count("request repeated");
-                if task.repeats.as_ref() != Some(&reply) {
-                    let first = task.repeats;
-                    sys.fail(format!("{request:?} was answered {first:?}, its repeat {reply:?}"));
+        self.last_completed = sys.now;
+        match (task.op, response) {
+            (ClientOp::Write(request), Response::Key(reply)) if task.expected_reply.is_some() => {
+                sys.count("request replayed");
+                if task.expected_reply.as_ref() != Some(&reply) {
+                    let first = task.expected_reply;
+                    sys.fail(format!("{request:?} returned {first:?}, but its replay returned {reply:?}"));
                 }
             }
-            (Question::Write(request), Answer::Key(reply)) => {
+            (ClientOp::Write(request), Response::Key(reply)) => {
                 let is_plain = task.upload.is_none() && reply != Reply::DigestOrdered;
                 if let Some(id) = request.id.as_ref().filter(|_| is_plain) {
-                    self.past = Some((request.clone(), reply.clone()));
-                    history.past.extend(id.contains('-').then(|| (request.clone(), reply.clone())));
+                    self.replayable = Some((request.clone(), reply.clone()));
+                    history.replayable.extend(id.contains('-').then(|| (request.clone(), reply.clone())));
                 }
                 for (key, stamp, version) in written(&request.command, &reply) {
-                    history.saw(sys, key, stamp, version, before);
-                    self.known = Some((keys::number(key), version));
+                    history.observe_version(sys, key, stamp, version, before);
+                    self.last_seen = Some((keys::number(key), version));
                 }
-                history.add(invoked, returned, Did::Write(request.command, Some(reply)));
+                history.add(invoked, returned, Observation::Write(request.command, Some(reply)));
             }
-            // What the group owned when it was cleared nobody knows by now.
-            (Question::Write(request), Answer::Cleared(_)) if task.uncertain => {
-                history.add(invoked, None, Did::Write(request.command, None));
+            // An earlier attempt may have cleared the group while it owned other slots.
+            (ClientOp::Write(request), Response::Cleared(_)) if task.uncertain => {
+                history.add(invoked, None, Observation::Write(request.command, None));
             }
-            (Question::Write(_), Answer::Cleared(slots)) => history.add(invoked, returned, Did::Clear(slots)),
-            (Question::Read(key), Answer::Record(record)) => {
+            (ClientOp::Write(_), Response::Cleared(slots)) => {
+                history.add(invoked, returned, Observation::Clear(slots))
+            }
+            (ClientOp::Read(key), Response::Record(record)) => {
                 if let Some((stamp, version)) = record {
-                    history.saw(sys, &key, Some(stamp), version, before);
-                    self.known = Some((keys::number(&key), version));
+                    history.observe_version(sys, &key, Some(stamp), version, before);
+                    self.last_seen = Some((keys::number(&key), version));
                 }
-                history.add(invoked, returned, Did::Read(key, record.map(|(stamp, _)| stamp)));
+                history.add(invoked, returned, Observation::Read(key, record.map(|(stamp, _)| stamp)));
             }
-            (Question::ReadStale(key), Answer::Record(Some((stamp, version)))) => {
-                history.pair(sys, &key, stamp, version);
+            (ClientOp::ReadStale(key), Response::Record(Some((stamp, version)))) => {
+                history.observe_value(sys, &key, stamp, version);
             }
-            (Question::ReadStale(_), Answer::Record(None)) => {}
-            (question, answer) => sys.fail(format!("{question:?} was answered {answer:?}")),
+            (ClientOp::ReadStale(_), Response::Record(None)) => {}
+            (op, response) => sys.fail(format!("{op:?} got unexpected response {response:?}")),
         }
-        self.rest(sys);
+        self.schedule_next(sys);
     }
 
-    /// What it does next.
-    fn choose(&mut self, sys: &mut System, history: &mut History) -> Task {
-        let number = sys.between(0, keys::KEYS - 1);
+    /// Chooses the next operation at random.
+    fn choose_task(&mut self, sys: &mut System, history: &mut History) -> Task {
+        let number = sys.between(0, keys::KEY_COUNT - 1);
         let kind = match self.number % 2 {
-            _ if self.quiet > sys.now => 0,
-            0 if self.hurry.0 > sys.now => 0,
-            1 if self.hurry.0 > sys.now => 99,
+            _ if self.read_only_until > sys.now => 0,
+            0 if self.burst.0 > sys.now => 0,
+            1 if self.burst.0 > sys.now => 99,
             _ => sys.between(0, 99),
         };
-        let past = if kind == 50 { self.past.take() } else { None };
-        let (mut upload, mut repeats) = (None, None);
-        let question = match (self.audit.pop().or(past), kind) {
+        let replayable = if kind == 50 { self.replayable.take() } else { None };
+        let (mut upload, mut expected_reply) = (None, None);
+        let op = match (self.replays.pop().or(replayable), kind) {
             (Some((request, reply)), _) => {
-                repeats = Some(reply);
-                Question::Write(request)
+                expected_reply = Some(reply);
+                ClientOp::Write(request)
             }
-            (None, 0..=44) => Question::Read(key(number)),
-            (None, 45..=49) => Question::ReadStale(key(number)),
+            (None, 0..=44) => ClientOp::Read(key(number)),
+            (None, 45..=49) => ClientOp::ReadStale(key(number)),
             _ => {
                 let command = self.command(sys, history, number);
                 if let Command::Put(put) = &command {
-                    upload = (self.hurry.0 <= sys.now && sys.one_in(3)).then(|| Upload::new(sys, put));
+                    upload = (self.burst.0 <= sys.now && sys.one_in(3)).then(|| Upload::new(sys, put));
                 }
-                Question::Write(Request { id: self.id(sys, history), command })
+                ClientOp::Write(Request { id: self.id(sys, history), command })
             }
         };
         let (invoked, before) = (sys.now, history.newest.clone());
-        let (attempt, tries, asked, uncertain) = (0, 0, None, false);
-        Task { question, upload, repeats, invoked, before, attempt, tries, asked, uncertain }
+        let (attempt, tries, target, uncertain) = (0, 0, None, false);
+        Task { op, upload, expected_reply, invoked, before, attempt, tries, target, uncertain }
     }
 
-    /// Some requests have an id of their own, others one of the client's session, of which only the last one may be repeated.
+    /// Returns no ID, a unique ID, or a session ID. Only the latest request of a session can be replayed.
     fn id(&mut self, sys: &mut System, history: &mut History) -> Option<String> {
         let id = match sys.between(0, 3) {
             0 => format!("{}-{}", self.number, history.next_stamp()),
@@ -370,7 +372,7 @@ impl Client {
             }
             _ => return None,
         };
-        self.past = None;
+        self.replayable = None;
         Some(id)
     }
 
@@ -384,8 +386,8 @@ impl Client {
             }
             199 => Command::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] },
             _ => {
-                // All keys of a batch are in one slot.
-                let mut numbers = keys::family(number);
+                // All keys of a batch must be in the same slot.
+                let mut numbers = keys::in_same_slot(number);
                 let mut commands = Vec::new();
                 for _ in 0..sys.between(1, 3) {
                     let number = numbers.swap_remove(sys.random.up_to(numbers.len() - 1));
@@ -416,16 +418,16 @@ impl Client {
     }
 
     fn condition(&mut self, sys: &mut System, number: u64) -> Condition {
-        match (sys.between(0, 9), self.known) {
+        match (sys.between(0, 9), self.last_seen) {
             (0, _) => Condition::Absent,
             (1, _) => Condition::Exists,
-            (2..=5, Some((known, version))) if known == number => Condition::Version(version),
+            (2..=5, Some((seen, version))) if seen == number => Condition::Version(version),
             _ => Condition::Any,
         }
     }
 }
 
-/// The keys that a command wrote, with the stamps of their values and the versions that they got.
+/// Returns the key, value stamp and version of everything that a command wrote.
 fn written<'a>(command: &'a Command, reply: &Reply) -> Vec<(&'a [u8], Option<u64>, u64)> {
     let versions = match reply {
         Reply::Stored { version, .. } => vec![*version],
@@ -441,10 +443,10 @@ fn written<'a>(command: &'a Command, reply: &Reply) -> Vec<(&'a [u8], Option<u64
     }
 }
 
-/// The slot that a question is about; none for what is about all keys of a group.
-fn slot_of(question: &Question) -> Option<u16> {
-    match question {
-        Question::Read(key) | Question::ReadStale(key) => Some(slot(key)),
-        Question::Write(request) => keys_of(&request.command).next().map(slot),
+/// Returns the slot that an operation addresses, or `None` for a group-wide operation.
+fn slot_of(op: &ClientOp) -> Option<u16> {
+    match op {
+        ClientOp::Read(key) | ClientOp::ReadStale(key) => Some(slot(key)),
+        ClientOp::Write(request) => keys_of(&request.command).next().map(slot),
     }
 }

@@ -1,77 +1,87 @@
-//! What clients did and were answered, and whether one order explains it all.
+//! Records client operations and checks that they are linearizable.
+//!
+//! Every written value is a *stamp*: a unique number that identifies the write.
 
 use crate::keys;
-use crate::linear::{self, Effect, Op, Precondition, Verdict};
+use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
 use crate::system::{MS, System};
 use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::slots::slot;
 use catstore::replica::command::{BatchCommand, Command, Condition, Put, Reply, Request};
 use std::collections::BTreeMap;
 
-/// A time to live may end early by a part that its leader's drift and the time of day take, in hundredths, and by what a migration of
-/// slots, or several of them, put the group's clock forward, in milliseconds.
-const EARLY: (u64, u64) = (15, 5000);
+/// How early a key may expire: a percentage of its TTL for clock drift, plus milliseconds for migrations,
+/// which can advance the group's clock.
+const EXPIRY_TOLERANCE: (u64, u64) = (15, 5000);
 
-/// One operation and its answer.
+/// An operation and its result.
 #[derive(Debug, Clone)]
-pub enum Did {
-    /// A write; no reply if its outcome is unknown.
+pub enum Observation {
+    /// A write and its reply, or `None` if the outcome is unknown.
     Write(Command, Option<Reply>),
     /// A clear of a group that owned these slots.
     Clear(SlotSet),
-    /// A read of a key, and the stamp of what it found.
+    /// A read of a key and the stamp that it returned.
     Read(Vec<u8>, Option<u64>),
 }
 
-/// By key: a version.
+/// Maps keys to versions.
 pub type Versions = BTreeMap<Vec<u8>, u64>;
 
-/// Everything that clients saw.
+/// Everything that the clients observed.
 #[derive(Default)]
 pub struct History {
-    done: Vec<(u64, Option<u64>, Did)>,
+    operations: Vec<(u64, Option<u64>, Observation)>,
     stamps: u64,
-    /// The version of each value, by its stamp.
+    /// The version of each stamp.
     versions: BTreeMap<u64, u64>,
-    /// The stamp of the value that a key had in a version.
+    /// The stamp of each key and version.
     values: BTreeMap<(Vec<u8>, u64), u64>,
-    /// The newest version of each key that somebody saw.
+    /// The newest observed version of each key.
     pub newest: Versions,
-    /// Complete lists: when each began and ended, and the keys in it.
+    /// Start time, end time and keys of each completed listing.
     pub lists: Vec<(u64, u64, Vec<Vec<u8>>)>,
-    /// Requests with ids and their first answers.
-    pub past: Vec<(Request, Reply)>,
+    /// Requests with unique IDs and their original replies.
+    pub replayable: Vec<(Request, Reply)>,
 }
 
 impl History {
-    /// A number that no other write has.
+    /// Returns a new, unique stamp.
     pub fn next_stamp(&mut self) -> u64 {
         self.stamps += 1;
         self.stamps
     }
 
-    /// Writes down an operation.
-    pub fn add(&mut self, invoked: u64, returned: Option<u64>, did: Did) {
-        self.done.push((invoked, returned, did));
+    /// Records an operation. `returned` is `None` if the outcome is unknown.
+    pub fn add(&mut self, invoked: u64, returned: Option<u64>, observation: Observation) {
+        self.operations.push((invoked, returned, observation));
     }
 
-    /// A value has one version, a version of a key has one value, and somebody wrote it.
-    pub fn pair(&mut self, sys: &mut System, key: &[u8], stamp: u64, version: u64) {
+    /// Checks that `stamp` was written, and that stamps and versions of a key map one to one.
+    pub fn observe_value(&mut self, sys: &mut System, key: &[u8], stamp: u64, version: u64) {
         let known = *self.versions.entry(stamp).or_insert(version);
         let owner = *self.values.entry((key.to_vec(), version)).or_insert(stamp);
         if stamp == 0 || stamp > self.stamps || known != version || owner != stamp {
             let key = String::from_utf8_lossy(key);
             sys.fail(format!(
-                "{key} holds value {stamp} in version {version}; it had version {known}, and that version value {owner}"
+                "{key} has value {stamp} at version {version}, but that value had version {known} and that \
+                 version had value {owner}"
             ));
         }
     }
 
-    /// The version of a key was seen by an operation, and perhaps its value. Versions never go back, whichever group has the key:
-    /// `before` holds those that had been seen when it was asked for.
-    pub fn saw(&mut self, sys: &mut System, key: &[u8], stamp: Option<u64>, version: u64, before: &Versions) {
+    /// Records an observed version and checks that versions never decrease, even across migrations. `before`
+    /// holds the versions that had been observed when the operation was invoked.
+    pub fn observe_version(
+        &mut self,
+        sys: &mut System,
+        key: &[u8],
+        stamp: Option<u64>,
+        version: u64,
+        before: &Versions,
+    ) {
         if let Some(stamp) = stamp {
-            self.pair(sys, key, stamp, version);
+            self.observe_value(sys, key, stamp, version);
         }
         let name = String::from_utf8_lossy(key);
         match before.get(key) {
@@ -84,20 +94,22 @@ impl History {
         *newest = version.max(*newest);
     }
 
-    /// Is there one order for each key that explains every answer? Errors say for which key there is none.
+    /// Checks that each key's history is linearizable and consistent with the listings.
     pub fn check(&self, sys: &mut System) -> Result<(), String> {
-        for key in (0..keys::KEYS).map(keys::key) {
-            let mut ops = self.of_key(&key);
-            // A list holds every key that existed from its beginning to its end.
+        for key in (0..keys::KEY_COUNT).map(keys::key) {
+            let mut ops = self.ops_for(&key);
+            // A listing must contain every key that existed for its entire duration.
             for (began, ended, _) in self.lists.iter().filter(|(.., listed)| !listed.contains(&key)) {
-                if let Some(op) = ops.iter().find(|op| stays(op, &ops, *began, *ended)) {
+                if let Some(op) = ops.iter().find(|op| existed_throughout(op, &ops, *began, *ended)) {
                     let key = String::from_utf8_lossy(&key);
-                    return Err(format!("the list from {began} to {ended} lacks {key}, which {op:?} wrote"));
+                    return Err(format!(
+                        "the listing from {began} to {ended} omits {key}, which {op:?} wrote"
+                    ));
                 }
             }
-            match linear::check(&ops) {
+            match linearizability::check(&ops) {
                 Verdict::Linearizable => sys.count("linearizable history"),
-                Verdict::Inconclusive => sys.count("history too hard to check"),
+                Verdict::Inconclusive => sys.count("inconclusive history"),
                 Verdict::NotLinearizable => {
                     ops.sort_by_key(|op| op.invoked);
                     let (key, ops) =
@@ -112,31 +124,35 @@ impl History {
         Ok(())
     }
 
-    /// What was done to one key.
-    fn of_key(&self, key: &[u8]) -> Vec<Op> {
+    /// Returns the operations on `key`.
+    fn ops_for(&self, key: &[u8]) -> Vec<Op> {
         let mut ops = Vec::new();
-        for (invoked, returned, did) in &self.done {
+        for (invoked, returned, observation) in &self.operations {
             let (invoked, returned) = (*invoked, *returned);
-            let effects = match did {
-                Did::Read(name, stamp) if name == key => {
+            let effects = match observation {
+                Observation::Read(name, stamp) if name == key => {
                     vec![(stamp.map_or(Precondition::Absent, Precondition::Equals), Effect::Keep)]
                 }
-                Did::Clear(slots) if slots.contains(slot(key)) => vec![(Precondition::Any, Effect::Remove)],
-                Did::Write(command, reply) => self.write(key, command, reply.as_ref()),
+                Observation::Clear(slots) if slots.contains(slot(key)) => {
+                    vec![(Precondition::Any, Effect::Remove)]
+                }
+                Observation::Write(command, reply) => self.write(key, command, reply.as_ref()),
                 _ => Vec::new(),
             };
-            ops.extend(effects.iter().map(|(need, effect)| Op {
+            ops.extend(effects.iter().map(|(precondition, effect)| Op {
                 invoked,
                 returned,
-                precondition: *need,
+                precondition: *precondition,
                 effect: *effect,
             }));
-            if let (Did::Write(command, _), Some((_, Effect::Set(value)))) = (did, effects.first())
+            if let (Observation::Write(command, _), Some((_, Effect::Set(value)))) =
+                (observation, effects.first())
                 && let Some(put) = puts(command).into_iter().find(|put| stamp(&put.value) == *value)
                 && let Some(ttl) = put.ttl
             {
-                // It ends by itself, not before its time; nobody is told when.
-                let invoked = invoked + ttl.saturating_sub(ttl * EARLY.0 / 100 + EARLY.1) * MS;
+                // Model expiry as a delete with an unknown outcome that starts at the earliest allowed time.
+                let invoked =
+                    invoked + ttl.saturating_sub(ttl * EXPIRY_TOLERANCE.0 / 100 + EXPIRY_TOLERANCE.1) * MS;
                 ops.push(Op {
                     invoked,
                     returned: None,
@@ -148,7 +164,7 @@ impl History {
         ops
     }
 
-    /// What a command did to a key, by its reply.
+    /// Derives a command's precondition and effect on `key` from its reply.
     fn write(&self, key: &[u8], command: &Command, reply: Option<&Reply>) -> Vec<(Precondition, Effect)> {
         let found = |version: Option<u64>| match version {
             None => Precondition::Absent,
@@ -172,7 +188,7 @@ impl History {
                 vec![(found(*current), Effect::Keep)]
             }
             (Command::Put(put), reply) => {
-                let need = match (put.condition, reply) {
+                let precondition = match (put.condition, reply) {
                     (Condition::Any | Condition::Exists, Some(Reply::Stored { created, .. })) => {
                         if *created {
                             Precondition::Absent
@@ -182,7 +198,7 @@ impl History {
                     }
                     (condition, _) => holds(&condition),
                 };
-                vec![(need, Effect::Set(stamp(&put.value)))]
+                vec![(precondition, Effect::Set(stamp(&put.value)))]
             }
             (Command::Delete { .. }, Some(Reply::Absent)) => vec![(Precondition::Absent, Effect::Keep)],
             (Command::Delete { condition: Condition::Any, .. }, Some(_)) => {
@@ -217,8 +233,8 @@ impl History {
     }
 }
 
-/// True if what `op` wrote, or something that followed it, was there from `began` to `ended`.
-fn stays(op: &Op, ops: &[Op], began: u64, ended: u64) -> bool {
+/// Whether `op` guarantees that the key existed from `began` to `ended`.
+fn existed_throughout(op: &Op, ops: &[Op], began: u64, ended: u64) -> bool {
     let wrote = matches!(op.effect, Effect::Set(_)) && op.returned.is_some_and(|returned| returned <= began);
     let removes = |other: &Op| {
         let before = other.returned.is_some_and(|returned| returned < op.invoked);
@@ -227,7 +243,7 @@ fn stays(op: &Op, ops: &[Op], began: u64, ended: u64) -> bool {
     wrote && !ops.iter().any(removes)
 }
 
-/// The values that a command writes.
+/// Returns the puts in a command.
 pub fn puts(command: &Command) -> Vec<&Put> {
     fn put(command: &BatchCommand) -> Option<&Put> {
         if let BatchCommand::Put(put) = command { Some(put) } else { None }
@@ -239,7 +255,7 @@ pub fn puts(command: &Command) -> Vec<&Put> {
     }
 }
 
-/// The stamp that a value is; 0 if nobody wrote it.
+/// Parses a value as a stamp. Returns 0, which is never written, if the value is malformed.
 pub fn stamp(value: &[u8]) -> u64 {
     std::str::from_utf8(value).ok().and_then(|value| value.parse().ok()).unwrap_or(0)
 }

@@ -1,8 +1,10 @@
-//! A client that lists all keys, again and again, while slots move: it asks every group for a page, believes the pages only
-//! if each slot is covered once, merges them, and goes on behind the first place where one of them ended.
+//! A client that repeatedly lists all keys while slots migrate.
+//!
+//! It requests a page from every group and accepts the pages only if they cover each slot exactly once. It
+//! then merges them and continues after the smallest key at which a page was truncated.
 
 use crate::node::{Node, at};
-use crate::system::{MS, Place, SECOND, System};
+use crate::system::{Endpoint, MS, SECOND, System};
 use crate::world::World;
 use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::slots::{SLOT_COUNT, slot};
@@ -12,47 +14,48 @@ use catstore::store::record::decode_meta;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Where it is, for the network.
-const LISTER: Place = Place::Client(u64::MAX - 1);
+/// The lister's network endpoint.
+const LISTER: Endpoint = Endpoint::Client(u64::MAX - 1);
 
-/// The client.
 #[derive(Default)]
 pub struct Lister {
-    /// When the list under way began.
+    /// Start time of the current listing.
     began: u64,
     listed: Vec<Vec<u8>>,
     after: Vec<u8>,
-    /// The pages that begin there.
+    /// The pages received in this round, by group.
     pages: BTreeMap<u32, Page>,
     round: u64,
-    /// When a list was complete last.
-    complete: u64,
+    /// Time at which the last listing completed.
+    last_completed: u64,
 }
 
-/// A page of a group.
 struct Page {
     keys: Vec<Vec<u8>>,
-    /// True if there are more behind them.
+    /// Whether the page was truncated.
     more: bool,
     /// The slots that the page covers.
     slots: SlotSet,
 }
 
 impl Lister {
-    /// What must hold at the end: a list was complete lately.
-    pub fn judge(&self, now: u64) -> Result<(), String> {
-        match self.complete + 10 * SECOND < now {
-            true => Err(format!("no list was complete for {} ms", (now - self.complete) / MS)),
+    /// Checks that a listing completed recently.
+    pub fn check_liveness(&self, now: u64) -> Result<(), String> {
+        match self.last_completed + 10 * SECOND < now {
+            true => Err(format!("no listing completed for {} ms", (now - self.last_completed) / MS)),
             false => Ok(()),
         }
     }
 }
 
 impl Node<Keyspace> {
-    /// So many keys at most behind this one, if it may read them by lease.
+    /// Returns up to `limit` keys after `after`, or `None` if the node cannot serve a lease read.
     fn page(&self, sys: &System, after: &[u8], limit: usize) -> Option<Page> {
-        let up = self.up.as_ref().filter(|up| up.lease > self.clock.ms(sys.now) && !up.shifting)?;
-        let (state, published) = &up.live;
+        let process = self
+            .process
+            .as_ref()
+            .filter(|process| process.lease > self.clock.ms(sys.now) && !process.slots_changing)?;
+        let (state, published) = &process.live;
         let mut page = Page { keys: Vec::new(), more: false, slots: published.slots.assigned_slots() };
         let from = [&keys::record(after)[..], &[0]].concat();
         let scanned = state.scan(&from, keys::RECORDS.1, &mut |row, value| {
@@ -70,35 +73,37 @@ impl Node<Keyspace> {
 }
 
 impl World {
-    /// Asks every group for the page that is missing.
+    /// Requests a page from every group that has not replied in this round.
     pub fn list(&mut self) {
-        let soon = self.sys.between(20, 300) * MS;
-        self.sys.after(soon, World::list);
+        let delay = self.sys.between(20, 300) * MS;
+        self.sys.after(delay, World::list);
         let (round, after) = (self.lister.round, self.lister.after.clone());
         let groups = self.workers.groups();
         if groups.iter().all(|group| self.lister.pages.contains_key(group)) {
-            // The group whose page was missing has gone.
+            // The only group that had not replied was dissolved.
             self.lister.pages.clear();
         }
         for group in groups {
             let leader = self.workers.leader(group).map(|(node, _)| node.id).filter(|_| !self.sys.one_in(8));
-            let worker = leader.or_else(|| self.sys.pick(&self.workers.there(group)));
+            let worker = leader.or_else(|| self.sys.pick(&self.workers.member_ids(group)));
             let Some(worker) = worker.filter(|_| !self.lister.pages.contains_key(&group)) else { continue };
             let limit = self.sys.between(1, 6) as usize;
-            let Some(delay) = self.sys.send(LISTER, Place::Worker(worker)).first().copied() else { continue };
+            let Some(delay) = self.sys.send(LISTER, Endpoint::Worker(worker)).first().copied() else {
+                continue;
+            };
             let after = after.clone();
             at::<Keyspace>(&mut self.sys, worker, delay, move |node, sys| {
                 if let Some(page) = node.page(sys, &after, limit)
-                    && let Some(delay) = sys.send(Place::Worker(worker), LISTER).first()
+                    && let Some(delay) = sys.send(Endpoint::Worker(worker), LISTER).first()
                 {
-                    sys.after(*delay, move |world| world.take_page(round, group, page));
+                    sys.after(*delay, move |world| world.on_page(round, group, page));
                 }
             });
         }
     }
 
-    /// A page arrives. Once all are there they are merged, if they cover each slot once.
-    fn take_page(&mut self, round: u64, group: u32, page: Page) {
+    /// Stores a page, and merges the round's pages once every group has replied.
+    fn on_page(&mut self, round: u64, group: u32, page: Page) {
         let (groups, now, lister) = (self.workers.groups(), self.sys.now, &mut self.lister);
         if round != lister.round {
             return;
@@ -112,7 +117,7 @@ impl World {
         let covered: u64 = pages.values().map(|page| u64::from(page.slots.count())).sum();
         let union = pages.values().fold(SlotSet::default(), |all, page| all.union(&page.slots));
         if covered != u64::from(SLOT_COUNT) || union.count() != SLOT_COUNT {
-            return self.sys.count("pages that do not fit together");
+            return self.sys.count("inconsistent list pages");
         }
         let ends = pages.values().filter(|page| page.more).filter_map(|page| page.keys.last());
         let end = ends.min().cloned();
@@ -122,15 +127,15 @@ impl World {
             lister.after = end;
             return;
         }
-        self.sys.count("list of keys");
+        self.sys.count("listing completed");
         let mut listed = std::mem::take(&mut lister.listed);
         let count = listed.len();
         listed.sort();
         listed.dedup();
         if listed.len() < count {
-            self.sys.fail(format!("a list holds a key twice: {listed:?}"));
+            self.sys.fail(format!("listing contains a duplicate key: {listed:?}"));
         }
         self.history.lists.push((lister.began, now, listed));
-        *lister = Lister { began: now, round: lister.round, complete: now, ..Lister::default() };
+        *lister = Lister { began: now, round: lister.round, last_completed: now, ..Lister::default() };
     }
 }

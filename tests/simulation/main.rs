@@ -1,39 +1,45 @@
-//! Whole clusters on virtual time: masters and groups of workers between which slots move, the very code of production,
-//! with a simulated network, disks that lose what was not synced, and clients that write down what they see. Some values
-//! come in parts. Everything random comes from the seed that is printed.
+//! Deterministic simulation of entire clusters.
 //!
-//!     cargo test --test simulation                    new seeds, a few
-//!     SEEDS=10000 cargo test --release --test simulation every_promise
-//!     SEED=1234 cargo test --release --test simulation every_promise
-//!     BUG=ExpireImported cargo test --test simulation every_planted_bug
+//! Masters and worker groups run the production replication code on virtual time, with a simulated network
+//! and disks that lose unsynced writes. All randomness derives from one seed, so every failure can be
+//! replayed.
 //!
-//! What happens is a closure on the queue of `system`, which gets the `world`. A `node` hosts the code of production; `operator` and
-//! `migrator` do what the servers do around it. `trouble` is what goes wrong, `history` and `judge` are what must hold, and `planted`
-//! shows that the simulator can see: each bug that is put in on purpose is found.
+//! ```text
+//! cargo test --test simulation                                  # a few new seeds
+//! SEEDS=10000 cargo test --release --test simulation invariants # many new seeds
+//! SEED=1234 cargo test --release --test simulation invariants   # replay one seed
+//! BUG=ExpireImported cargo test --test simulation injected_bugs # one injected bug
+//! ```
+//!
+//! - `system` holds the event queue. An event is a closure that receives the `world`.
+//! - `node` hosts the production code; `operator` and `migrator` stand in for the server around it.
+//! - `faults` injects failures according to the seed's entry in `profiles`.
+//! - `history` and `final_checks` verify the guarantees.
+//! - `injected_bugs` tests the simulator itself: it must detect each deliberately introduced bug.
 
-mod checker;
+mod bug_hooks;
+mod checker_comparison;
 mod client;
 #[path = "../common/doubles/mod.rs"]
 #[allow(dead_code)]
 mod doubles;
-mod forgery;
+mod faults;
+mod final_checks;
 mod history;
-mod judge;
+mod injected_bugs;
 mod keys;
 #[path = "../common/linearizability.rs"]
-mod linear;
+mod linearizability;
 mod lister;
 mod migrator;
 mod node;
 mod operator;
-mod outgoing;
-mod planted;
-mod pull;
-mod renewal;
-mod run;
+mod outgoing_leader;
+mod profiles;
+mod runner;
+mod snapshot_transfer;
 mod system;
-mod themes;
-mod trouble;
+mod ttl_renewal;
 mod upload;
 mod worker;
 mod world;

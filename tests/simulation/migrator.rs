@@ -1,11 +1,11 @@
-//! What carries a migration out: beside each worker that leads its group stands a [`Migrator`], which decides; here are its reads,
-//! its proposals, and its questions to the target, which travel over the network as everything does.
+//! Drives slot migrations. The production [`Migrator`] on each group leader decides the next step; this
+//! module performs its reads, proposals and requests to the target group over the simulated network.
 
-use crate::forgery;
-use crate::node::{Node, Up, at};
-use crate::planted::Bug;
-use crate::system::{MS, Place, System};
-use crate::world::{Answer, Caller, World};
+use crate::bug_hooks;
+use crate::injected_bugs::Bug;
+use crate::node::{Node, Process, at};
+use crate::system::{Endpoint, MS, System};
+use crate::world::{Caller, Response, World};
 use catstore::cluster::slot_migration::{MigrationProgress, MigrationTask};
 use catstore::replica::command::{Command, Reply, Request};
 use catstore::replica::core::{RaftRole, TICK_MS};
@@ -14,148 +14,159 @@ use catstore::replica::migrations::{MigrationStep, TargetWord};
 use catstore::replica::migrator::{Act, Migrator, Sight};
 use std::collections::BTreeMap;
 
-/// What a worker knows from the masters about moves. It is on its disk.
+/// The migration assignments that a worker last received from the masters. They survive restarts.
 #[derive(Debug, Clone, Default)]
-pub struct Orders {
-    /// The unfinished migration in which its group is to give.
-    pub order: Option<MigrationTask>,
-    /// The one in which it is to take.
-    pub takes: Option<MigrationTask>,
-    /// Moves below this number are known to the masters.
+pub struct Assignments {
+    /// The unfinished migration in which the worker's group is the source.
+    pub outgoing: Option<MigrationTask>,
+    /// The unfinished migration in which the worker's group is the target.
+    pub incoming: Option<MigrationTask>,
+    /// The masters know all migrations with a lower ID.
     pub next_migration: u64,
 }
 
-/// The migrator of one worker.
+/// A worker's migrator and its request state.
 #[derive(Default)]
-pub struct Carrier {
-    /// What it knows from the masters.
-    pub orders: Orders,
-    life: u64,
+pub struct MigrationDriver {
+    pub assignments: Assignments,
+    generation: u64,
     migrator: Migrator,
-    /// The question that it waits for, and the group that was asked; none for a proposal.
-    waits: Option<(u64, Option<u32>)>,
-    /// Who leads which group, as far as it knows.
+    /// ID and target group of the request in flight. The group is `None` for a local proposal.
+    pending: Option<(u64, Option<u32>)>,
+    /// Last known leader of each group.
     leaders: BTreeMap<u32, u64>,
 }
 
-impl Carrier {
-    /// How far the migration is that this worker's group gives slots in, if it leads.
-    pub fn facts(&self, node: &Node<Keyspace>, up: &Up<Keyspace>) -> Option<MigrationProgress> {
-        (self.life == node.life && up.status.role == RaftRole::Leader)
-            .then(|| self.migrator.facts(&up.live.1.migrations, 0))?
+impl MigrationDriver {
+    /// Returns the progress of the outgoing migration, if this worker is the leader.
+    pub fn progress(&self, node: &Node<Keyspace>, process: &Process<Keyspace>) -> Option<MigrationProgress> {
+        (self.generation == node.generation && process.status.role == RaftRole::Leader)
+            .then(|| self.migrator.facts(&process.live.1.migrations, 0))?
     }
 }
 
-/// What the migrator of a worker knows.
-fn sight<'a>(sys: &System, node: &Node<Keyspace>, up: &'a Up<Keyspace>, orders: &'a Orders) -> Sight<'a> {
+/// Builds the migrator's input from the worker's state.
+fn input<'a>(
+    sys: &System,
+    node: &Node<Keyspace>,
+    process: &'a Process<Keyspace>,
+    assignments: &'a Assignments,
+) -> Sight<'a> {
     Sight {
         now: node.clock.ms(sys.now),
         group: node.group,
         incarnation: 1,
         began: 0,
-        migrations: &up.live.1.migrations,
-        version: up.live.1.counters.version,
-        order: orders.order.as_ref(),
-        takes: orders.takes.as_ref(),
-        next_migration: orders.next_migration,
+        migrations: &process.live.1.migrations,
+        version: process.live.1.counters.version,
+        order: assignments.outgoing.as_ref(),
+        takes: assignments.incoming.as_ref(),
+        next_migration: assignments.next_migration,
         slots: None,
-        rate: sys.faults.then_some(1000),
+        rate: sys.faults_enabled.then_some(1000),
     }
 }
 
 impl World {
-    /// Something may have changed for this worker: does what its migration needs next, if it leads.
-    pub fn carry(&mut self, id: u64) {
-        let World { sys, workers, carriers, .. } = self;
-        let Some((node, up)) = workers.up(id) else { return };
-        let carrier = carriers.entry(id).or_default();
-        if up.status.role != RaftRole::Leader || carrier.life != node.life {
-            (carrier.life, carrier.waits, carrier.migrator) = (node.life, None, Migrator::default());
+    /// Runs the next migration step on worker `id`, if it is the leader.
+    pub fn drive_migration(&mut self, id: u64) {
+        let World { sys, workers, drivers, .. } = self;
+        let Some((node, process)) = workers.process(id) else { return };
+        let driver = drivers.entry(id).or_default();
+        if process.status.role != RaftRole::Leader || driver.generation != node.generation {
+            (driver.generation, driver.pending, driver.migrator) =
+                (node.generation, None, Migrator::default());
         }
-        if up.status.role != RaftRole::Leader || carrier.waits.is_some() || node.paused_until > sys.now {
+        if process.status.role != RaftRole::Leader || driver.pending.is_some() || node.paused_until > sys.now
+        {
             return;
         }
-        let sight = sight(sys, node, up, &carrier.orders);
-        let (to, step) = match carrier.migrator.next(&sight) {
+        let input = input(sys, node, process, &driver.assignments);
+        let (to, step) = match driver.migrator.next(&input) {
             Act::Rest(until) => {
-                let rest = until.saturating_sub(sight.now);
-                // Every tick looks too.
-                if rest < TICK_MS {
-                    sys.after((rest + 1) * MS, move |world| world.carry(id));
+                let wait_ms = until.saturating_sub(input.now);
+                // Longer waits are covered by the next tick.
+                if wait_ms < TICK_MS {
+                    sys.after((wait_ms + 1) * MS, move |world| world.drive_migration(id));
                 }
                 return;
             }
             Act::Propose(step) => (None, step),
             Act::Ask(to, step) => (Some(to), step),
-            Act::Send(out, at) => match read_chunk(&*up.live.0, &out, &at, sys.between(1, 400) as usize) {
-                Ok(chunk) => (Some(out.to), carrier.migrator.import(&sight, out, at, chunk)),
-                // It is about to fall.
+            Act::Send(out, at) => match read_chunk(&*process.live.0, &out, &at, sys.between(1, 400) as usize)
+            {
+                Ok(chunk) => (Some(out.to), driver.migrator.import(&input, out, at, chunk)),
+                // An injected disk fault is about to stop the process.
                 Err(_) if node.disk.fault_triggered() => return,
-                Err(error) => return sys.fail(format!("worker {id} cannot read what moves: {error}")),
+                Err(error) => {
+                    return sys.fail(format!("worker {id} cannot read the rows to migrate: {error}"));
+                }
             },
         };
         self.step(id, to, step);
     }
 
-    /// Asks the group itself for a step of a migration, or another group.
+    /// Submits a migration step to group `to`, or to the worker's own group if `to` is `None`.
     fn step(&mut self, id: u64, to: Option<u32>, mut step: MigrationStep) {
         let Some(from) = self.workers.0.get(&id).map(|node| node.group) else { return };
         self.sys.count(match step {
-            MigrationStep::Begin { .. } => "migration begun",
+            MigrationStep::Begin { .. } => "migration started",
             MigrationStep::Finish(_) => "migration finished",
-            MigrationStep::Cancel(_) => "migration ended in vain",
-            _ => "another step of a migration",
+            MigrationStep::Cancel(_) => "migration aborted",
+            _ => "other migration step",
         });
         if let MigrationStep::Begin { slots, .. } = &step {
             self.renew_during_migration(id, slots);
         }
         if let MigrationStep::Import(import) = &mut step {
             self.expire_imported(import);
-            forgery::changed(self.sys.bug, &mut self.copied, import);
+            bug_hooks::tamper_with_import(self.sys.bug, &mut self.copied_rows, import);
             let import = import.clone();
-            self.tell_a_third(from, &import);
+            self.import_into_third_group(from, &import);
         }
-        let World { sys, workers, carriers, .. } = self;
-        let number = sys.random.next_u64();
-        let carrier = carriers.entry(id).or_default();
-        carrier.waits = Some((number, to));
-        let patience = if sys.one_in(4) { sys.between(20, 200) } else { sys.between(200, 2000) };
-        sys.after(patience * MS, move |world| world.carried(id, number, None));
-        let known = to.map_or(Some(id), |to| carrier.leaders.get(&to).copied()).filter(|_| !sys.one_in(12));
-        let some = sys.pick(&workers.there(to.unwrap_or(from)));
-        let Some(member) = known.or(some) else { return };
-        for delay in sys.send(Place::Worker(id), Place::Worker(member)) {
+        let World { sys, workers, drivers, .. } = self;
+        let request_id = sys.random.next_u64();
+        let driver = drivers.entry(id).or_default();
+        driver.pending = Some((request_id, to));
+        let timeout = if sys.one_in(4) { sys.between(20, 200) } else { sys.between(200, 2000) };
+        sys.after(timeout * MS, move |world| world.on_step_response(id, request_id, None));
+        let known = to.map_or(Some(id), |to| driver.leaders.get(&to).copied()).filter(|_| !sys.one_in(12));
+        let fallback = sys.pick(&workers.member_ids(to.unwrap_or(from)));
+        let Some(member) = known.or(fallback) else { return };
+        for delay in sys.send(Endpoint::Worker(id), Endpoint::Worker(member)) {
             let request = Request { id: None, command: Command::Migration(step.clone()) };
             at::<Keyspace>(sys, member, delay, move |node, sys| {
-                node.submit(sys, Caller::Migrator(id, number), request);
+                node.submit(sys, Caller::Migrator(id, request_id), request);
             });
         }
     }
 
-    /// The source itself, or the target, answers; none if nobody did in time.
-    pub fn carried(&mut self, id: u64, number: u64, answer: Option<Answer>) {
-        let World { sys, workers, carriers, .. } = self;
-        let (Some((node, up)), Some(carrier)) = (workers.up(id), carriers.get_mut(&id)) else { return };
-        let Some((_, asked)) = carrier.waits.take_if(|(waits, _)| *waits == number) else { return };
-        let sight = sight(sys, node, up, &carrier.orders);
-        let leader = if let Some(Answer::Refused(_, leader)) = answer { leader } else { None };
-        match (answer, asked) {
-            (Some(Answer::Key(Reply::MigrationTarget(word))), Some(_)) => {
-                let forged = sys.bug == Bug::WithdrawGiven && word == TargetWord::Owned;
-                carrier.migrator.heard(&sight, if forged { TargetWord::Aborted } else { word });
+    /// Handles the response to a step. `None` means that the request timed out.
+    pub fn on_step_response(&mut self, id: u64, request_id: u64, response: Option<Response>) {
+        let World { sys, workers, drivers, .. } = self;
+        let (Some((node, process)), Some(driver)) = (workers.process(id), drivers.get_mut(&id)) else {
+            return;
+        };
+        let Some((_, target)) = driver.pending.take_if(|(pending, _)| *pending == request_id) else { return };
+        let input = input(sys, node, process, &driver.assignments);
+        let leader = if let Some(Response::Rejected(_, leader)) = response { leader } else { None };
+        match (response, target) {
+            (Some(Response::Key(Reply::MigrationTarget(status))), Some(_)) => {
+                let forged = sys.bug == Bug::AbortAfterCommit && status == TargetWord::Owned;
+                driver.migrator.heard(&input, if forged { TargetWord::Aborted } else { status });
             }
-            (Some(Answer::Key(Reply::MigrationNoted | Reply::MigrationTarget(_))), None) => {
-                carrier.migrator.proposed()
+            (Some(Response::Key(Reply::MigrationNoted | Reply::MigrationTarget(_))), None) => {
+                driver.migrator.proposed()
             }
-            (None | Some(Answer::Refused(..)), asked) => {
-                if let Some(asked) = asked {
-                    carrier.leaders.remove(&asked);
-                    carrier.leaders.extend(leader.map(|leader| (asked, leader)));
+            (None | Some(Response::Rejected(..)), target) => {
+                if let Some(target) = target {
+                    driver.leaders.remove(&target);
+                    driver.leaders.extend(leader.map(|leader| (target, leader)));
                 }
-                carrier.migrator.failed(&sight);
+                driver.migrator.failed(&input);
             }
-            (answer, _) => sys.fail(format!("a step of a migration was answered {answer:?}")),
+            (response, _) => sys.fail(format!("unexpected response to a migration step: {response:?}")),
         }
-        self.carry(id);
+        self.drive_migration(id);
     }
 }

@@ -1,13 +1,14 @@
-//! One machine with a disk and a clock, and the process that lives on it: the host of the production code, on virtual
-//! time. A member acts when something is there for it, unless it is busy or paused; what a run does takes time, and
-//! what it sends before a sync leaves before what it sends after it.
+//! A simulated machine with a disk, a clock, and a process that hosts the production Raft member.
+//!
+//! The process runs a *round* whenever it has work, unless it is busy or paused. A round consumes virtual
+//! time, so messages sent before an fsync leave earlier than those sent after it.
 
+use crate::bug_hooks;
 use crate::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
-use crate::forgery;
-use crate::planted::Bug;
-use crate::pull::Pull;
-use crate::system::{MS, Place, System};
-use crate::world::{Answer, Caller, World, respond};
+use crate::injected_bugs::Bug;
+use crate::snapshot_transfer::SnapshotTransfer;
+use crate::system::{Endpoint, MS, System};
+use crate::world::{Caller, Response, World, respond};
 use catstore::cluster::membership::raft_id;
 use catstore::error::{Error, ErrorCode, Result};
 use catstore::replica::core::{RaftRole, Status, TICK_MS};
@@ -26,151 +27,145 @@ use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-/// A machine that the simulator knows how to ask.
-pub trait Subject: Machine {
-    /// Where the member with that Raft id is.
-    fn place(id: u64) -> Place;
-    /// All machines of this kind.
+/// A state machine that the simulator can host.
+pub trait SimMachine: Machine {
+    /// Returns the endpoint of the member with this Raft ID.
+    fn endpoint(id: u64) -> Endpoint;
+    /// Returns all nodes that run this state machine.
     fn nodes(world: &mut World) -> (&mut Nodes<Self>, &mut System);
-    /// A reply as an answer.
-    fn answer(reply: Self::Reply, published: &Self::Published) -> Answer;
-    /// Somebody may read a key. Only workers are asked for that.
-    fn read(_node: &mut Node<Self>, _sys: &mut System, _asked: Asked) {}
+    /// Converts a state machine reply to a response.
+    fn to_response(reply: Self::Reply, published: &Self::Published) -> Response;
+    /// Serves a read after leadership was confirmed. Only workers receive reads.
+    fn read(_node: &mut Node<Self>, _sys: &mut System, _asked: PendingRead) {}
 }
 
-/// Who wants to read which key, and what had been acknowledged before.
-pub struct Asked {
-    /// Who.
+/// A read that has not been served yet.
+pub struct PendingRead {
     pub caller: Caller,
-    /// The key.
     pub key: Vec<u8>,
-    /// The highest version.
-    pub due: u64,
+    /// The highest version acknowledged before the read arrived.
+    pub min_version: u64,
 }
 
-/// How a process ends.
+/// How a process stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Death {
-    /// Killed: what it wrote is there.
+pub enum StopKind {
+    /// The process is killed; completed writes survive.
     Kill,
-    /// Without power: what was not synced may be lost.
-    Power,
-    /// Closed cleanly.
+    /// The machine loses power; unsynced writes may be lost.
+    PowerLoss,
+    /// The process shuts down cleanly.
     Close,
 }
 
-/// The clocks of a machine.
+/// A machine's monotonic clock and wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
-    /// What it showed,
+    /// Reading of the monotonic clock at `since`.
     base_ms: u64,
-    /// at this virtual time.
+    /// Virtual time at which the clock was last reset.
     since: u64,
-    /// So many millionths of a second go by on it in one.
+    /// Clock speed in parts per million; 1,000,000 means no drift.
     rate: u64,
-    /// The time of day is wrong by so many milliseconds.
-    pub wrong: i64,
+    /// Error of the wall clock.
+    pub wall_offset_ms: i64,
 }
 
 impl Clock {
-    /// Milliseconds of the clock that goes on while the machine sleeps.
+    /// Returns the monotonic time in milliseconds. It advances while the machine is paused.
     pub fn ms(&self, now: u64) -> u64 {
         self.base_ms + (now - self.since) * self.rate / 1_000_000_000
     }
 
-    /// The time of day in milliseconds.
-    fn day_ms(&self, now: u64) -> u64 {
-        (1_700_000_000_000 + (now / 1000) as i64 + self.wrong) as u64
+    /// Returns the wall-clock time in Unix milliseconds.
+    fn wall_ms(&self, now: u64) -> u64 {
+        (1_700_000_000_000 + (now / 1000) as i64 + self.wall_offset_ms) as u64
     }
 }
 
-/// What a machine is and has, whether its process runs or not.
-pub struct Node<M: Subject> {
-    /// The Raft id.
+/// The state of a machine, which outlives its process.
+pub struct Node<M: SimMachine> {
     pub id: u64,
-    /// The group's number on the wire.
+    /// The group ID used by the transport.
     pub group: u32,
-    /// The uuid of the folder.
+    /// The UUID of the data directory.
     pub uuid: String,
-    /// The disk.
     pub disk: SimDisk,
-    /// Its clocks.
     pub clock: Clock,
-    /// Counts the lives of the process.
-    pub life: u64,
-    /// The process, if it runs.
-    pub up: Option<Up<M>>,
-    /// True while it may not run: it was lost, or told that it was removed.
-    pub gone: bool,
-    /// True once another one is to take its place.
-    pub given_up: bool,
-    /// It does nothing before then.
+    /// Incremented on every start and stop, to invalidate the events of earlier processes.
+    pub generation: u64,
+    /// The process, if it is running.
+    pub process: Option<Process<M>>,
+    /// Whether the node is barred from starting because it was lost or removed from the cluster.
+    pub removed: bool,
+    /// Whether a replacement for the node was requested.
+    pub abandoned: bool,
+    /// The node handles no events before this time.
     pub paused_until: u64,
-    /// Its syncs take so long until then: microseconds, and when.
+    /// Maximum fsync latency in microseconds, and the time until which it applies.
     pub slow_disk: (u64, u64),
-    /// After so many bytes of entries the state is flushed, and the log cut at the latest.
-    sizes: (u64, u64),
-    /// What a planted bug keeps from the disk: the next start finds the log as it was before.
+    /// Log sizes in bytes that trigger a state flush and force log truncation.
+    log_limits: (u64, u64),
+    /// Log metadata that the next start rolls back to, as if an injected bug had not synced it.
     unsynced: LogWrite,
 }
 
-/// What waits for a process.
-type Job<M> = Box<dyn FnOnce(&mut Up<M>, u64) -> Result<()>>;
-/// What a run leaves to do at its end, and who was refused.
-type Done<M> = (Outputs<<M as Machine>::Reply, MemoryBuilder>, Vec<(Ticket, Error)>);
+/// Work queued for the next round.
+type Job<M> = Box<dyn FnOnce(&mut Process<M>, u64) -> Result<()>>;
+/// The outputs of a round and the commands that it rejected.
+type RoundResult<M> = (Outputs<<M as Machine>::Reply, MemoryBuilder>, Vec<(Ticket, Error)>);
 
-/// A process.
-pub struct Up<M: Subject> {
-    /// The member.
+/// A running process.
+pub struct Process<M: SimMachine> {
     pub member: Member<M, SegmentLog, MemoryGenerations>,
-    /// Who it is to the others.
-    pub own: Sender,
+    /// The identity in outgoing envelopes.
+    pub sender: Sender,
     gate: Gate,
     jobs: Vec<Job<M>>,
     queue: VecDeque<(Ticket, M::Command)>,
     callers: BTreeMap<Ticket, Caller>,
-    readers: BTreeMap<Ticket, Asked>,
+    readers: BTreeMap<Ticket, PendingRead>,
     next_ticket: Ticket,
-    /// A tick is due.
-    ticks: bool,
-    /// A run is under way.
+    /// Whether a tick is due.
+    tick_due: bool,
+    /// Whether a round is in progress.
     busy: bool,
-    /// True while a run changes which slots are served: who reads must look again.
-    pub shifting: bool,
-    /// Until when it reads by lease, as readers see it.
+    /// Whether the current round changes the set of served slots. Readers must retry meanwhile.
+    pub slots_changing: bool,
+    /// Lease expiry as published to readers.
     pub lease: u64,
-    /// What readers see of its place.
+    /// Raft status as published to readers.
     pub status: Status,
-    /// What readers see: the rows, and what the machine published.
+    /// The rows and state machine summary that readers see.
     pub live: (Arc<dyn State>, M::Published),
-    /// Snapshots that others pull.
+    /// Snapshots offered to other members.
     pub offers: BTreeMap<u64, Offer>,
-    /// The snapshot that it pulls.
-    pub pull: Option<Pull>,
-    /// True if it was asked to hand over.
+    /// The incoming snapshot transfer.
+    pub transfer: Option<SnapshotTransfer>,
+    /// Whether a leadership transfer was requested.
     pub leaving: bool,
-    /// What it had applied before the run.
+    /// The applied index before the current round.
     applied: u64,
 }
 
-/// Notes what a run does, and how far into the run.
-struct Notes {
+/// Records the side effects of a round, each with its offset from the start of the round.
+struct RoundRecorder {
     disk: SimDisk,
     syncs: u64,
     spent: u64,
     sync_cost: u64,
-    shifts: bool,
+    changes_slots: bool,
     published: Vec<(u64, Status)>,
     sent: Vec<(u64, Vec<Message>)>,
 }
 
-impl Notes {
+impl RoundRecorder {
     fn elapsed(&self) -> u64 {
         self.spent + (self.disk.sync_count() - self.syncs) * self.sync_cost
     }
 }
 
-impl Host for Notes {
+impl Host for RoundRecorder {
     fn publish(&mut self, status: &Status) {
         self.published.push((self.elapsed(), *status));
     }
@@ -178,12 +173,12 @@ impl Host for Notes {
         self.sent.push((self.elapsed(), messages));
     }
     fn shift(&mut self) {
-        self.shifts = true;
+        self.changes_slots = true;
     }
 }
 
-/// Plans what comes to a machine in `delay`. One that is paused notices later.
-pub fn at<M: Subject>(
+/// Schedules an event on node `id` after `delay`. If the node is paused, the event is deferred.
+pub fn at<M: SimMachine>(
     sys: &mut System,
     id: u64,
     delay: u64,
@@ -194,27 +189,26 @@ pub fn at<M: Subject>(
         let Some(node) = nodes.0.get_mut(&id) else { return };
         match node.paused_until.saturating_sub(sys.now) {
             0 => event(node, sys),
-            pause => at(sys, id, pause, event),
+            delay => at(sys, id, delay, event),
         }
     });
 }
 
-impl<M: Subject> Node<M> {
-    /// Where it is.
-    pub fn place(&self) -> Place {
-        M::place(self.id)
+impl<M: SimMachine> Node<M> {
+    pub fn endpoint(&self) -> Endpoint {
+        M::endpoint(self.id)
     }
 
-    /// Plans what this process does in `delay`, if it still lives then.
+    /// Schedules an event after `delay`. It is dropped if the current process has stopped by then.
     pub fn after(
         &self,
         sys: &mut System,
         delay: u64,
         event: impl FnOnce(&mut Node<M>, &mut System) + 'static,
     ) {
-        let life = self.life;
+        let generation = self.generation;
         at(sys, self.id, delay, move |node: &mut Node<M>, sys| {
-            if node.life == life && node.up.is_some() {
+            if node.generation == generation && node.process.is_some() {
                 event(node, sys);
             }
         });
@@ -222,25 +216,25 @@ impl<M: Subject> Node<M> {
 
     /// Starts the process.
     pub fn start(&mut self, sys: &mut System) {
-        if self.up.is_some() || self.gone {
+        if self.process.is_some() || self.removed {
             return;
         }
-        self.life += 1;
+        self.generation += 1;
         let now = self.clock.ms(sys.now);
         let setup = Setup {
             now: if sys.bug == Bug::VoteAfterRestart { now.saturating_sub(10_000) } else { now },
-            flush_bytes: self.sizes.0,
-            keep_bytes: self.sizes.1,
+            flush_bytes: self.log_limits.0,
+            keep_bytes: self.log_limits.1,
             memtable_bytes: sys.between(0, 1) as usize * sys.between(0, 3000) as usize,
             spawn: |work| work(),
             ..Setup::new(self.id, 1, sys.random.next_u64(), now)
         };
-        // A start may not come to its end.
-        if sys.faults && sys.one_in(8) {
+        // Occasionally crash during startup.
+        if sys.faults_enabled && sys.one_in(8) {
             self.disk.crash_at(sys.between(1, 12));
         }
         let unsynced = std::mem::take(&mut self.unsynced);
-        let opened = or_crashed(|| {
+        let opened = catch_crash(|| {
             let (mut log, generations) = self.disk.try_open()?;
             if unsynced != LogWrite::default() {
                 log.write(unsynced)?;
@@ -249,253 +243,280 @@ impl<M: Subject> Node<M> {
         });
         let member: Member<M, _, _> = match opened {
             Ok(member) => member,
-            Err(error) => return self.failed(sys, "open", &error),
+            Err(error) => return self.handle_error(sys, "open", &error),
         };
-        let (cluster, starts, run) = ("c".into(), self.life, sys.random.next_u64());
-        let own = Sender { cluster, group: self.group, incarnation: 1, id: self.id, starts, run };
-        self.up = Some(Up {
-            gate: Gate::new(own.clone()),
-            own,
+        let (cluster, starts, run) = ("c".into(), self.generation, sys.random.next_u64());
+        let sender = Sender { cluster, group: self.group, incarnation: 1, id: self.id, starts, run };
+        self.process = Some(Process {
+            gate: Gate::new(sender.clone()),
+            sender,
             jobs: Vec::new(),
             queue: VecDeque::new(),
             callers: BTreeMap::new(),
             readers: BTreeMap::new(),
             next_ticket: NOBODY + 1,
-            ticks: false,
+            tick_due: false,
             busy: false,
-            shifting: false,
+            slots_changing: false,
             lease: 0,
             status: Status::default(),
             live: (member.state(), member.machine().publish()),
             offers: BTreeMap::new(),
-            pull: None,
+            transfer: None,
             leaving: false,
             applied: member.machine().position().index,
             member,
         });
         self.compare_rows(sys);
-        sys.changed.push(self.place());
+        sys.changed.push(self.endpoint());
         self.tick(sys);
     }
 
     fn tick(&mut self, sys: &mut System) {
-        if let Some(up) = &mut self.up {
-            up.ticks = true;
+        if let Some(process) = &mut self.process {
+            process.tick_due = true;
         }
         self.after(sys, TICK_MS * 1_000_000_000 / self.clock.rate, Node::tick);
-        self.run(sys);
+        self.run_round(sys);
     }
 
-    /// Something waits for the process.
-    pub fn job(&mut self, sys: &mut System, job: impl FnOnce(&mut Up<M>, u64) -> Result<()> + 'static) {
-        if let Some(up) = &mut self.up {
-            up.jobs.push(Box::new(job));
-            self.run(sys);
+    /// Queues a job for the next round.
+    pub fn job(&mut self, sys: &mut System, job: impl FnOnce(&mut Process<M>, u64) -> Result<()> + 'static) {
+        if let Some(process) = &mut self.process {
+            process.jobs.push(Box::new(job));
+            self.run_round(sys);
         }
     }
 
-    /// A command for the machine.
+    /// Queues a command for proposal.
     pub fn submit(&mut self, sys: &mut System, caller: Caller, command: M::Command) {
-        let Some(up) = &mut self.up else { return };
-        up.next_ticket += 1;
-        up.callers.insert(up.next_ticket, caller);
-        up.queue.push_back((up.next_ticket, command));
-        self.run(sys);
+        let Some(process) = &mut self.process else { return };
+        process.next_ticket += 1;
+        process.callers.insert(process.next_ticket, caller);
+        process.queue.push_back((process.next_ticket, command));
+        self.run_round(sys);
     }
 
-    /// Somebody may read once a majority has confirmed that this member leads.
-    pub fn confirm(&mut self, sys: &mut System, asked: Asked) {
-        if let Some(up) = &mut self.up {
-            up.next_ticket += 1;
-            let ticket = up.next_ticket;
-            up.readers.insert(ticket, asked);
-            self.job(sys, move |up, _| {
-                up.member.reads.add(ticket);
+    /// Queues a read until a quorum confirms that this member is the leader.
+    pub fn confirm(&mut self, sys: &mut System, read: PendingRead) {
+        if let Some(process) = &mut self.process {
+            process.next_ticket += 1;
+            let ticket = process.next_ticket;
+            process.readers.insert(ticket, read);
+            self.job(sys, move |process, _| {
+                process.member.reads.add(ticket);
                 Ok(())
             });
         }
     }
 
-    /// It hands over, and is closed some time later.
-    pub fn leave(&mut self, sys: &mut System, later: u64) {
-        self.after(sys, later, |node, sys| node.die(sys, Death::Close));
-        self.job(sys, |up, now| {
-            up.leaving = true;
-            up.member.leave(now);
+    /// Starts a leadership transfer and shuts the process down after `delay`.
+    pub fn leave(&mut self, sys: &mut System, delay: u64) {
+        self.after(sys, delay, |node, sys| node.stop_and_restart(sys, StopKind::Close));
+        self.job(sys, |process, now| {
+            process.leaving = true;
+            process.member.leave(now);
             Ok(())
         });
     }
 
-    /// One round, as the production thread does it, unless one is under way.
-    fn run(&mut self, sys: &mut System) {
-        let Some(up) = self.up.as_mut().filter(|up| !up.busy) else { return };
-        up.busy = true;
+    /// Runs one round of the replica's event loop, unless one is in progress.
+    fn run_round(&mut self, sys: &mut System) {
+        let Some(process) = self.process.as_mut().filter(|process| !process.busy) else { return };
+        process.busy = true;
         let slow = self.slow_disk.1 > sys.now;
-        let (least, most) = if slow { (self.slow_disk.0 / 2, self.slow_disk.0) } else { (80, 500) };
-        let mut notes = Notes {
+        let (min, max) = if slow { (self.slow_disk.0 / 2, self.slow_disk.0) } else { (80, 500) };
+        let mut recorder = RoundRecorder {
             disk: self.disk.clone(),
             syncs: self.disk.sync_count(),
             spent: sys.between(10, 40),
-            sync_cost: sys.between(least, most),
-            shifts: false,
+            sync_cost: sys.between(min, max),
+            changes_slots: false,
             published: Vec::new(),
             sent: Vec::new(),
         };
-        let (now, day) = (self.clock.ms(sys.now), self.clock.day_ms(sys.now));
-        let before = forgery::facts_of(up.member.core().log());
-        let done = or_crashed(|| up.round(now, day, sys.in_flight, &mut notes));
-        up.shifting |= notes.shifts;
-        let elapsed = notes.elapsed();
-        // The messages of this run leave in time even if the machine is paused from now on: so what was published before them is seen.
-        let (id, life) = (self.id, self.life);
-        for (at, status) in notes.published {
+        let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
+        let before = bug_hooks::log_metadata(process.member.core().log());
+        let done = catch_crash(|| process.round(now, wall_ms, sys.max_in_flight, &mut recorder));
+        process.slots_changing |= recorder.changes_slots;
+        let elapsed = recorder.elapsed();
+        // This round's messages leave on time even if the node is paused now, so the status published before
+        // them must not be deferred either.
+        let (id, generation) = (self.id, self.generation);
+        for (at, status) in recorder.published {
             sys.after(at, move |world| {
                 let (nodes, sys) = M::nodes(world);
-                if let Some(node) = nodes.0.get_mut(&id).filter(|node| node.life == life) {
+                if let Some(node) = nodes.0.get_mut(&id).filter(|node| node.generation == generation) {
                     node.publish(sys, status);
                 }
             });
         }
-        for (at, messages) in notes.sent {
+        for (at, messages) in recorder.sent {
             self.send(sys, at, messages);
         }
         match done {
-            Ok((outputs, refused)) if !self.disk.fault_triggered() => {
+            Ok((outputs, rejected)) if !self.disk.fault_triggered() => {
                 self.compare_entries(sys);
                 self.compare_rows(sys);
-                if let Some(up) = &self.up {
-                    let log = up.member.core().log();
-                    forgery::keep_back(sys.bug, &mut self.unsynced, before, log, outputs.installed);
+                if let Some(process) = &self.process {
+                    let log = process.member.core().log();
+                    bug_hooks::record_unsynced(sys.bug, &mut self.unsynced, before, log, outputs.installed);
                 }
-                self.after(sys, elapsed, |node, sys| node.finish(sys, outputs, refused));
+                self.after(sys, elapsed, |node, sys| node.finish(sys, outputs, rejected));
             }
-            Ok(_) => self.failed(sys, "run", &Error::new(ErrorCode::StorageFailure, "crashed")),
-            Err(error) => self.failed(sys, "run", &error),
+            Ok(_) => self.handle_error(sys, "run a round", &Error::new(ErrorCode::StorageFailure, "crashed")),
+            Err(error) => self.handle_error(sys, "run a round", &error),
         }
     }
 
-    /// Compares what was applied in this run with what others applied.
+    /// Checks that the entries applied in this round match those applied by other members.
     fn compare_entries(&mut self, sys: &mut System) {
-        let Some(up) = &mut self.up else { return };
-        let applied = up.member.machine().position().index;
-        if applied < up.applied {
-            sys.fail(format!("member {} went back from entry {} to {applied}", self.id, up.applied));
+        let Some(process) = &mut self.process else { return };
+        let applied = process.member.machine().position().index;
+        if applied < process.applied {
+            sys.fail(format!(
+                "applied index of member {} regressed from {} to {applied}",
+                self.id, process.applied
+            ));
         }
-        let log = up.member.core().log();
-        let first = up.applied.max(log.truncated().0) + 1;
+        let log = process.member.core().log();
+        let first = process.applied.max(log.truncated().0) + 1;
         let entries =
             if first <= applied { log.entries(first, applied + 1, u64::MAX) } else { Ok(Vec::new()) };
         for entry in entries.unwrap_or_default() {
-            sys.agree("entry", self.group, entry.index, (entry.term, &entry.data[..], &entry.context[..]));
+            sys.check_agreement(
+                "entry",
+                self.group,
+                entry.index,
+                (entry.term, &entry.data[..], &entry.context[..]),
+            );
         }
-        up.applied = applied;
+        process.applied = applied;
     }
 
-    /// Compares the rows of the index with those of others who have applied as much.
+    /// Checks that the stored rows match those of other members at the same applied index.
     fn compare_rows(&mut self, sys: &mut System) {
         let counters = self.disk.row(&COUNTERS_ROW);
         let applied = counters.and_then(|counters| decode_applied(&counters).ok());
-        // What a founder begins with others do not have.
+        // At index 0, only the bootstrap member has the initial rows.
         if let Some((index, term)) = applied.filter(|(index, _)| *index > 0) {
-            sys.agree("the rows after entry", self.group, index, (term, self.disk.digest()));
+            sys.check_agreement("state after entry", self.group, index, (term, self.disk.digest()));
         }
     }
 
-    /// Others see this from now on.
+    /// Makes `status` visible to readers.
     fn publish(&mut self, sys: &mut System, status: Status) {
-        let Some(up) = &mut self.up else { return };
-        if !up.keeps_lease(sys.bug, &status) {
-            up.lease = up.lease.min(status.lease);
+        let Some(process) = &mut self.process else { return };
+        if !process.keeps_lease(sys.bug, &status) {
+            process.lease = process.lease.min(status.lease);
         }
         if status.role == RaftRole::Leader {
-            sys.agree("the leader of term", self.group, status.term, self.id);
-            if up.status.role != RaftRole::Leader {
+            sys.check_agreement("leader of term", self.group, status.term, self.id);
+            if process.status.role != RaftRole::Leader {
                 sys.count("leader elected");
             }
         }
-        up.status = status;
+        process.status = status;
     }
 
-    /// A run has come to its end: what was applied is visible, and replies leave.
+    /// Ends a round: publishes the applied state and sends the replies.
     fn finish(
         &mut self,
         sys: &mut System,
         outputs: Outputs<M::Reply, MemoryBuilder>,
-        refused: Vec<(Ticket, Error)>,
+        rejected: Vec<(Ticket, Error)>,
     ) {
-        let place = self.place();
-        sys.changed.push(place);
-        let Some(up) = &mut self.up else { return };
-        (up.busy, up.shifting) = (false, false);
-        up.live = (up.member.state(), up.member.machine().publish());
-        let status = up.member.status();
-        up.lease = if up.keeps_lease(sys.bug, &status) { up.lease.max(status.lease) } else { status.lease };
-        let refused = refused.into_iter().map(|(ticket, error)| (ticket, Err(error)));
-        for (ticket, reply) in outputs.replies.into_iter().chain(refused) {
-            let Some(caller) = up.callers.remove(&ticket) else { continue };
-            let answer = reply.map_or_else(|error| up.refusal(&error), |reply| M::answer(reply, &up.live.1));
-            sys.acknowledge(self.group, answer.version());
-            respond(sys, place, caller, answer);
+        let endpoint = self.endpoint();
+        sys.changed.push(endpoint);
+        let Some(process) = &mut self.process else { return };
+        (process.busy, process.slots_changing) = (false, false);
+        process.live = (process.member.state(), process.member.machine().publish());
+        let status = process.member.status();
+        process.lease = if process.keeps_lease(sys.bug, &status) {
+            process.lease.max(status.lease)
+        } else {
+            status.lease
+        };
+        let rejected = rejected.into_iter().map(|(ticket, error)| (ticket, Err(error)));
+        for (ticket, reply) in outputs.replies.into_iter().chain(rejected) {
+            let Some(caller) = process.callers.remove(&ticket) else { continue };
+            let response = reply.map_or_else(
+                |error| process.rejection(&error),
+                |reply| M::to_response(reply, &process.live.1),
+            );
+            sys.acknowledge(self.group, response.version());
+            respond(sys, endpoint, caller, response);
         }
-        outputs.released.iter().for_each(|id| drop(up.offers.remove(id)));
-        up.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
-        for look in outputs.looks {
-            let digest = digest::take(&*look.view, look.index, &|| false).ok().flatten();
-            sys.agree("the digest at entry", self.group, look.index, digest.map(|digest| digest.hash));
+        outputs.released.iter().for_each(|id| drop(process.offers.remove(id)));
+        process.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
+        for digest_request in outputs.looks {
+            let digest = digest::take(&*digest_request.view, digest_request.index, &|| false).ok().flatten();
+            sys.check_agreement(
+                "digest at entry",
+                self.group,
+                digest_request.index,
+                digest.map(|digest| digest.hash),
+            );
         }
         if outputs.installed {
             sys.count("snapshot installed");
         }
         if let Some(fetch) = outputs.fetch {
-            self.pull(sys, fetch);
+            self.start_transfer(sys, fetch);
         }
         if let Some(flush) = outputs.flush {
-            let takes = sys.between(MS, 100 * MS);
-            self.after(sys, takes, |node, sys| node.flush(sys, flush));
+            let duration = sys.between(MS, 100 * MS);
+            self.after(sys, duration, |node, sys| node.flush(sys, flush));
         }
-        for (ticket, right) in outputs.reads {
-            let Some(up) = &mut self.up else { return };
-            match (up.readers.remove(&ticket), right) {
-                (Some(asked), Ok(())) => M::read(self, sys, asked),
-                (Some(asked), Err(error)) => respond(sys, place, asked.caller, up.refusal(&error)),
+        for (ticket, confirmed) in outputs.reads {
+            let Some(process) = &mut self.process else { return };
+            match (process.readers.remove(&ticket), confirmed) {
+                (Some(read), Ok(())) => M::read(self, sys, read),
+                (Some(read), Err(error)) => respond(sys, endpoint, read.caller, process.rejection(&error)),
                 (None, _) => {}
             }
         }
-        let more = |up: &Up<M>| !up.queue.is_empty() && up.member.takes_commands(sys.in_flight);
-        if self.up.as_ref().is_some_and(|up| up.ticks || !up.jobs.is_empty() || more(up)) {
-            self.run(sys);
+        let has_commands = |process: &Process<M>| {
+            !process.queue.is_empty() && process.member.takes_commands(sys.max_in_flight)
+        };
+        if self
+            .process
+            .as_ref()
+            .is_some_and(|process| process.tick_due || !process.jobs.is_empty() || has_commands(process))
+        {
+            self.run_round(sys);
         }
     }
 
-    /// Does the flush that was asked for, and gives the space of values that are gone back.
+    /// Flushes the state and runs value-log GC.
     fn flush(&mut self, sys: &mut System, Flush { state, index }: Flush) {
         sys.count("state flushed");
-        let Some(up) = &mut self.up else { return };
-        let rows = up.member.state();
-        let look = gc::GcOptions {
-            first_segment: up.member.core().log().first_segment(),
+        let Some(process) = &mut self.process else { return };
+        let rows = process.member.state();
+        let options = gc::GcOptions {
+            first_segment: process.member.core().log().first_segment(),
             install_count: rows.value_log().install_count(),
             garbage_allowance: sys.between(0, 4000),
             force_scan: sys.one_in(2),
             low_disk_space: sys.one_in(3),
             copy_budget: u64::MAX,
         };
-        let flushed = if sys.bug == Bug::CutBeyondTables { Ok(()) } else { state.flush() };
-        let mut relocate = |migrations: Vec<_>| {
-            sys.count("value written anew");
-            up.member.relocate(&migrations)
+        let flushed = if sys.bug == Bug::TruncateWithoutFlush { Ok(()) } else { state.flush() };
+        let mut relocate = |values: Vec<_>| {
+            sys.count("value relocated");
+            process.member.relocate(&values)
         };
-        let done = flushed.and_then(|()| gc::collect(&*rows, look, &mut relocate, &|| false));
+        let done = flushed.and_then(|()| gc::collect(&*rows, options, &mut relocate, &|| false));
         match done {
-            Ok(_) => self.job(sys, move |up, now| up.member.flushed(now, index)),
-            Err(error) => self.failed(sys, "flush", &error),
+            Ok(_) => self.job(sys, move |process, now| process.member.flushed(now, index)),
+            Err(error) => self.handle_error(sys, "flush", &error),
         }
     }
 
-    /// Messages leave when the run under way has taken so long.
-    fn send(&self, sys: &mut System, run: u64, messages: Vec<Message>) {
-        let Some(up) = &self.up else { return };
-        let (own, commit) = (up.own.clone(), up.member.core().commit());
+    /// Sends messages `offset` microseconds into the current round.
+    fn send(&self, sys: &mut System, offset: u64, messages: Vec<Message>) {
+        let Some(process) = &self.process else { return };
+        let (sender, commit) = (process.sender.clone(), process.member.core().commit());
         let mut envelopes: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
         let mut voted = false;
         for message in messages {
@@ -503,69 +524,69 @@ impl<M: Subject> Node<M> {
             envelopes.entry(message.to).or_default().extend(message.write_to_bytes().ok());
         }
         for (to, messages) in envelopes {
-            let bytes = Arc::new(envelope::encode(&own, to, commit, &messages));
-            let delays = sys.send(self.place(), M::place(to));
+            let bytes = Arc::new(envelope::encode(&sender, to, commit, &messages));
+            let delays = sys.send(self.endpoint(), M::endpoint(to));
             if delays.is_empty() {
-                let late = sys.between(MS, 300 * MS);
-                let lost = move |up: &mut Up<M>, _| {
-                    up.member.unreachable(to);
+                let delay = sys.between(MS, 300 * MS);
+                let report_unreachable = move |process: &mut Process<M>, _| {
+                    process.member.unreachable(to);
                     Ok(())
                 };
-                self.after(sys, late, move |node, sys| node.job(sys, lost));
+                self.after(sys, delay, move |node, sys| node.job(sys, report_unreachable));
             }
             for delay in delays {
                 let (bytes, bug) = (bytes.clone(), sys.bug);
-                let arrives = move |up: &mut Up<M>, now| up.open(bug, now, &bytes);
-                at::<M>(sys, to, run + delay, move |node, sys| node.job(sys, arrives));
+                let deliver = move |process: &mut Process<M>, now| process.receive(bug, now, &bytes);
+                at::<M>(sys, to, offset + delay, move |node, sys| node.job(sys, deliver));
             }
         }
-        if voted && sys.faults && sys.one_in(sys.power_after_vote) {
-            let soon = run + sys.between(0, MS);
-            self.after(sys, soon, |node, sys| node.die(sys, Death::Power));
+        if voted && sys.faults_enabled && sys.one_in(sys.power_loss_after_vote) {
+            let delay = offset + sys.between(0, MS);
+            self.after(sys, delay, |node, sys| node.stop_and_restart(sys, StopKind::PowerLoss));
         }
     }
 
-    /// Something could not be done: a fault of the disk that was planned, with which the process ends, or a failure.
-    pub fn failed(&mut self, sys: &mut System, what: &str, error: &Error) {
+    /// Handles an error: restarts the process after an injected disk fault, and otherwise fails the seed.
+    pub fn handle_error(&mut self, sys: &mut System, action: &str, error: &Error) {
         if !self.disk.fault_triggered() {
-            return sys.fail(format!("{:?} does not {what}: {error}", self.place()));
+            return sys.fail(format!("{:?} failed to {action}: {error}", self.endpoint()));
         }
-        let death = if sys.one_in(2) { Death::Power } else { Death::Kill };
-        self.fall(sys, death);
+        let kind = if sys.one_in(2) { StopKind::PowerLoss } else { StopKind::Kill };
+        self.stop(sys, kind);
         self.restart(sys);
     }
 
-    /// The process ends, and starts again some time.
-    pub fn die(&mut self, sys: &mut System, death: Death) {
-        if self.up.is_some() {
-            self.fall(sys, death);
+    /// Stops the process and restarts it after a random delay.
+    pub fn stop_and_restart(&mut self, sys: &mut System, kind: StopKind) {
+        if self.process.is_some() {
+            self.stop(sys, kind);
             self.restart(sys);
         }
     }
 
     fn restart(&self, sys: &mut System) {
-        let pause = if sys.one_in(3) { sys.between(10, 400) } else { sys.between(100, 6000) };
-        at(sys, self.id, pause * MS, Node::<M>::start);
+        let delay = if sys.one_in(3) { sys.between(10, 400) } else { sys.between(100, 6000) };
+        at(sys, self.id, delay * MS, Node::<M>::start);
     }
 
-    /// The process ends.
-    pub fn fall(&mut self, sys: &mut System, death: Death) {
-        self.life += 1;
+    /// Stops the process without scheduling a restart.
+    pub fn stop(&mut self, sys: &mut System, kind: StopKind) {
+        self.generation += 1;
         self.paused_until = 0;
-        let up = self.up.take();
-        match death {
-            Death::Kill => sys.count("killed"),
-            Death::Power => {
+        let process = self.process.take();
+        match kind {
+            StopKind::Kill => sys.count("killed"),
+            StopKind::PowerLoss => {
                 sys.count("power lost");
                 self.disk.crash(sys.random.next_u64());
-                // The clock begins anew with the machine.
+                // A reboot resets the monotonic clock.
                 (self.clock.base_ms, self.clock.since) = (sys.between(20_000, 60_000), sys.now);
                 return;
             }
-            Death::Close => {
+            StopKind::Close => {
                 sys.count("closed");
-                // A close that a fault of the disk cuts short is a kill.
-                if let Some((log, _)) = up.map(|up| up.member.into_stores()) {
+                // A shutdown interrupted by a disk fault is equivalent to a kill.
+                if let Some((log, _)) = process.map(|process| process.member.into_stores()) {
                     let _ = log.close();
                 }
             }
@@ -574,27 +595,34 @@ impl<M: Subject> Node<M> {
     }
 }
 
-impl<M: Subject> Up<M> {
-    fn round(&mut self, now: u64, day: u64, in_flight: usize, notes: &mut Notes) -> Result<Done<M>> {
+impl<M: SimMachine> Process<M> {
+    fn round(
+        &mut self,
+        now: u64,
+        wall_ms: u64,
+        max_in_flight: usize,
+        recorder: &mut RoundRecorder,
+    ) -> Result<RoundResult<M>> {
         for job in std::mem::take(&mut self.jobs) {
             job(self, now)?;
         }
-        let clock = self.member.clock(now, day);
-        if std::mem::take(&mut self.ticks) {
+        let clock = self.member.clock(now, wall_ms);
+        if std::mem::take(&mut self.tick_due) {
             self.member.tick(now);
             self.member.propose_due(clock);
         }
-        let takes = self.member.takes_commands(in_flight);
-        let refused = if takes { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
-        Ok((self.member.run(now, notes)?, refused))
+        let accepts_commands = self.member.takes_commands(max_in_flight);
+        let rejected =
+            if accepts_commands { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
+        Ok((self.member.run(now, recorder)?, rejected))
     }
 
-    /// An envelope arrives. The gate refuses those of an earlier life.
-    fn open(&mut self, bug: Bug, now: u64, bytes: &[u8]) -> Result<()> {
+    /// Delivers an envelope. The gate rejects envelopes from earlier runs of the sender.
+    fn receive(&mut self, bug: Bug, now: u64, bytes: &[u8]) -> Result<()> {
         let Ok(envelope) = envelope::open(bytes, &self.gate) else { return Ok(()) };
         for message in envelope.messages {
             let core = self.member.core();
-            for message in forgery::messages(bug, core.membership(), core.last_index(), message) {
+            for message in bug_hooks::forge_messages(bug, core.membership(), core.last_index(), message) {
                 self.member.step(now, message);
             }
         }
@@ -602,24 +630,24 @@ impl<M: Subject> Up<M> {
         Ok(())
     }
 
-    /// [`Bug::LeaseAfterHandOver`]: a leader that hands over keeps the lease that it had.
+    /// [`Bug::LeaseAfterTransfer`]: a leader keeps its lease during a leadership transfer.
     fn keeps_lease(&self, bug: Bug, status: &Status) -> bool {
         let membership = self.member.core().membership();
-        bug == Bug::LeaseAfterHandOver
+        bug == Bug::LeaseAfterTransfer
             && self.leaving
             && (status.role, status.term) == (RaftRole::Leader, self.status.term)
             && membership.voters_outgoing.is_empty()
-            && membership.voters.contains(&self.own.id)
+            && membership.voters.contains(&self.sender.id)
     }
 
-    /// The answer to somebody who is refused.
-    pub fn refusal(&self, error: &Error) -> Answer {
-        Answer::Refused(error.code(), Some(self.status.leader).filter(|leader| *leader != 0))
+    /// Builds an error response with a leader hint.
+    pub fn rejection(&self, error: &Error) -> Response {
+        Response::Rejected(error.code(), Some(self.status.leader).filter(|leader| *leader != 0))
     }
 }
 
-/// Raft gives up with a panic where it cannot read the log: an error, if a crash is the reason.
-fn or_crashed<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+/// Converts panics caused by an injected crash to errors. `raft` panics when it cannot read the log.
+fn catch_crash<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         if !panic.downcast_ref::<String>().is_some_and(|text| text.contains("crashed")) {
             resume_unwind(panic);
@@ -628,30 +656,30 @@ fn or_crashed<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     })
 }
 
-/// All masters, or all workers, by Raft id.
-pub struct Nodes<M: Subject>(pub BTreeMap<u64, Node<M>>);
+/// All masters or all workers, by Raft ID.
+pub struct Nodes<M: SimMachine>(pub BTreeMap<u64, Node<M>>);
 
-impl<M: Subject> Nodes<M> {
-    /// A machine with the folder `uuid` joins a group under an index; the founder with `rows` as the only voter.
+impl<M: SimMachine> Nodes<M> {
+    /// Adds a node to a group and starts it with `rows`. With `bootstrap`, it is the only voter.
     pub fn add(
         &mut self,
         sys: &mut System,
         (index, group): (u32, u32),
         uuid: String,
         rows: &Batch,
-        founds: bool,
+        bootstrap: bool,
     ) {
         let id = raft_id(index);
-        let voters = if founds { vec![id] } else { Vec::new() };
+        let voters = if bootstrap { vec![id] } else { Vec::new() };
         let disk = SimDisk::new(sys.random.next_u64(), ConfState { voters, ..ConfState::default() }, rows);
-        disk.replay_wal_on_open(sys.bug == Bug::TrustLogs);
+        disk.replay_wal_on_open(sys.bug == Bug::ReplayStateWal);
         disk.ignore_syncs(sys.bug == Bug::NoSync);
-        disk.split_batches(sys.bug == Bug::AppliedApart);
+        disk.split_batches(sys.bug == Bug::AppliedIndexNotAtomic);
         let clock = Clock {
             base_ms: sys.between(20_000, 10_000_000),
             since: sys.now,
             rate: sys.between(960_000, 1_040_000),
-            wrong: sys.between(0, 4000) as i64 - 2000,
+            wall_offset_ms: sys.between(0, 4000) as i64 - 2000,
         };
         let node = Node {
             id,
@@ -659,74 +687,75 @@ impl<M: Subject> Nodes<M> {
             uuid,
             disk,
             clock,
-            life: 0,
-            up: None,
-            gone: false,
-            given_up: false,
+            generation: 0,
+            process: None,
+            removed: false,
+            abandoned: false,
             paused_until: 0,
             slow_disk: (0, 0),
-            sizes: (sys.between(300, 8000), sys.between(500, 30_000)),
+            log_limits: (sys.between(300, 8000), sys.between(500, 30_000)),
             unsynced: LogWrite::default(),
         };
         self.0.insert(id, node);
         at(sys, id, 0, Node::<M>::start);
     }
 
-    fn of(&self, group: u32) -> impl Iterator<Item = &Node<M>> {
-        self.0.values().filter(move |node| node.group == group && !node.gone)
+    fn members(&self, group: u32) -> impl Iterator<Item = &Node<M>> {
+        self.0.values().filter(move |node| node.group == group && !node.removed)
     }
 
-    /// The machines of a group that may run.
-    pub fn there(&self, group: u32) -> Vec<u64> {
-        self.of(group).map(|node| node.id).collect()
+    /// Returns the IDs of a group's nodes that have not been removed, whether running or not.
+    pub fn member_ids(&self, group: u32) -> Vec<u64> {
+        self.members(group).map(|node| node.id).collect()
     }
 
-    /// A machine whose process runs.
-    pub fn up(&self, id: u64) -> Option<(&Node<M>, &Up<M>)> {
-        self.0.get(&id).and_then(|node| Some((node, node.up.as_ref()?)))
+    /// Returns a node and its process, if it is running.
+    pub fn process(&self, id: u64) -> Option<(&Node<M>, &Process<M>)> {
+        self.0.get(&id).and_then(|node| Some((node, node.process.as_ref()?)))
     }
 
-    /// The processes of a group.
-    pub fn running(&self, group: u32) -> impl Iterator<Item = (&Node<M>, &Up<M>)> {
-        self.of(group).filter_map(|node| Some((node, node.up.as_ref()?)))
+    /// Returns the running nodes of a group.
+    pub fn running(&self, group: u32) -> impl Iterator<Item = (&Node<M>, &Process<M>)> {
+        self.members(group).filter_map(|node| Some((node, node.process.as_ref()?)))
     }
 
-    /// The member that leads the highest term of its group, as members see it.
-    pub fn leader(&self, group: u32) -> Option<(&Node<M>, &Up<M>)> {
-        let leaders = self.running(group).filter(|(_, up)| up.status.role == RaftRole::Leader);
-        leaders.max_by_key(|(_, up)| up.status.term)
+    /// Returns the member that claims leadership in the highest term.
+    pub fn leader(&self, group: u32) -> Option<(&Node<M>, &Process<M>)> {
+        let leaders = self.running(group).filter(|(_, process)| process.status.role == RaftRole::Leader);
+        leaders.max_by_key(|(_, process)| process.status.term)
     }
 
-    /// The leader of a group, and the membership that it goes by.
-    pub fn led(&self, group: u32) -> Option<(u64, ConfState)> {
-        self.leader(group).map(|(node, up)| (node.id, up.member.core().membership().clone()))
+    /// Returns the leader's ID and its current membership.
+    pub fn leader_membership(&self, group: u32) -> Option<(u64, ConfState)> {
+        self.leader(group).map(|(node, process)| (node.id, process.member.core().membership().clone()))
     }
 
-    /// The groups that have machines that may run.
+    /// Returns the groups that have at least one node that has not been removed.
     pub fn groups(&self) -> Vec<u32> {
-        let mut groups: Vec<u32> = self.0.values().filter(|node| !node.gone).map(|node| node.group).collect();
+        let mut groups: Vec<u32> =
+            self.0.values().filter(|node| !node.removed).map(|node| node.group).collect();
         groups.sort_unstable();
         groups.dedup();
         groups
     }
 
-    /// True if its group could do without that machine's disk for good: everybody else runs, has applied all that it knows of,
-    /// and goes by one configuration, which has a majority without it.
+    /// Whether the group can permanently lose this node's disk: all other members are running, have applied
+    /// their entire logs, and agree on a configuration that has a quorum without the node.
     pub fn can_lose(&self, id: u64) -> bool {
         let Some(group) = self.0.get(&id).map(|node| node.group) else { return false };
         let lost =
-            |voter: &u64| *voter == id || self.0.get(voter).is_none_or(|node| node.gone || node.given_up);
-        let Some((_, membership)) = self.led(group) else { return false };
+            |voter: &u64| *voter == id || self.0.get(voter).is_none_or(|node| node.removed || node.abandoned);
+        let Some((_, membership)) = self.leader_membership(group) else { return false };
         let others = membership.voters.iter().filter(|voter| !lost(voter)).count();
         let settled = |node: &Node<M>| {
-            node.up.as_ref().is_some_and(|up| {
-                let core = up.member.core();
-                let applied = up.member.machine().position().index == core.last_index();
-                !up.leaving && applied && core.membership().voters == membership.voters
+            node.process.as_ref().is_some_and(|process| {
+                let core = process.member.core();
+                let applied = process.member.machine().position().index == core.last_index();
+                !process.leaving && applied && core.membership().voters == membership.voters
             })
         };
         membership.voters_outgoing.is_empty()
             && 2 * others > membership.voters.len()
-            && self.of(group).all(|node| node.id == id || settled(node))
+            && self.members(group).all(|node| node.id == id || settled(node))
     }
 }

@@ -1,153 +1,151 @@
-//! Virtual time and what happens when, chance, the network, and what must be the same for all who see it.
+//! The simulation kernel: virtual time, the event queue, randomness, the network, and agreement checks.
 
 use crate::doubles::SeededRng;
-use crate::planted::Bug;
+use crate::injected_bugs::Bug;
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// A millisecond, in the unit of virtual time.
+/// One millisecond of virtual time.
 pub const MS: u64 = 1000;
-/// A second, in the unit of virtual time.
+/// One second of virtual time.
 pub const SECOND: u64 = 1000 * MS;
 
-/// A machine of the simulation.
+/// A network endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
-    /// A master, by Raft id.
+pub enum Endpoint {
+    /// A master, by Raft ID.
     Master(u64),
-    /// A worker, by Raft id.
+    /// A worker, by Raft ID.
     Worker(u64),
-    /// A client.
+    /// A client, by number.
     Client(u64),
 }
 
-/// Something that happens.
 type Event = Box<dyn FnOnce(&mut World)>;
 
-/// Everything that members and clients share.
+/// State shared by all nodes and clients.
 pub struct System {
-    /// Virtual time, microseconds.
+    /// Virtual time in microseconds.
     pub now: u64,
-    /// Chance.
+    /// The only source of randomness. Changing the order or number of draws changes what every seed does.
     pub random: SeededRng,
-    /// The network.
-    pub net: Net,
-    /// The bug that is planted.
+    pub net: Network,
+    /// The injected bug.
     pub bug: Bug,
-    /// True while faults go on.
-    pub faults: bool,
-    /// How often what happened.
+    /// False once the recovery period has begun.
+    pub faults_enabled: bool,
+    /// Number of occurrences of each event, for coverage.
     pub counts: BTreeMap<&'static str, u64>,
-    /// The first thing that must not be.
+    /// The first invariant violation.
     pub failure: Option<String>,
-    /// Members whose last run has come to its end, or who have started, and at whom nobody has looked since.
-    pub changed: Vec<Place>,
-    /// Members lose power with such a chance (one in so many) after they voted; 0 never.
-    pub power_after_vote: u64,
-    /// So many of its own entries may wait for a majority before a leader proposes another one: 1 in production; 2 in
-    /// one seed of four, where more overtakes more.
-    pub in_flight: usize,
-    /// The highest version that each group acknowledged, or that was read there.
+    /// Members that have started or finished a round since the world last inspected them.
+    pub changed: Vec<Endpoint>,
+    /// A member loses power after one in this many granted votes; 0 disables the fault.
+    pub power_loss_after_vote: u64,
+    /// Maximum number of uncommitted proposals per leader. Production uses 1; a quarter of the seeds use 2 to
+    /// produce more interleavings.
+    pub max_in_flight: usize,
+    /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
     seen: BTreeMap<(&'static str, u32, u64), u64>,
-    /// What will happen, by time and in the order in which it was planned.
+    /// Scheduled events, ordered by time and then by insertion.
     queue: BTreeMap<(u64, u64), Event>,
-    planned: u64,
+    sequence: u64,
 }
 
 impl System {
-    /// A new one.
     pub fn new(seed: u64, bug: Bug) -> System {
         System {
             now: 0,
             random: SeededRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
-            net: Net::default(),
+            net: Network::default(),
             bug,
-            faults: true,
+            faults_enabled: true,
             counts: BTreeMap::new(),
             failure: None,
             changed: Vec::new(),
-            power_after_vote: 0,
-            in_flight: 1,
+            power_loss_after_vote: 0,
+            max_in_flight: 1,
             acknowledged: BTreeMap::new(),
             seen: BTreeMap::new(),
             queue: BTreeMap::new(),
-            planned: 0,
+            sequence: 0,
         }
     }
 
-    /// Plans what happens in `delay` microseconds.
+    /// Schedules an event after `delay` microseconds.
     pub fn after(&mut self, delay: u64, event: impl FnOnce(&mut World) + 'static) {
-        self.planned += 1;
-        self.queue.insert((self.now + delay, self.planned), Box::new(event));
+        self.sequence += 1;
+        self.queue.insert((self.now + delay, self.sequence), Box::new(event));
     }
 
-    /// The next event; time goes on to it.
+    /// Removes the next event and advances the clock to it.
     pub fn next(&mut self) -> Option<Event> {
         let ((at, _), event) = self.queue.pop_first()?;
         self.now = at;
         Some(event)
     }
 
-    /// Counts something.
-    pub fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    /// Counts an occurrence of `event`.
+    pub fn count(&mut self, event: &'static str) {
+        *self.counts.entry(event).or_default() += 1;
     }
 
-    /// Something that must not be.
-    pub fn fail(&mut self, why: String) {
-        self.failure.get_or_insert(why);
+    /// Records an invariant violation. Only the first one is kept.
+    pub fn fail(&mut self, reason: String) {
+        self.failure.get_or_insert(reason);
     }
 
-    /// Whoever sees this of a group must see the same.
-    pub fn agree(&mut self, what: &'static str, group: u32, number: u64, seen: impl Hash) {
+    /// Checks that every member of `group` observes the same value for `what` at this index or term.
+    pub fn check_agreement(&mut self, what: &'static str, group: u32, number: u64, seen: impl Hash) {
         let mut hasher = DefaultHasher::new();
         seen.hash(&mut hasher);
         let seen = hasher.finish();
         if *self.seen.entry((what, group, number)).or_insert(seen) != seen {
-            self.fail(format!("{what} {number} of group {group} is not the same for all members"));
+            self.fail(format!("{what} {number} of group {group} differs between members"));
         }
     }
 
-    /// The highest version that `group` acknowledged, or that was read there.
+    /// Returns the highest version acknowledged or read in `group`.
     pub fn acknowledged(&self, group: u32) -> u64 {
         self.acknowledged.get(&group).copied().unwrap_or(0)
     }
 
-    /// `group` acknowledged this version, or it was read there.
+    /// Records that `group` acknowledged or served `version`.
     pub fn acknowledge(&mut self, group: u32, version: u64) {
         let highest = self.acknowledged.entry(group).or_default();
         *highest = version.max(*highest);
     }
 
-    /// A number from `low` to `high` inclusive.
+    /// Returns a random number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.random.next_u64() % (high - low + 1)
     }
 
-    /// True once in `times`; never if that is 0.
+    /// Returns true with probability `1 / times`, or false if `times` is 0.
     pub fn one_in(&mut self, times: u64) -> bool {
         times > 0 && self.random.next_u64().is_multiple_of(times)
     }
 
-    /// One of them, if there is any.
+    /// Picks a random element.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
         from.get(self.random.up_to(from.len().saturating_sub(1))).cloned()
     }
 
-    /// Sends something from one place to another: how long each copy of it takes; none if it is lost.
-    pub fn send(&mut self, from: Place, to: Place) -> Vec<u64> {
+    /// Decides the fate of a message. Returns one delay per delivery: none if it is lost, two if it is
+    /// duplicated.
+    pub fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<u64> {
         if from == to {
             return vec![0];
         }
-        if self.net.is_cut(from, to, self.now) || self.random.next_u64() % 1000 < self.net.lose {
+        if self.net.is_cut(from, to, self.now) || self.random.next_u64() % 1000 < self.net.loss_rate {
             self.count("message lost");
             return Vec::new();
         }
         let mut delays = vec![self.delay()];
-        if self.random.next_u64() % 1000 < self.net.repeat {
-            self.count("message repeated");
+        if self.random.next_u64() % 1000 < self.net.duplicate_rate {
+            self.count("message duplicated");
             delays.push(self.delay() + self.between(0, 50 * MS));
         }
         delays
@@ -155,45 +153,45 @@ impl System {
 
     fn delay(&mut self) -> u64 {
         let mut delay = self.between(100, 600);
-        if self.random.next_u64() % 1000 < self.net.slow {
+        if self.random.next_u64() % 1000 < self.net.delay_rate {
             self.count("message delayed");
-            delay += self.between(MS, self.net.longest);
+            delay += self.between(MS, self.net.max_delay);
         }
         delay
     }
 }
 
-/// What the network does to messages.
+/// The active network faults.
 #[derive(Debug, Default)]
-pub struct Net {
-    /// Cut links, one way each, and until when.
-    cuts: BTreeMap<(Place, Place), u64>,
-    /// So many of a thousand messages are lost.
-    pub lose: u64,
-    /// So many arrive twice.
-    pub repeat: u64,
-    /// So many are late,
-    pub slow: u64,
-    /// by up to this, microseconds.
-    pub longest: u64,
+pub struct Network {
+    /// End time of each cut link. Links are directional.
+    cuts: BTreeMap<(Endpoint, Endpoint), u64>,
+    /// Messages lost per thousand.
+    pub loss_rate: u64,
+    /// Messages duplicated per thousand.
+    pub duplicate_rate: u64,
+    /// Messages delayed per thousand.
+    pub delay_rate: u64,
+    /// Maximum extra delay in microseconds.
+    pub max_delay: u64,
 }
 
-impl Net {
-    /// Cuts the way from one place to another.
-    pub fn cut(&mut self, from: Place, to: Place, until: u64) {
+impl Network {
+    /// Cuts the link from `from` to `to`.
+    pub fn cut(&mut self, from: Endpoint, to: Endpoint, until: u64) {
         let end = self.cuts.entry((from, to)).or_default();
         *end = until.max(*end);
     }
 
-    /// Cuts the ways between one place and others.
-    pub fn isolate(&mut self, one: Place, others: &[Place], until: u64) {
-        for other in others.iter().filter(|other| **other != one) {
-            self.cut(one, *other, until);
-            self.cut(*other, one, until);
+    /// Cuts the links between `node` and `others` in both directions.
+    pub fn isolate(&mut self, node: Endpoint, others: &[Endpoint], until: u64) {
+        for other in others.iter().filter(|other| **other != node) {
+            self.cut(node, *other, until);
+            self.cut(*other, node, until);
         }
     }
 
-    fn is_cut(&self, from: Place, to: Place, now: u64) -> bool {
+    fn is_cut(&self, from: Endpoint, to: Endpoint, now: u64) -> bool {
         self.cuts.get(&(from, to)).is_some_and(|until| *until > now)
     }
 }

@@ -1,10 +1,10 @@
-//! How workers are asked: commands, and reads, which take their time where a value is in parts.
+//! Request handling on a worker. Reads of chunked values take virtual time, so they can race with writes.
 
 use crate::history;
-use crate::node::{Asked, Node, Nodes, Subject};
-use crate::planted::Bug;
-use crate::system::{MS, Place, System};
-use crate::world::{Answer, Caller, World, respond};
+use crate::injected_bugs::Bug;
+use crate::node::{Node, Nodes, PendingRead, SimMachine};
+use crate::system::{Endpoint, MS, System};
+use crate::world::{Caller, Response, World, respond};
 use catstore::cluster::slots::slot;
 use catstore::error::{Error, ErrorCode};
 use catstore::replica::command::{Reply, Request};
@@ -13,157 +13,159 @@ use catstore::replica::keyspace::{Keyspace, PartsPin, Published, expired};
 use catstore::store::keys;
 use std::sync::Arc;
 
-/// What clients ask of a worker.
+/// A client's request to a worker.
 #[derive(Debug, Clone)]
-pub enum Question {
-    /// A command.
+pub enum ClientOp {
     Write(Request),
     /// A linearizable read of a key.
     Read(Vec<u8>),
-    /// A read of what is there, however old.
+    /// A read of the local replica, which may be stale.
     ReadStale(Vec<u8>),
 }
 
-/// Somebody who reads a value.
+/// A read in progress.
 struct Reader {
     caller: Caller,
     version: u64,
     value: Vec<u8>,
-    /// The rows of the parts that are missing, the last one first.
+    /// Row keys of the unread chunks, in reverse order.
     rows: Vec<Vec<u8>>,
-    /// The term in which this member leads since it began; 0 if it does not.
+    /// The member's term at the start of the read, or 0 if it was not the leader.
     term: u64,
-    /// Who reads what is there, however old, may be slow: others would make histories that are hard to check.
+    /// Only stale reads may be slow. Slow linearizable reads would make histories too expensive to check.
     slow: bool,
-    /// The parts stay as long as this is there and the member leads.
+    /// Protects the chunks from removal while the member remains the leader.
     _pin: Option<PartsPin>,
 }
 
-impl Subject for Keyspace {
-    fn place(id: u64) -> Place {
-        Place::Worker(id)
+impl SimMachine for Keyspace {
+    fn endpoint(id: u64) -> Endpoint {
+        Endpoint::Worker(id)
     }
 
     fn nodes(world: &mut World) -> (&mut Nodes<Keyspace>, &mut System) {
         (&mut world.workers, &mut world.sys)
     }
 
-    fn answer(reply: Reply, published: &Published) -> Answer {
+    fn to_response(reply: Reply, published: &Published) -> Response {
         match reply {
-            Reply::Cleared { .. } => Answer::Cleared(published.slots.assigned_slots()),
-            Reply::Frozen { .. } | Reply::Migrating { .. } => Answer::Refused(ErrorCode::Migrating, None),
-            Reply::NotOwner { .. } => Answer::Moved(None),
-            reply => Answer::Key(reply),
+            Reply::Cleared { .. } => Response::Cleared(published.slots.assigned_slots()),
+            Reply::Frozen { .. } | Reply::Migrating { .. } => Response::Rejected(ErrorCode::Migrating, None),
+            Reply::NotOwner { .. } => Response::Moved(None),
+            reply => Response::Key(reply),
         }
     }
 
-    fn read(node: &mut Node<Keyspace>, sys: &mut System, asked: Asked) {
-        sys.count("read by round");
-        node.read(sys, asked, false);
+    fn read(node: &mut Node<Keyspace>, sys: &mut System, pending: PendingRead) {
+        sys.count("quorum read");
+        node.read(sys, pending, false);
     }
 }
 
 impl Node<Keyspace> {
-    /// A client asks. If nobody hears it, it gets no answer, or a refused connection.
-    pub fn question(&mut self, sys: &mut System, caller: Caller, question: Question) {
-        let Some(up) = &self.up else {
+    /// Handles a client request. If the process is down, the request times out or the connection is refused.
+    pub fn handle_op(&mut self, sys: &mut System, caller: Caller, op: ClientOp) {
+        let Some(process) = &self.process else {
             if sys.one_in(2) {
-                respond(sys, self.place(), caller, Answer::Refused(ErrorCode::Unreachable, None));
+                respond(sys, self.endpoint(), caller, Response::Rejected(ErrorCode::Unreachable, None));
             }
             return;
         };
-        match question {
-            Question::Write(request) => self.submit(sys, caller, request),
-            Question::ReadStale(key) => self.read(sys, Asked { caller, key, due: 0 }, true),
-            Question::Read(key) => {
-                let asked = Asked { caller, key, due: sys.acknowledged(self.group) };
-                let leads = sys.bug == Bug::ReadWithoutLease && up.status.role == RaftRole::Leader;
-                if up.lease > self.clock.ms(sys.now) || leads {
-                    sys.count("read by lease");
-                    self.read(sys, asked, false);
+        match op {
+            ClientOp::Write(request) => self.submit(sys, caller, request),
+            ClientOp::ReadStale(key) => self.read(sys, PendingRead { caller, key, min_version: 0 }, true),
+            ClientOp::Read(key) => {
+                let pending = PendingRead { caller, key, min_version: sys.acknowledged(self.group) };
+                let leads = sys.bug == Bug::ReadWithoutLease && process.status.role == RaftRole::Leader;
+                if process.lease > self.clock.ms(sys.now) || leads {
+                    sys.count("lease read");
+                    self.read(sys, pending, false);
                 } else {
-                    self.confirm(sys, asked);
+                    self.confirm(sys, pending);
                 }
             }
         }
     }
 
-    fn read(&mut self, sys: &mut System, Asked { caller, key, due }: Asked, slow: bool) {
-        let (place, slot) = (self.place(), slot(&key));
-        let Some(up) = &self.up else { return };
-        let (state, published) = &up.live;
+    fn read(&mut self, sys: &mut System, PendingRead { caller, key, min_version }: PendingRead, slow: bool) {
+        let (endpoint, slot) = (self.endpoint(), slot(&key));
+        let Some(process) = &self.process else { return };
+        let (state, published) = &process.live;
         let version = published.counters.version;
-        if version < due {
-            sys.fail(format!("{place:?} reads at version {version}, but version {due} was acknowledged"));
+        if version < min_version {
+            sys.fail(format!(
+                "{endpoint:?} reads at version {version}, but version {min_version} was acknowledged"
+            ));
         }
         if !slow {
             sys.acknowledge(self.group, version);
         }
-        let shifting = || Error::new(ErrorCode::Migrating, "slots change hands");
-        let served = if up.shifting { Err(shifting()) } else { published.serves(slot) };
-        if let Some(error) = served.err().filter(|_| sys.bug != Bug::ReadGivenAway) {
-            let answer = match error.code() {
-                ErrorCode::Moved => Answer::Moved(published.migrations.given_to(slot)),
-                _ => up.refusal(&error),
+        let slots_changing = || Error::new(ErrorCode::Migrating, "slot ownership is changing");
+        let served = if process.slots_changing { Err(slots_changing()) } else { published.serves(slot) };
+        if let Some(error) = served.err().filter(|_| sys.bug != Bug::ReadMigratedSlot) {
+            let response = match error.code() {
+                code if code.is_misdirected() => Response::Moved(published.migrations.given_to(slot)),
+                _ => process.rejection(&error),
             };
-            return respond(sys, place, caller, answer);
+            return respond(sys, endpoint, caller, response);
         }
         let record = match state.record(&key) {
             Ok(record) => record.filter(|record| !expired(&record.meta, published.counters.clock)),
-            Err(error) => return self.not_read(sys, caller, &error),
+            Err(error) => return self.on_read_error(sys, caller, &error),
         };
-        let Some(record) = record else { return respond(sys, place, caller, Answer::Record(None)) };
-        let term = if up.status.role == RaftRole::Leader { up.status.term } else { 0 };
+        let Some(record) = record else { return respond(sys, endpoint, caller, Response::Record(None)) };
+        let term = if process.status.role == RaftRole::Leader { process.status.term } else { 0 };
         let (version, value) = (record.meta.version, record.value().to_vec());
         let mut reader = Reader { caller, version, value, rows: Vec::new(), term, slow, _pin: None };
-        if let Some(parts) = record.meta.chunks {
-            sys.count("value in parts read");
-            let count = record.meta.size.div_ceil(parts.chunk_size.into()) as u32;
+        if let Some(chunks) = record.meta.chunks {
+            sys.count("chunked value read");
+            let count = record.meta.size.div_ceil(chunks.chunk_size.into()) as u32;
             reader.value.clear();
-            reader.rows = (0..count).rev().map(|number| keys::chunk(slot, parts.upload, number)).collect();
-            let noted = sys.bug != Bug::ReaderNotNoted;
-            reader._pin = noted.then(|| published.downloads.begin(parts.upload));
+            reader.rows = (0..count).rev().map(|number| keys::chunk(slot, chunks.upload, number)).collect();
+            let pinned = sys.bug != Bug::UnpinnedRead;
+            reader._pin = pinned.then(|| published.downloads.begin(chunks.upload));
         }
-        self.read_on(sys, reader);
+        self.read_next_chunk(sys, reader);
     }
 
-    /// A read fails: it may be asked again if all rows were replaced meanwhile.
-    fn not_read(&mut self, sys: &mut System, caller: Caller, error: &Error) {
-        match &self.up {
-            Some(up) if !Arc::ptr_eq(&up.live.0, &up.member.state()) => {
-                respond(sys, self.place(), caller, Answer::Refused(ErrorCode::Migrating, None));
+    /// Handles a read error. The client may retry if a snapshot replaced the state during the read.
+    fn on_read_error(&mut self, sys: &mut System, caller: Caller, error: &Error) {
+        match &self.process {
+            Some(process) if !Arc::ptr_eq(&process.live.0, &process.member.state()) => {
+                respond(sys, self.endpoint(), caller, Response::Rejected(ErrorCode::Repairing, None));
             }
-            _ => self.failed(sys, "read", error),
+            _ => self.handle_error(sys, "read", error),
         }
     }
 
-    /// Reads the next part, if one is missing, and rests a while.
-    fn read_on(&mut self, sys: &mut System, mut reader: Reader) {
-        let place = self.place();
-        let Some(up) = &self.up else { return };
+    /// Reads the next chunk and schedules the following one, or responds if the value is complete.
+    fn read_next_chunk(&mut self, sys: &mut System, mut reader: Reader) {
+        let endpoint = self.endpoint();
+        let Some(process) = &self.process else { return };
         let Some(row) = reader.rows.pop() else {
-            let answer = Answer::Record(Some((history::stamp(&reader.value), reader.version)));
-            return respond(sys, place, reader.caller, answer);
+            let response = Response::Record(Some((history::stamp(&reader.value), reader.version)));
+            return respond(sys, endpoint, reader.caller, response);
         };
-        match up.live.0.record_at(&row) {
-            Ok(Some(part)) => {
-                reader.value.extend_from_slice(part.value());
-                let pause = match sys.between(0, 7) {
+        match process.live.0.record_at(&row) {
+            Ok(Some(chunk)) => {
+                reader.value.extend_from_slice(chunk.value());
+                let delay = match sys.between(0, 7) {
                     0 | 1 if reader.slow => sys.between(0, 1500 * MS),
                     0 => sys.between(0, 60 * MS),
                     _ => 0,
                 };
-                self.after(sys, pause, move |node, sys| node.read_on(sys, reader));
+                self.after(sys, delay, move |node, sys| node.read_next_chunk(sys, reader));
             }
             Ok(None) => {
-                let leads = (up.status.role, up.status.term) == (RaftRole::Leader, reader.term);
-                let given = up.live.1.migrations.outgoing.is_some() || sys.counts.contains_key("clear");
-                if leads && !given {
-                    sys.fail(format!("{place:?} removed a part that somebody reads"));
+                let leads = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);
+                let removal_expected =
+                    process.live.1.migrations.outgoing.is_some() || sys.counts.contains_key("clear");
+                if leads && !removal_expected {
+                    sys.fail(format!("{endpoint:?} removed a chunk that is being read"));
                 }
-                respond(sys, place, reader.caller, Answer::Refused(ErrorCode::Conflict, None));
+                respond(sys, endpoint, reader.caller, Response::Rejected(ErrorCode::Conflict, None));
             }
-            Err(error) => self.not_read(sys, reader.caller, &error),
+            Err(error) => self.on_read_error(sys, reader.caller, &error),
         }
     }
 }

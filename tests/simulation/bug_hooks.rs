@@ -1,7 +1,8 @@
-//! How planted bugs are made: what is kept from the disk, and messages and steps of migrations that are changed on their way.
+//! Implements injected bugs from outside the production code, by withholding disk writes and by tampering
+//! with Raft messages and migration steps.
 
+use crate::injected_bugs::Bug;
 use crate::keys;
-use crate::planted::Bug;
 use crate::world::{Caller, World};
 use catstore::cluster::slots::slot;
 use catstore::replica::command::{Command, Condition, Request};
@@ -14,21 +15,22 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// The last index of a log, and what it holds beside entries.
-pub fn facts_of(log: &dyn RaftLog) -> (u64, LogWrite) {
+/// Returns a log's last index, hard state and membership.
+pub fn log_metadata(log: &dyn RaftLog) -> (u64, LogWrite) {
     let (hard_state, membership) = (Some(log.hard_state()), Some(log.membership()));
     (log.last_index(), LogWrite { hard_state, membership, ..LogWrite::default() })
 }
 
-/// [`Bug::SendBeforeTerm`] and [`Bug::UnsyncedMembership`]: notes what the next start must find as it was `before` a run.
-pub fn keep_back(
+/// [`Bug::SendBeforeTerm`] and [`Bug::UnsyncedMembership`]: records the metadata from `before` a round, so
+/// that the next start can roll back to it.
+pub fn record_unsynced(
     bug: Bug,
     unsynced: &mut LogWrite,
     (last, before): (u64, LogWrite),
     log: &dyn RaftLog,
     installed: bool,
 ) {
-    let (now_last, now) = facts_of(log);
+    let (now_last, now) = log_metadata(log);
     match bug {
         Bug::SendBeforeTerm if now_last != last => unsynced.hard_state = None,
         Bug::SendBeforeTerm if now.hard_state != before.hard_state => {
@@ -42,9 +44,11 @@ pub fn keep_back(
     }
 }
 
-/// What a member takes `message` for. [`Bug::LearnerCounts`] and [`Bug::HalfJoint`]: what one member acknowledges counts
-/// for others that did not, and heartbeats must not tell them so.
-pub fn messages(bug: Bug, membership: &ConfState, last: u64, mut message: Message) -> Vec<Message> {
+/// Returns the messages to deliver in place of `message`.
+///
+/// [`Bug::LearnerCounts`] and [`Bug::HalfJoint`] forge acknowledgements from members that sent none. The
+/// commit index in heartbeats is capped because those members may lack the entries.
+pub fn forge_messages(bug: Bug, membership: &ConfState, last: u64, mut message: Message) -> Vec<Message> {
     let counted = match bug {
         Bug::LearnerCounts if membership.learners.contains(&message.from) => membership.voters.clone(),
         Bug::HalfJoint if membership.voters.contains(&message.from) => {
@@ -63,24 +67,24 @@ pub fn messages(bug: Bug, membership: &ConfState, last: u64, mut message: Messag
     [vec![message], forged].concat()
 }
 
-/// What the target is asked instead. `sent`: the records of the copy, by move.
-pub fn changed(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, import: &mut Import) {
-    let follows = matches!(import.at, Position::Changes(_));
+/// Alters an import before it reaches the target. `sent` holds the rows of the copy phase by migration ID.
+pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, import: &mut Import) {
+    let catching_up = matches!(import.at, Position::Changes(_));
     let sent = sent.entry(import.id).or_default();
     match bug {
-        Bug::OutboxTail if follows => drop(import.rows.pop()),
+        Bug::OutboxTailDropped if catching_up => drop(import.rows.pop()),
         Bug::VersionRestarts => import.last = import.last.map(|_| 0),
-        Bug::LateChunk if follows => import.rows.extend(sent.iter().cloned()),
+        Bug::LateChunk if catching_up => import.rows.extend(sent.iter().cloned()),
         Bug::LateChunk => sent.extend(import.rows.iter().cloned()),
-        Bug::DecidedAnew if follows => import.rows.iter_mut().for_each(decide_anew),
+        Bug::VersionsReassigned if catching_up => import.rows.iter_mut().for_each(reassign_version),
         _ => {}
     }
 }
 
-/// A record gets another version.
-fn decide_anew(moved: &mut MigratedRow) {
+/// Changes the version of a migrated record.
+fn reassign_version(moved: &mut MigratedRow) {
     let is_record = record_key(&moved.row).is_some();
-    // The version is behind the byte of the format.
+    // The version follows the format byte.
     if let Some(value) = moved.value.as_mut().filter(|value| is_record && value.len() > 9) {
         let mut forged = value.to_vec();
         forged[1] = forged[1].wrapping_add(1);
@@ -89,50 +93,53 @@ fn decide_anew(moved: &mut MigratedRow) {
 }
 
 impl World {
-    /// [`Bug::ActivateTwice`]: a third group takes the slots too, as if it were the target.
-    pub fn tell_a_third(&mut self, from: u32, import: &Import) {
+    /// [`Bug::ActivateTwice`]: sends the import to a third group as well.
+    pub fn import_into_third_group(&mut self, from: u32, import: &Import) {
         let third = self.workers.groups().into_iter().find(|group| ![from, import.to].contains(group));
         if let Some(to) = third.filter(|_| self.sys.bug == Bug::ActivateTwice)
             && let Some(leader) = self.workers.leader(to).map(|(node, _)| node.id)
         {
             let command = Command::Migration(MigrationStep::Import(Import { to, ..import.clone() }));
-            self.write(leader, Caller::Nobody, Request { id: None, command });
+            self.write(leader, Caller::Detached, Request { id: None, command });
         }
     }
 
-    /// [`Bug::ExpireImported`]: the target deletes each chunked value that its imported copy shows as expired. The
-    /// deletions are prepended to the next batch of imported rows.
+    /// [`Bug::ExpireImported`]: the target deletes each chunked value that its imported copy shows as expired.
+    /// The deletions are prepended to the next batch of imported rows.
     pub fn expire_imported(&self, import: &mut Import) {
         let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);
         let Some((_, target)) = target else { return };
         let (state, published) = &target.live;
         let mut deleted = Vec::new();
-        // A failed scan only means that the bug does not strike this time.
+        // A failed scan only means that the bug is not triggered this time.
         let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
             if let (Some(slot), Ok((meta, _))) = (record_key(row).map(slot), decode_meta(value))
                 && import.slots.contains(slot)
                 && expired(&meta, published.counters.clock)
-                && let Some(parts) = meta.chunks
+                && let Some(chunks) = meta.chunks
             {
-                let count = meta.size.div_ceil(parts.chunk_size.into()) as u32;
+                let count = meta.size.div_ceil(chunks.chunk_size.into()) as u32;
                 deleted.push(row.to_vec());
-                deleted.extend((0..count).map(|number| chunk(slot, parts.upload, number)));
+                deleted.extend((0..count).map(|number| chunk(slot, chunks.upload, number)));
             }
             ControlFlow::Continue(())
         });
         import.rows.splice(..0, deleted.into_iter().map(|row| MigratedRow { row, value: None }));
     }
 
-    /// [`Bug::ReleaseOwned`]: a group removes a key whose slot it had given away, and has again.
-    pub fn release_again(&mut self, id: u64) {
+    /// [`Bug::ReleaseOwned`]: deletes a key in a slot that was migrated away and has since returned.
+    pub fn release_owned_key(&mut self, id: u64) {
         if self.sys.bug != Bug::ReleaseOwned || !self.sys.one_in(50) {
             return;
         }
-        let Some((_, up)) = self.workers.up(id) else { return };
-        let published = &up.live.1;
-        let is_back = |slot| published.migrations.given_to(slot).is_some() && published.serves(slot).is_ok();
-        let Some(key) = (0..keys::KEYS).map(keys::key).find(|key| is_back(slot(key))) else { return };
+        let Some((_, process)) = self.workers.process(id) else { return };
+        let published = &process.live.1;
+        let has_returned =
+            |slot| published.migrations.given_to(slot).is_some() && published.serves(slot).is_ok();
+        let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| has_returned(slot(key))) else {
+            return;
+        };
         let command = Command::Delete { key, condition: Condition::Any };
-        self.write(id, Caller::Nobody, Request { id: None, command });
+        self.write(id, Caller::Detached, Request { id: None, command });
     }
 }

@@ -1,7 +1,7 @@
-//! The checker of histories against one that is not ours: the same verdict on random histories, good and bad ones.
+//! Compares our linearizability checker with the one in `todc-utils` on random histories.
 
 use crate::doubles::SeededRng;
-use crate::linear::{self, Effect, Op, Precondition, Verdict};
+use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
@@ -17,14 +17,14 @@ impl Specification for Key {
     }
 
     fn apply(op: &Op, state: &Option<u64>) -> (bool, Option<u64>) {
-        // What nobody was told of may also do nothing.
-        linear::apply(op, *state).map_or((op.returned.is_none(), *state), |state| (true, state))
+        // An operation with an unknown outcome may have had no effect.
+        linearizability::apply(op, *state).map_or((op.returned.is_none(), *state), |state| (true, state))
     }
 }
 
-/// What the other checker says. An operation of unknown outcome ends after everything else: taking effect last is the
-/// same as never.
-fn judge(ops: &[Op]) -> bool {
+/// Returns the verdict of the reference checker. An operation with an unknown outcome returns after all
+/// others, because taking effect last is indistinguishable from never taking effect.
+fn reference_verdict(ops: &[Op]) -> bool {
     let mut actions = Vec::new();
     for (process, op) in ops.iter().enumerate() {
         actions.push((op.invoked, 0, process, Action::Call(*op)));
@@ -35,13 +35,13 @@ fn judge(ops: &[Op]) -> bool {
     WGLChecker::<Key>::is_linearizable(History::from_actions(actions))
 }
 
-/// A few operations that overlap, on a few values.
-fn history(random: &mut SeededRng) -> Vec<Op> {
+/// Generates a short history of overlapping operations on three values.
+fn random_history(random: &mut SeededRng) -> Vec<Op> {
     let op = |random: &mut SeededRng| {
         let invoked = random.next_u64() % 100;
         let returned = (random.up_to(5) > 0).then(|| invoked + random.next_u64() % 60);
         let value = 1 + random.next_u64() % 3;
-        let need = [
+        let preconditions = [
             Precondition::Any,
             Precondition::Absent,
             Precondition::Present,
@@ -49,22 +49,27 @@ fn history(random: &mut SeededRng) -> Vec<Op> {
             Precondition::Equals(value),
         ];
         let effect = [Effect::Keep, Effect::Set(value), Effect::Set(value), Effect::Remove];
-        Op { invoked, returned, precondition: need[random.up_to(4)], effect: effect[random.up_to(3)] }
+        Op {
+            invoked,
+            returned,
+            precondition: preconditions[random.up_to(4)],
+            effect: effect[random.up_to(3)],
+        }
     };
     (0..=random.up_to(7)).map(|_| op(random)).collect()
 }
 
 #[test]
-fn two_checkers_agree_on_random_histories() {
+fn checker_agrees_with_reference_on_random_histories() {
     let mut random = SeededRng::new(7);
-    let (mut good, mut bad) = (0, 0);
+    let (mut valid, mut invalid) = (0, 0);
     for _ in 0..30_000 {
-        let ops = history(&mut random);
-        let theirs = judge(&ops);
-        let ours = linear::check(&ops);
+        let ops = random_history(&mut random);
+        let theirs = reference_verdict(&ops);
+        let ours = linearizability::check(&ops);
         assert_ne!(ours, Verdict::Inconclusive);
         assert_eq!(ours == Verdict::Linearizable, theirs, "{ops:#?}");
-        (good, bad) = (good + u64::from(theirs), bad + u64::from(!theirs));
+        (valid, invalid) = (valid + u64::from(theirs), invalid + u64::from(!theirs));
     }
-    assert!(good > 5000 && bad > 5000, "{good} histories are linearizable, {bad} are not");
+    assert!(valid > 5000 && invalid > 5000, "{valid} histories are linearizable, {invalid} are not");
 }

@@ -1,0 +1,145 @@
+//! Checks that run after the recovery period: the cluster is available, memberships match the topology, no
+//! acknowledged write is lost, and migrations and uploads left nothing behind.
+
+use crate::node::{Nodes, Process, SimMachine};
+use crate::world::World;
+use catstore::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership};
+use catstore::cluster::slots::{SLOT_COUNT, slot};
+use catstore::replica::envelope::MASTERS;
+use catstore::replica::keyspace::{Keyspace, Published};
+use catstore::replica::machine::Machine;
+use catstore::store::{keys, record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+/// An expired key, imported or not, must be removed within this time.
+const EXPIRY_DELAY_MS: u64 = 5000;
+
+impl World {
+    /// Runs all final checks and describes the first violation.
+    pub fn check_final_state(&mut self) -> Result<(), String> {
+        self.clients.iter().try_for_each(|client| client.check_liveness(self.sys.now))?;
+        let topology = self.topology().ok_or("the masters have no leader at the end")?;
+        if !self.operator.is_idle() || !topology.migrations.is_empty() {
+            return Err(format!(
+                "unfinished tasks or migrations at the end: {:?}, {:?}",
+                self.operator.tasks, topology.migrations
+            ));
+        }
+        check_membership(&self.masters, MASTERS, &desired_master_membership(&topology))?;
+        let mut owners: BTreeMap<u32, Published> = BTreeMap::new();
+        for group in self.workers.groups() {
+            let entry = topology.group(group);
+            if entry.dissolved || (entry.draining && topology.slots.count(group) == 0) {
+                return Err(format!("drained group {group} still exists at the end: {entry:?}"));
+            }
+            check_membership(&self.workers, group, &desired_membership(&topology.view(), group))?;
+            let Some((_, process)) = self.workers.leader(group) else { continue };
+            let published = process.member.machine().publish();
+            let (version, acknowledged) = (published.counters.version, self.sys.acknowledged(group));
+            if version < acknowledged {
+                return Err(format!(
+                    "group {group}: final version is {version}, but {acknowledged} was acknowledged"
+                ));
+            }
+            check_storage(process, &published).map_err(|reason| format!("group {group}: {reason}"))?;
+            owners.insert(group, published);
+        }
+        for slot in 0..SLOT_COUNT {
+            let owns = owners.iter().filter(|(_, published)| published.slots.owner(slot).is_some());
+            let owners: Vec<u32> = owns.map(|(group, _)| *group).collect();
+            if owners.len() != 1 || topology.slots.owner(slot) != Some(owners[0]) {
+                return Err(format!("slot {slot} belongs to groups {owners:?} at the end"));
+            }
+        }
+        self.lister.check_liveness(self.sys.now)?;
+        self.history.check(&mut self.sys)
+    }
+}
+
+/// Checks that a group has the desired members, an odd number of voters, and no lagging replica.
+fn check_membership<M: SimMachine>(
+    nodes: &Nodes<M>,
+    group: u32,
+    desired: &DesiredMembership,
+) -> Result<(), String> {
+    let running: BTreeSet<u64> = nodes.running(group).map(|(node, _)| node.id).collect();
+    let (_, membership) =
+        nodes.leader_membership(group).ok_or_else(|| format!("group {group} has no leader at the end"))?;
+    let members: BTreeSet<u64> = membership.voters.iter().chain(&membership.learners).copied().collect();
+    let voter_count = desired.members.len() - usize::from(desired.members.len().is_multiple_of(2));
+    let joint = !membership.voters_outgoing.is_empty();
+    if joint
+        || membership.voters.len() != voter_count
+        || members != desired.members
+        || running != desired.members
+    {
+        return Err(format!(
+            "group {group} ends with {running:?} running and membership {membership:?}; expected {desired:?}"
+        ));
+    }
+    let applied = nodes.running(group).map(|(_, process)| process.member.machine().position().index);
+    let applied: BTreeSet<u64> = applied.collect();
+    match applied.first().zip(applied.last()).is_some_and(|(first, last)| first + 40 < *last) {
+        true => Err(format!("a member of group {group} is behind at the end: {applied:?}")),
+        false => Ok(()),
+    }
+}
+
+/// Checks that a group has no leftover migration state or orphaned rows, that every chunked value is
+/// complete, and that the counters match the rows.
+fn check_storage(process: &Process<Keyspace>, published: &Published) -> Result<(), String> {
+    if published.migrations.touches().is_some() || published.migrations.has_leftovers() {
+        return Err(format!("a migration is not finished: {:?}", published.migrations));
+    }
+    let (mut records, mut bytes, mut expiring, mut expiries, mut requests, mut unreferenced) =
+        (0, 0, 0, 0, 0, 0);
+    let (mut needed, mut chunks) = (BTreeMap::new(), BTreeMap::<_, u64>::new());
+    let mut unexpected = Vec::new();
+    let (from, to) = keys::ALL;
+    let scanned = process.member.state().scan(from, to, &mut |row, value| {
+        if let Some(key) = keys::record_key(row)
+            && let Ok((meta, _)) = record::decode_meta(value)
+        {
+            records += 1;
+            bytes += key.len() as u64 + meta.size;
+            expiring += u64::from(meta.expires.is_some());
+            needed
+                .extend(meta.chunks.map(|chunks| {
+                    ((slot(key), chunks.upload), meta.size.div_ceil(chunks.chunk_size.into()))
+                }));
+            let overdue = meta.expires.is_some_and(|at| at + EXPIRY_DELAY_MS < published.counters.clock);
+            unexpected.extend((overdue || published.slots.owner(slot(key)).is_none()).then(|| row.to_vec()));
+        } else if let Some(upload) = keys::decode_chunk(row) {
+            *chunks.entry(upload).or_default() += 1;
+        } else if keys::decode_outbox(row).is_some() || keys::record_key(row).is_some() {
+            unexpected.push(row.to_vec());
+        }
+        requests += u64::from(keys::decode_session(row).is_some());
+        expiries += u64::from(keys::decode_expiry(row).is_some());
+        unreferenced += u64::from(keys::is_upload(row) || keys::decode_garbage(row).is_some());
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(|error| error.to_string())?;
+    let counters = &published.counters;
+    let counted = [
+        counters.keys,
+        counters.bytes,
+        counters.expiring,
+        counters.expiring,
+        counters.requests,
+        counters.loose,
+    ];
+    let found = [records, bytes, expiring, expiries, requests, unreferenced];
+    let incomplete = needed.iter().find(|(upload, count)| chunks.get(*upload) != Some(*count));
+    // Chunks of abandoned uploads are collected long after the simulation ends.
+    let orphaned = chunks.keys().filter(|upload| !needed.contains_key(*upload)).count() as u64;
+    match counted == found && incomplete.is_none() && orphaned <= unreferenced && unexpected.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "counters (keys, bytes, expiring, expiries, requests, uploads) are {counted:?}, rows give \
+             {found:?}; incomplete value: {incomplete:?}; orphaned uploads: {orphaned}; \
+             unexpected rows: {unexpected:?}"
+        )),
+    }
+}

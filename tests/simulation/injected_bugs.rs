@@ -1,0 +1,111 @@
+//! Mutation tests for the simulator: each deliberately injected bug must make some seed fail.
+
+use crate::profiles::profile;
+use crate::runner;
+
+/// A bug that can be injected into a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    None,
+    /// Writes are acknowledged before the log is synced.
+    NoSync,
+    /// A member that believes it is the leader serves reads without a lease.
+    ReadWithoutLease,
+    /// A member votes immediately after a restart.
+    VoteAfterRestart,
+    /// A leader keeps serving lease reads after it has sent `MsgTimeoutNow`.
+    LeaseAfterTransfer,
+    /// Rows and the applied index are written in separate batches.
+    AppliedIndexNotAtomic,
+    /// The log is truncated to the applied index without flushing the state.
+    TruncateWithoutFlush,
+    /// The state's write-ahead logs are replayed on startup.
+    ReplayStateWal,
+    /// The membership is not synced.
+    UnsyncedMembership,
+    /// Messages are sent before the term and vote are synced.
+    SendBeforeTerm,
+    /// A learner counts toward the quorum.
+    LearnerCounts,
+    /// Only the incoming half of a joint configuration must acknowledge entries.
+    HalfJoint,
+    /// Snapshots omit request IDs.
+    RequestIdsLost,
+    /// A migration's slots are imported by two groups.
+    ActivateTwice,
+    /// The last change in each outbox batch is not sent.
+    OutboxTailDropped,
+    /// The source aborts a migration that the target has committed.
+    AbortAfterCommit,
+    /// The target's version counter is not raised to the source's.
+    VersionRestarts,
+    /// The source serves reads for slots that it has migrated away.
+    ReadMigratedSlot,
+    /// Rows from the copy phase are resent as if they were new changes.
+    LateChunk,
+    /// Migration cleanup runs again after the slots have returned.
+    ReleaseOwned,
+    /// The target assigns new versions to migrated records.
+    VersionsReassigned,
+    /// The target expires keys, and collects their chunks, in slots that it is still importing.
+    ExpireImported,
+    /// A reader does not pin the chunks that it reads.
+    UnpinnedRead,
+    /// The chunks of an upload are removed just before it completes.
+    UploadAbortedEarly,
+}
+
+/// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
+const BUGS: [(Bug, &str); 23] = [
+    (Bug::NoSync, ""),
+    (Bug::ReadWithoutLease, ""),
+    (Bug::VoteAfterRestart, "reads"),
+    (Bug::LeaseAfterTransfer, ""),
+    (Bug::AppliedIndexNotAtomic, ""),
+    (Bug::TruncateWithoutFlush, ""),
+    (Bug::ReplayStateWal, ""),
+    (Bug::UnsyncedMembership, ""),
+    (Bug::SendBeforeTerm, ""),
+    (Bug::LearnerCounts, ""),
+    (Bug::HalfJoint, ""),
+    (Bug::RequestIdsLost, ""),
+    (Bug::ActivateTwice, "migrations"),
+    (Bug::OutboxTailDropped, "migrations"),
+    (Bug::AbortAfterCommit, "migrations"),
+    (Bug::VersionRestarts, "migrations"),
+    (Bug::ReadMigratedSlot, "migrations"),
+    (Bug::LateChunk, "migrations"),
+    (Bug::ReleaseOwned, "migrations"),
+    (Bug::VersionsReassigned, "migrations"),
+    (Bug::ExpireImported, "migrations"),
+    (Bug::UnpinnedRead, ""),
+    (Bug::UploadAbortedEarly, ""),
+];
+
+/// Maximum number of seeds to try per bug.
+const MAX_SEEDS: usize = 1000;
+
+#[test]
+fn every_injected_bug_is_detected() {
+    runner::on_all_cores(0..BUGS.len() as u64, |number| {
+        let (bug, profile_name) = BUGS[number as usize];
+        if std::env::var("BUG").is_ok_and(|only| only != format!("{bug:?}")) {
+            return;
+        }
+        // For the rarest bugs, start at a seed that detected them before.
+        let first = match bug {
+            Bug::VoteAfterRestart => 171,
+            Bug::UnpinnedRead => 48,
+            Bug::LeaseAfterTransfer => 40,
+            Bug::SendBeforeTerm => 37,
+            _ => 0,
+        };
+        let seeds = (first..)
+            .filter(|seed| profile_name.is_empty() || profile(*seed).name == profile_name)
+            .take(MAX_SEEDS);
+        let found = seeds.into_iter().find_map(|seed| Some((seed, runner::run_seed(seed, bug).failure?)));
+        let (seed, reason) = found.unwrap_or_else(|| panic!("{bug:?} was not detected in {MAX_SEEDS} seeds"));
+        println!("{bug:?} detected by seed {seed}: {}", reason.lines().next().unwrap_or_default());
+        assert_eq!(runner::run_seed(seed, Bug::None).failure, None, "seed {seed} also fails without {bug:?}");
+    });
+}

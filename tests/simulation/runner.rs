@@ -1,0 +1,139 @@
+//! Runs seeds in parallel and reports the results.
+
+use crate::injected_bugs::Bug;
+use crate::system::System;
+use crate::world;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{self, AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Events that must occur in any large run. A missing one means that the simulation has lost coverage.
+const REQUIRED_EVENTS: &[&str] = &[
+    "chunked value read",
+    "clear",
+    "closed",
+    "failure during a migration",
+    "follower restarted quickly",
+    "inconsistent list pages",
+    "killed",
+    "leader elected",
+    "lease read",
+    "linearizable history",
+    "listing completed",
+    "master joined",
+    "master replaced",
+    "message delayed",
+    "message duplicated",
+    "message lost",
+    "migration aborted",
+    "migration finished",
+    "migration started",
+    "non-voting leader",
+    "power lost",
+    "quorum read",
+    "removed worker stopped",
+    "replaced worker restarted",
+    "request replayed",
+    "request sent to wrong group",
+    "snapshot chunk corrupted",
+    "snapshot installed",
+    "state flushed",
+    "TTL renewed during a migration",
+    "upload abandoned",
+    "value relocated",
+    "worker joined",
+    "worker replaced",
+    "write abandoned",
+];
+
+thread_local! {
+    /// Captures the latest panic message while a seed runs on this thread.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Runs one seed. A panic is reported like any other failure.
+pub fn run_seed(seed: u64, bug: Bug) -> System {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            let captured = PANIC
+                .with_borrow_mut(|captured| captured.as_mut().map(|captured| *captured = info.to_string()));
+            captured.unwrap_or_else(|| print(info));
+        }));
+    });
+    PANIC.set(Some(String::new()));
+    let result = catch_unwind(AssertUnwindSafe(|| world::simulate(seed, bug)));
+    let panic = PANIC.take();
+    result.unwrap_or_else(|_| {
+        let mut system = System::new(seed, bug);
+        system.failure = panic;
+        system
+    })
+}
+
+/// Calls `work` for each number, using all CPUs.
+pub fn on_all_cores(numbers: Range<u64>, work: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(numbers.start);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for _ in 0..cores {
+            scope.spawn(|| {
+                while let number = next.fetch_add(1, Ordering::Relaxed)
+                    && number < numbers.end
+                {
+                    work(number);
+                }
+            });
+        }
+    });
+}
+
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+#[test]
+fn invariants_hold_under_random_faults() {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is after 1970");
+    let first = env_number("SEED").unwrap_or(since_epoch.as_nanos() as u64 % 1_000_000_000);
+    let seeds = env_number("SEEDS").unwrap_or(if env_number("SEED").is_some() { 1 } else { 24 });
+    println!("seeds {first} to {}", first + seeds - 1);
+    let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    on_all_cores(first..first + seeds, |seed| {
+        if !failed.lock().expect("lock poisoned").is_empty() {
+            return;
+        }
+        let result = run_seed(seed, Bug::None);
+        for (event, count) in result.counts {
+            *counts.lock().expect("lock poisoned").entry(event).or_insert(0) += count;
+        }
+        failed.lock().expect("lock poisoned").extend(result.failure.map(|reason| (seed, reason)));
+    });
+    let (counts, failed) =
+        (counts.into_inner().expect("lock poisoned"), failed.into_inner().expect("lock poisoned"));
+    println!("{counts:#?}");
+    if let Some((seed, reason)) = failed.first() {
+        panic!(
+            "seed {seed} failed: {reason}\nreplay it with SEED={seed} cargo test --test simulation invariants"
+        );
+    }
+    let missing: Vec<&str> =
+        REQUIRED_EVENTS.iter().copied().filter(|kind| !counts.contains_key(kind)).collect();
+    assert!(seeds < 1000 || missing.is_empty(), "events that never occurred in {seeds} seeds: {missing:?}");
+}
+
+#[test]
+fn seeds_replay_deterministically() {
+    for seed in 0..3 {
+        let [mut first, mut second] = [run_seed(seed, Bug::None), run_seed(seed, Bug::None)];
+        assert_eq!(
+            (first.random.next_u64(), first.now, first.counts),
+            (second.random.next_u64(), second.now, second.counts)
+        );
+    }
+}

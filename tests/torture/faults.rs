@@ -1,0 +1,200 @@
+//! Injects random faults and heals them after a random delay.
+
+use crate::common::net::LinkState;
+use crate::common::test_env::CmdOutput;
+use crate::common::{Fleet, Node, Rng, sleep_ms};
+use rustix::process::Signal;
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// Maximum number of active faults before no new one is injected.
+const MAX_ACTIVE_FAULTS: usize = 3;
+const POLL_INTERVAL_MS: u64 = 20;
+
+/// An active fault.
+enum Fault {
+    /// The node with this index was killed.
+    Killed(usize),
+    /// The node with this index was suspended with `SIGSTOP`.
+    Stopped(usize),
+    /// These links, as (source port, destination port), are impaired.
+    Cut(Vec<(u16, u16)>),
+}
+
+/// Tracks the active faults. Nodes are indexed with masters first, then workers.
+pub struct FaultInjector {
+    rng: Rng,
+    active: Vec<(Instant, Fault)>,
+    starting: Vec<(usize, JoinHandle<Result<Node, CmdOutput>>)>,
+    next: Instant,
+    /// Number of injected faults by kind.
+    pub counts: BTreeMap<String, u64>,
+}
+
+impl FaultInjector {
+    pub fn new(rng: Rng) -> FaultInjector {
+        let (active, starting, counts) = (Vec::new(), Vec::new(), BTreeMap::new());
+        FaultInjector { rng, active, starting, next: Instant::now(), counts }
+    }
+
+    /// Heals expired faults, checks for unexpected exits, and injects a new fault if one is due.
+    pub fn step(&mut self, fleet: &mut Fleet) {
+        let now = Instant::now();
+        self.heal(fleet, |due| due <= now);
+        self.collect_restarts(fleet, false);
+        self.assert_no_exits(fleet);
+        if now >= self.next && self.active.len() < MAX_ACTIVE_FAULTS {
+            self.inject(fleet);
+            self.next = now + Duration::from_millis(200 + self.rng.below(3000));
+        }
+        sleep_ms(POLL_INTERVAL_MS);
+    }
+
+    /// Heals all faults and waits for killed nodes to restart.
+    pub fn heal_all(&mut self, fleet: &mut Fleet) {
+        self.heal(fleet, |_| true);
+        self.collect_restarts(fleet, true);
+        self.assert_no_exits(fleet);
+    }
+
+    fn inject(&mut self, fleet: &mut Fleet) {
+        let masters = fleet.masters.len();
+        let leader = fleet.try_leader().map(|leader| masters + leader);
+        // Prefer workers to masters, and the leader to other workers.
+        let node = match self.rng.below(10) {
+            0..3 => self.rng.below(masters as u64) as usize,
+            3..6 => leader.unwrap_or(masters),
+            _ => masters + self.rng.below(fleet.workers.len() as u64) as usize,
+        };
+        if !self.is_healthy(node) {
+            return;
+        }
+        let role = match node {
+            node if node < masters => "master",
+            node if Some(node) == leader => "leader",
+            _ => "worker",
+        };
+        match self.rng.below(20) {
+            0..6 => {
+                self.count(format!("{role} killed"));
+                self.kill(fleet, node, 6000);
+            }
+            6..11 => {
+                self.count(format!("{role} stopped"));
+                node_of(fleet, node).signal(Signal::STOP);
+                self.heal_within(10_000, Fault::Stopped(node));
+            }
+            11..19 => self.cut(fleet, node),
+            _ => {
+                self.count("all killed");
+                for node in 0..fleet.ports().len() {
+                    if self.is_healthy(node) {
+                        self.kill(fleet, node, 1000);
+                    }
+                }
+            }
+        }
+    }
+
+    fn kill(&mut self, fleet: &mut Fleet, node: usize, max_ms: u64) {
+        node_of(fleet, node).kill();
+        self.heal_within(max_ms, Fault::Killed(node));
+    }
+
+    fn cut(&mut self, fleet: &Fleet, node: usize) {
+        let ports = fleet.ports();
+        let own_port = ports[node];
+        let others: Vec<u16> = ports.iter().copied().filter(|port| *port != own_port).collect();
+        let peer = others[self.rng.below(others.len() as u64) as usize];
+        let to = |other: &u16| (own_port, *other);
+        let from = |other: &u16| (*other, own_port);
+        let (name, links): (_, Vec<(u16, u16)>) = match self.rng.below(6) {
+            0 => ("one link cut one way", vec![(own_port, peer)]),
+            1 => ("one link cut both ways", vec![(own_port, peer), (peer, own_port)]),
+            2 => ("outbound links cut", others.iter().map(to).collect()),
+            3 => ("inbound links cut", others.iter().map(from).collect()),
+            _ => ("isolated", others.iter().map(to).chain(others.iter().map(from)).collect()),
+        };
+        self.count(name);
+        let state = match self.rng.below(4) {
+            0 => LinkState::Broken,
+            1 => LinkState::Slow,
+            _ => LinkState::Stalled,
+        };
+        self.count(format!("cut: {state:?}"));
+        let net = fleet.net.as_ref().expect("fleet has proxies");
+        for (from, to) in &links {
+            net.set(*from, *to, state);
+        }
+        self.heal_within(8000, Fault::Cut(links));
+    }
+
+    /// Heals the faults that are due. Killed nodes restart on background threads.
+    fn heal(&mut self, fleet: &mut Fleet, is_due: impl Fn(Instant) -> bool) {
+        let (due, later): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.active).into_iter().partition(|(when, _)| is_due(*when));
+        self.active = later;
+        for (_, fault) in due {
+            match fault {
+                Fault::Killed(node) => {
+                    let spec = node_of(fleet, node).spec.clone();
+                    self.starting.push((node, std::thread::spawn(move || spec.try_spawn())));
+                }
+                Fault::Stopped(node) => node_of(fleet, node).signal(Signal::CONT),
+                Fault::Cut(links) => {
+                    let net = fleet.net.as_ref().expect("fleet has proxies");
+                    for (from, to) in links {
+                        net.set(from, to, LinkState::Open);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns restarted nodes to the fleet. With `wait`, blocks until all of them have started.
+    fn collect_restarts(&mut self, fleet: &mut Fleet, wait: bool) {
+        let (done, pending): (Vec<_>, Vec<_>) = std::mem::take(&mut self.starting)
+            .into_iter()
+            .partition(|(_, start)| wait || start.is_finished());
+        self.starting = pending;
+        for (node, start) in done {
+            let started = start.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let restarted = started.unwrap_or_else(|outcome| {
+                panic!("node {node} failed to restart: exit code {}\n{}", outcome.code, outcome.stderr)
+            });
+            *node_of(fleet, node) = restarted;
+        }
+    }
+
+    fn assert_no_exits(&self, fleet: &mut Fleet) {
+        for number in (0..fleet.ports().len()).filter(|number| self.is_healthy(*number)) {
+            let node = node_of(fleet, number);
+            assert_eq!(node.exit_code(), None, "{:?} exited unexpectedly:\n{}", node.spec.args, node.log());
+        }
+    }
+
+    /// Whether the node's process is expected to be running normally.
+    fn is_healthy(&self, node: usize) -> bool {
+        let affects_node =
+            |fault: &Fault| matches!(fault, Fault::Killed(index) | Fault::Stopped(index) if *index == node);
+        !self.active.iter().any(|(_, fault)| affects_node(fault))
+            && !self.starting.iter().any(|(starting, _)| *starting == node)
+    }
+
+    fn heal_within(&mut self, max_ms: u64, fault: Fault) {
+        let time = Duration::from_millis(self.rng.below(max_ms));
+        self.active.push((Instant::now() + time, fault));
+    }
+
+    fn count(&mut self, kind: impl Into<String>) {
+        *self.counts.entry(kind.into()).or_default() += 1;
+    }
+}
+
+fn node_of(fleet: &mut Fleet, node: usize) -> &mut Node {
+    match node.checked_sub(fleet.masters.len()) {
+        Some(worker) => &mut fleet.workers[worker],
+        None => &mut fleet.masters[node],
+    }
+}
