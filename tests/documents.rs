@@ -1,42 +1,86 @@
-//! What benchmarks do to docs/benchmarks.md: a section is replaced whole, and nothing around it is touched.
+//! Checks that the links, make targets and metrics in the Markdown documents exist.
+//!
+//! The commands in the README are tested in `tests/processes/readme.rs`.
 
-#[allow(dead_code)]
-#[path = "../benches/shared/document.rs"]
-mod document;
+// Test helpers may panic, like the tests that call them.
+#![allow(clippy::unwrap_used)]
 
-use document::replace;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-const TEXT: &str = "# Title\n\nby hand\n\n<!-- begin http: written by `make bench` -->\n\nold\n\n<!-- end http -->\n\nmore\n";
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-#[test]
-fn a_section_is_replaced_and_what_is_around_it_stays() {
-    let new = replace(TEXT, "http", "\n| new |\n\n").expect("a section");
-    assert_eq!(new, TEXT.replace("old", "| new |"));
-    assert_eq!(replace(&new, "http", "| new |").expect("a section"), new, "the second time changes nothing");
+/// Reads a file, given an absolute path or one relative to the repository root.
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(Path::new(ROOT).join(path)).unwrap()
+}
+
+/// Returns the Markdown files in the repository root and in `docs/`.
+fn documents() -> Vec<PathBuf> {
+    [PathBuf::from(ROOT), Path::new(ROOT).join("docs")]
+        .iter()
+        .flat_map(|dir| fs::read_dir(dir).unwrap())
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .collect()
+}
+
+/// Returns `markdown` without its fenced code blocks.
+fn prose(markdown: &str) -> String {
+    markdown.split("```").step_by(2).collect()
+}
+
+/// Returns the anchors that GitHub generates for the headings in `markdown`.
+fn anchors(markdown: &str) -> BTreeSet<String> {
+    let to_anchor = |heading: &str| {
+        let mut anchor = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        anchor.retain(|character| character.is_alphanumeric() || matches!(character, '-' | '_'));
+        anchor
+    };
+    prose(markdown).lines().filter(|line| line.starts_with('#')).map(to_anchor).collect()
+}
+
+/// Returns the identifier that follows each occurrence of `prefix` in `text`.
+fn names_after<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
+    let is_separator = |character: char| !character.is_alphanumeric() && !matches!(character, '-' | '_');
+    text.split(prefix).skip(1).filter_map(|rest| rest.split(is_separator).next()).collect()
 }
 
 #[test]
-fn an_empty_section_can_be_filled() {
-    let empty = TEXT.replace("\nold\n\n", "");
-    assert_eq!(replace(&empty, "http", "old").expect("a section"), TEXT);
-}
-
-#[test]
-fn without_its_lines_it_says_what_to_do() {
-    let error = replace(TEXT, "curves", "x").expect_err("no such section");
-    assert!(error.contains("put the lines `<!-- begin curves: written by `make bench` -->` and"), "{error}");
-    let half = TEXT.replace("<!-- end http -->\n", "");
-    assert!(replace(&half, "http", "x").is_err(), "half a section");
-    let twice = format!("{TEXT}{TEXT}");
-    assert!(replace(&twice, "http", "x").expect_err("two sections").contains("remove one"));
-}
-
-/// The document in this tree has every section that a benchmark writes.
-#[test]
-fn the_document_has_the_sections_that_are_written() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/benchmarks.md");
-    let text = std::fs::read_to_string(path).expect("the document");
-    for name in ["http", "curves"] {
-        replace(&text, name, "x").unwrap_or_else(|error| panic!("{error}"));
+fn relative_links_resolve() {
+    let mut broken = Vec::new();
+    for document in documents() {
+        let text = prose(&read(&document));
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { document.clone() } else { document.with_file_name(file) };
+            if !target.exists() || !(anchor.is_empty() || anchors(&read(&target)).contains(anchor)) {
+                broken.push(format!("{}: {link}", document.display()));
+            }
+        }
     }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn make_targets_exist() {
+    let makefile = read("Makefile");
+    for document in documents() {
+        for target in names_after(&read(&document), "`make ") {
+            let exists = makefile.contains(&format!("\n{target}:"));
+            assert!(exists, "{} mentions the unknown make target {target}", document.display());
+        }
+    }
+}
+
+#[test]
+fn operations_guide_lists_every_metric() {
+    let (source, guide) = (read("src/server/metrics.rs"), read("docs/operations.md"));
+    let (source, _tests) = source.split_once("#[cfg(test)]").unwrap();
+    // The encoder appends `_total` to the names of counters.
+    let documented = names_after(&guide, "| `catstore_");
+    let documented: BTreeSet<_> = documented.iter().map(|name| name.trim_end_matches("_total")).collect();
+    assert_eq!(documented, names_after(source, "\"catstore_"));
 }

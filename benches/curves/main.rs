@@ -1,122 +1,119 @@
-//! Curves: `make bench`, or `cargo bench --bench curves`; a part by `cargo bench --bench curves -- sizes`.
+//! Throughput and latency curves. Run all of them with `make bench` or `cargo bench --bench curves`, or a
+//! single one with, for example, `cargo bench --bench curves -- sizes`.
 //!
-//! *Connections, sizes, keys.* GET and synced PUT a second against the number of connections, the size of the values
-//! and the number of keys: catstore by wrk, Redis with `appendfsync always` by redis-benchmark without pipelining,
-//! etcd's HTTP gateway by wrk; one server each, in interleaved rounds, medians.
+//! - `connections`, `sizes`, `keys`: GET and durable PUT throughput of a single catstore, Redis and etcd
+//!   server by connection count, value size and key count. Results are medians of interleaved rounds.
+//! - `latency`: latency percentiles at fractions of the peak request rate.
 //!
-//! *Latency.* Percentiles of GET and PUT by `catstore bench --rate`, at parts of the highest rate that it saw.
-//!
-//! `CATSTORE_BENCH_ROUNDS` (3), `CATSTORE_BENCH_SECONDS` (2), `CATSTORE_BENCH_KEYS` (100000) and `CATSTORE_BENCH_MANY`
-//! (1000000) change the measure; figures are only comparable at the defaults. A run of all parts writes the section
-//! `curves` of docs/benchmarks.md, if `CATSTORE_BENCH_WRITE` is 1; the plots go beside it.
+//! `CATSTORE_BENCH_ROUNDS` (default 3), `CATSTORE_BENCH_SECONDS` (2), `CATSTORE_BENCH_KEYS` (100000) and
+//! `CATSTORE_BENCH_LARGE_KEY_COUNT` (1000000) set the size of a run. Compare only runs with equal settings.
+//! The report is printed and written, with its plots, to `target/bench/`.
 
 mod rates;
 #[path = "../shared/mod.rs"]
 mod shared;
 mod sweep;
 
-use shared::load::Data;
-use shared::servers::Who;
-use shared::{CONNECTIONS, Measure, Result, VALUE, document, figures, note, peers};
+use shared::dataset::Dataset;
+use shared::servers::Product;
+use shared::{CONNECTIONS, Config, Result, VALUE_SIZE, competitors, output, progress, stats};
 use std::path::Path;
 use sweep::{Point, Sweep};
 
-/// So many bytes of values at most, where the values are large.
-const MOST_BYTES: usize = 128 << 20;
-/// The parts, in the order of the document.
-const PARTS: [&str; 4] = ["connections", "sizes", "keys", "latency"];
+/// Limit on the total size of the values in the `sizes` sweep.
+const MAX_DATASET_BYTES: usize = 128 << 20;
+/// The sections of the report, in order.
+const SECTIONS: [&str; 4] = ["connections", "sizes", "keys", "latency"];
 
 fn main() -> Result<()> {
-    if !shared::asked("curves") {
+    if !shared::is_bench_run("curves") {
         return Ok(());
     }
-    let measure = Measure::new(3, 2)?;
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let mut section = head(&measure);
-    let parts = shared::parts(&PARTS);
-    for part in &parts {
-        note(part);
-        let folder = folder.path().join(part);
-        section += &match *part {
-            "connections" => connections(&measure, &folder)?,
-            "sizes" => sizes(&measure, &folder)?,
-            "keys" => keys(&measure, &folder)?,
-            _ => rates::measure(&measure, &folder)?,
+    let config = Config::new(3, 2)?;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let mut report = report_header(&config);
+    let sections = shared::selected_sections(&SECTIONS);
+    for section in &sections {
+        progress(section);
+        let dir = dir.path().join(section);
+        report += &match *section {
+            "connections" => connections(&config, &dir)?,
+            "sizes" => sizes(&config, &dir)?,
+            "keys" => keys(&config, &dir)?,
+            _ => rates::run(&config, &dir)?,
         };
     }
-    if parts.len() == PARTS.len() {
-        document::publish("curves", &section)?;
-    } else {
-        println!("\n{section}");
-    }
+    output::write_report("curves", &report)?;
     Ok(())
 }
 
-fn head(measure: &Measure) -> String {
+fn report_header(config: &Config) -> String {
     format!(
-        "`make bench` on {}: `cargo bench --bench curves`. {}; {}; medians of {} interleaved rounds of {} s. catstore and \
-         etcd's gateway over HTTP by `wrk -t2`, Redis by `redis-benchmark` without pipelining; one server each. Reads are \
-         linearizable (Redis: of its only copy); every write is synced to disk before its answer (Redis: `appendfsync \
-         always`).\n",
-        figures::today(),
-        figures::machine(),
-        peers::versions(),
-        measure.rounds,
-        measure.seconds
+        "# Throughput and latency curves\n\n{}; {}; {}; medians of {} interleaved rounds of {} s.\n\n\
+         Each product runs as a single server. catstore and etcd's HTTP gateway are driven by `wrk -t2`, and \
+         Redis by `redis-benchmark` without pipelining. Reads are linearizable, and every write is fsynced \
+         before it is acknowledged (Redis: `appendfsync always`).\n",
+        stats::today(),
+        stats::machine(),
+        competitors::versions(),
+        config.rounds,
+        config.seconds
     )
 }
 
-/// All servers hold the same keys; more and more connections ask for them.
-fn connections(measure: &Measure, folder: &Path) -> Result<String> {
-    let data = Data { keys: measure.keys, size: VALUE };
+/// Varies the number of connections on a fixed data set.
+fn connections(config: &Config, dir: &Path) -> Result<String> {
+    let data = Dataset { keys: config.keys, size: VALUE_SIZE };
     let mut sweep = Sweep::new("connections", "connections");
     let points = [1, 5, 10, 50, 100, 500, 1000].map(|connections| Point {
         label: connections.to_string(),
         x: connections as f64,
         connections,
     });
-    sweep.measure(measure, folder, &data, &Who::ALL, points.into())?;
+    sweep.run(config, dir, &data, &Product::ALL, points.into())?;
     sweep.finish(
-        &format!("{} keys of {VALUE} bytes.", measure.keys),
-        &format!("{} keys of {VALUE} B", measure.keys),
+        &format!("{} keys of {VALUE_SIZE} bytes.", config.keys),
+        &format!("{} keys of {VALUE_SIZE} B", config.keys),
     )
 }
 
-/// Servers of their own for each size; fewer keys where the values are large.
-fn sizes(measure: &Measure, folder: &Path) -> Result<String> {
-    let mut sweep = Sweep::new("sizes", "bytes of a value");
+/// Varies the value size, with fresh servers for each size and fewer keys for large values.
+fn sizes(config: &Config, dir: &Path) -> Result<String> {
+    let mut sweep = Sweep::new("sizes", "value size in bytes");
     for size in [100, 1 << 10, 10 << 10, 60 << 10] {
-        let data = Data { keys: measure.keys.min(MOST_BYTES / size), size };
+        let data = Dataset { keys: config.keys.min(MAX_DATASET_BYTES / size), size };
         let label = format!("{size} ({} keys)", data.keys);
         let point = Point { label, x: size as f64, connections: CONNECTIONS };
-        sweep.measure(measure, &folder.join(size.to_string()), &data, &Who::ALL, vec![point])?;
+        sweep.run(config, &dir.join(size.to_string()), &data, &Product::ALL, vec![point])?;
     }
-    let about = format!(
-        "{CONNECTIONS} connections; up to {} keys, and {} MiB of values.",
-        measure.keys,
-        MOST_BYTES >> 20
+    let description = format!(
+        "{CONNECTIONS} connections; up to {} keys and {} MiB of values.",
+        config.keys,
+        MAX_DATASET_BYTES >> 20
     );
-    sweep.finish(&about, &format!("{CONNECTIONS} connections"))
+    sweep.finish(&description, &format!("{CONNECTIONS} connections"))
 }
 
-/// Servers of their own for each number of keys.
-fn keys(measure: &Measure, folder: &Path) -> Result<String> {
+/// Varies the number of keys, with fresh servers for each count.
+fn keys(config: &Config, dir: &Path) -> Result<String> {
     let mut sweep = Sweep::new("keys", "keys");
-    for keys in [measure.keys / 10, measure.keys, measure.many] {
+    for keys in [config.keys / 10, config.keys, config.large_key_count] {
         // Loading a million keys into etcd takes minutes.
-        let who: &[Who] = if keys > measure.keys { &[Who::Catstore, Who::Redis] } else { &Who::ALL };
+        let products: &[Product] =
+            if keys > config.keys { &[Product::Catstore, Product::Redis] } else { &Product::ALL };
         let point = Point { label: keys.to_string(), x: keys as f64, connections: CONNECTIONS };
-        sweep.measure(
-            measure,
-            &folder.join(keys.to_string()),
-            &Data { keys, size: VALUE },
-            who,
+        sweep.run(
+            config,
+            &dir.join(keys.to_string()),
+            &Dataset { keys, size: VALUE_SIZE },
+            products,
             vec![point],
         )?;
     }
-    let about = format!(
-        "{CONNECTIONS} connections, values of {VALUE} bytes. etcd is left out above {} keys, which take it minutes to load.",
-        measure.keys
+    let description = format!(
+        "{CONNECTIONS} connections, values of {VALUE_SIZE} bytes. etcd is omitted above {} keys because \
+         loading them takes minutes.",
+        config.keys
     );
-    sweep.finish(&about, &format!("{CONNECTIONS} connections, values of {VALUE} B"))
+    sweep.finish(&description, &format!("{CONNECTIONS} connections, values of {VALUE_SIZE} B"))
 }

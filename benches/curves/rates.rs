@@ -1,69 +1,73 @@
-//! How long requests take at a part of the highest rate: `catstore bench --rate`, which counts from when a request was
-//! due.
+//! Latency at fractions of the peak request rate, measured with `catstore bench --rate`.
 
 use crate::shared::cluster::Cluster;
-use crate::shared::latency::{PERCENTILES, Times, run};
+use crate::shared::latency::{self, Latencies, PERCENTILES};
 use crate::shared::plot::{Line, Plot, draw};
 use crate::shared::servers::Op;
-use crate::shared::{CONNECTIONS, Measure, Result, VALUE, document, note};
+use crate::shared::{CONNECTIONS, Config, Result, VALUE_SIZE, output, progress};
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// Parts of the highest rate, in hundredths. Half of it is what the document's targets are about.
-const PARTS: [u32; 5] = [10, 25, 50, 75, 90];
+/// The request rates to test, as percentages of the peak rate.
+const LOAD_PERCENTAGES: [u32; 5] = [10, 25, 50, 75, 90];
 
-/// The table and the plots.
-pub fn measure(measure: &Measure, folder: &Path) -> Result<String> {
-    let cluster = Cluster::start(folder);
-    let seconds = measure.seconds * 2;
+/// Runs the measurements, writes the plots, and returns the report section.
+pub fn run(config: &Config, dir: &Path) -> Result<String> {
+    let cluster = Cluster::start(dir);
+    let seconds = config.seconds * 2;
     let mut text = format!(
-        "\n### Latency by rate\n\n`catstore bench --rate N --connections {CONNECTIONS} --keys {} --seconds {seconds}`, values of \
-         {VALUE} bytes, against the same master: each time counts from when its request was due, so that waiting for a turn \
-         counts too. The highest rate is that of the same command without `--rate`, which is slower than wrk.\n\n\
-         | requests | durability | of the highest rate | a second | {} | longest |\n|---|---|---|---|{}---|\n",
-        measure.keys,
+        "\n## Latency by request rate\n\n\
+         `catstore bench --rate N --connections {CONNECTIONS} --keys {} --seconds {seconds}` with values of \
+         {VALUE_SIZE} bytes. Latency is measured from a request's scheduled start, so it includes queueing delay. \
+         The peak rate comes from the same command without `--rate` and is lower than wrk's.\n\n\
+         | operation | guarantee | share of peak | requests/s | {} | max |\n|---|---|---|---|{}---|\n",
+        config.keys,
         PERCENTILES.join(" | "),
         "---|".repeat(PERCENTILES.len())
     );
     let mut links = String::new();
     for op in Op::BOTH {
-        let run = |rate| run(op == Op::Get, &cluster.master.address(), measure.keys, seconds, rate);
+        let run = |rate| latency::run(op == Op::Get, &cluster.master.address(), config.keys, seconds, rate);
         let peak = run(None)?.per_second;
-        let mut seen: Vec<Times> = Vec::new();
-        for part in PARTS {
-            note(&format!("{} at {part} % of {peak:.0} a second", op.name()));
-            seen.push(run(Some(peak * f64::from(part) / 100.0))?);
+        let mut results: Vec<Latencies> = Vec::new();
+        for percent in LOAD_PERCENTAGES {
+            progress(&format!("{} at {percent} % of {peak:.0} requests/s", op.name()));
+            results.push(run(Some(peak * f64::from(percent) / 100.0))?);
         }
-        for (part, times) in PARTS.iter().zip(&seen) {
-            let cells: Vec<String> = times.percentiles.iter().map(|time| format!("{time:.2} ms")).collect();
+        for (percent, latencies) in LOAD_PERCENTAGES.iter().zip(&results) {
+            let cells: Vec<String> =
+                latencies.percentiles.iter().map(|time| format!("{time:.2} ms")).collect();
             let _ = writeln!(
                 text,
-                "| {} | {} | {part} % | {:.0} | {} | {:.1} ms |",
+                "| {} | {} | {percent} % | {:.0} | {} | {:.1} ms |",
                 op.name(),
                 op.durability(),
-                times.per_second,
+                latencies.per_second,
                 cells.join(" | "),
-                times.longest
+                latencies.max
             );
         }
         let title = format!(
-            "Latency of {} by rate: {CONNECTIONS} connections, {VALUE} B; {}",
+            "Latency of {} by rate: {CONNECTIONS} connections, {VALUE_SIZE} B; {}",
             op.name(),
             op.durability()
         );
         let file = format!("latency-{}", op.name().to_lowercase());
-        document::keep_plot(&file, &draw(&plot(&title, &seen))?)?;
-        let _ = write!(links, "\n![{title}](benchmarks/{file}.svg)\n");
+        output::write_plot(&file, &draw(&plot(&title, &results))?)?;
+        let _ = write!(links, "\n![{title}]({file}.svg)\n");
     }
     cluster.stop();
     Ok(text + &links)
 }
 
-fn plot<'a>(title: &'a str, seen: &[Times]) -> Plot<'a> {
-    let line = |(at, name): (usize, &&str)| Line {
+fn plot<'a>(title: &'a str, results: &[Latencies]) -> Plot<'a> {
+    let line = |(index, name): (usize, &&str)| Line {
         name: (*name).to_owned(),
-        points: seen.iter().map(|times| (times.per_second, times.percentiles[at])).collect(),
+        points: results
+            .iter()
+            .map(|latencies| (latencies.per_second, latencies.percentiles[index]))
+            .collect(),
     };
     let lines = PERCENTILES.iter().enumerate().rev().map(line).collect();
-    Plot { title, x: "requests a second", y: "milliseconds since a request was due", lines }
+    Plot { title, x: "requests per second", y: "latency (ms)", lines }
 }

@@ -1,66 +1,68 @@
-//! One curve of each server and each kind of request: its measurement, its table, its two plots.
+//! Measures every product and operation along one axis, and renders the results as a table and plots.
 
-use crate::shared::figures::{p99, rate};
-use crate::shared::load::Data;
+use crate::shared::dataset::Dataset;
 use crate::shared::plot::{Line, Plot, draw};
-use crate::shared::servers::{Op, Servers, Who};
-use crate::shared::wrk::Seen;
-use crate::shared::{Measure, Result, document, note};
+use crate::shared::servers::{Op, Product, Servers};
+use crate::shared::stats::{p99, rate};
+use crate::shared::wrk::Sample;
+use crate::shared::{Config, Result, output, progress};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// A place on the axis.
+/// A point on the x-axis.
 pub struct Point {
     pub label: String,
     pub x: f64,
     pub connections: usize,
 }
 
-/// What was seen at one point by each of [`Who::ALL`], for each of [`Op::BOTH`], a value a round.
+/// The samples at one point, indexed by [`Op`], [`Product`] and round.
 struct Row {
     point: Point,
-    seen: [[Vec<Seen>; 3]; 2],
+    samples: [[Vec<Sample>; 3]; 2],
 }
 
-/// A curve under way.
+/// A sweep in progress.
 pub struct Sweep {
     name: &'static str,
     axis: &'static str,
     rows: Vec<Row>,
-    /// Runs of peers that failed; one of catstore ends everything.
-    remarks: BTreeSet<String>,
+    /// Notes on failed Redis and etcd rounds. A failed catstore round aborts the benchmark instead.
+    notes: BTreeSet<String>,
 }
 
 impl Sweep {
-    /// `name` is that of its plots.
+    /// Creates a sweep. `name` is the prefix of its plot files.
     pub fn new(name: &'static str, axis: &'static str) -> Sweep {
-        Sweep { name, axis, rows: Vec::new(), remarks: BTreeSet::new() }
+        Sweep { name, axis, rows: Vec::new(), notes: BTreeSet::new() }
     }
 
-    /// Measures points for which the servers hold the same `data`, in interleaved rounds.
-    pub fn measure(
+    /// Measures `points` in interleaved rounds on servers loaded with `data`.
+    pub fn run(
         &mut self,
-        measure: &Measure,
-        folder: &Path,
-        data: &Data,
-        who: &[Who],
+        config: &Config,
+        dir: &Path,
+        data: &Dataset,
+        products: &[Product],
         points: Vec<Point>,
     ) -> Result<()> {
-        let servers = Servers::start(folder, data, who)?;
+        let servers = Servers::start(dir, data, products)?;
         let first = self.rows.len();
-        self.rows.extend(points.into_iter().map(|point| Row { point, seen: Default::default() }));
-        for round in 1..=measure.rounds {
-            note(&format!("round {round} of {}", measure.rounds));
-            for Row { point, seen: rounds } in &mut self.rows[first..] {
-                for (op, which) in Op::BOTH.into_iter().flat_map(|op| Who::ALL.map(|which| (op, which))) {
-                    match servers.run(which, op, point.connections, measure.seconds) {
-                        Ok(seen) => rounds[op as usize][which as usize].extend(seen),
-                        Err(error) if which == Who::Catstore => return Err(error),
+        self.rows.extend(points.into_iter().map(|point| Row { point, samples: Default::default() }));
+        for round in 1..=config.rounds {
+            progress(&format!("round {round} of {}", config.rounds));
+            for Row { point, samples: rounds } in &mut self.rows[first..] {
+                for (op, product) in
+                    Op::BOTH.into_iter().flat_map(|op| Product::ALL.map(|product| (op, product)))
+                {
+                    match servers.run(product, op, point.connections, config.seconds) {
+                        Ok(sample) => rounds[op as usize][product as usize].extend(sample),
+                        Err(error) if product == Product::Catstore => return Err(error),
                         Err(error) => {
-                            let what = format!("{} {} at {}", which.name(), op.name(), point.label);
-                            note(&format!("{what}: {error}"));
-                            self.remarks.insert(format!("A round of {what} failed and is left out."));
+                            let label = format!("{} {} at {}", product.name(), op.name(), point.label);
+                            progress(&format!("{label}: {error}"));
+                            self.notes.insert(format!("A round of {label} failed and was omitted."));
                         }
                     }
                 }
@@ -69,29 +71,31 @@ impl Sweep {
         servers.stop()
     }
 
-    /// The table, and links to the plots, which are drawn. `about` is what does not change; `short` the same for
-    /// titles.
-    pub fn finish(self, about: &str, short: &str) -> Result<String> {
-        let mut text =
-            format!("\n### By {}\n\n{about} Answers a second, with the p99 in brackets.\n\n", self.axis);
+    /// Writes the plots and returns the report section. `description` lists the fixed parameters, and
+    /// `subtitle` abbreviates them for the plots.
+    pub fn finish(self, description: &str, subtitle: &str) -> Result<String> {
+        let mut text = format!(
+            "\n## By {}\n\n{description} Requests per second, with the p99 latency in parentheses.\n\n",
+            self.axis
+        );
         let _ = write!(text, "| {} |", self.axis);
-        for (op, who) in Op::BOTH.into_iter().flat_map(|op| Who::ALL.map(|who| (op, who))) {
-            let _ = write!(text, " {} {}, {} |", who.name(), op.name(), durability(op, who));
+        for (op, product) in Op::BOTH.into_iter().flat_map(|op| Product::ALL.map(|product| (op, product))) {
+            let _ = write!(text, " {} {}, {} |", product.name(), op.name(), durability(op, product));
         }
         text += &format!("\n|---|{}\n", "---|".repeat(6));
         for row in &self.rows {
-            let cells: Vec<String> = row.seen.iter().flatten().map(|seen| cell(seen)).collect();
+            let cells: Vec<String> = row.samples.iter().flatten().map(|samples| cell(samples)).collect();
             let _ = writeln!(text, "| {} | {} |", row.point.label, cells.join(" | "));
         }
-        text += &format!("\n{}\n", self.losses());
-        for remark in &self.remarks {
-            let _ = writeln!(text, "{remark}");
+        text += &format!("\n{}\n", self.slower_points());
+        for line in &self.notes {
+            let _ = writeln!(text, "{line}");
         }
         for op in Op::BOTH {
-            let title = format!("{} a second by {}: {short}; {}", op.name(), self.axis, op.durability());
+            let title = format!("{} throughput by {}: {subtitle}; {}", op.name(), self.axis, op.durability());
             let file = format!("{}-{}", self.name, op.name().to_lowercase());
-            document::keep_plot(&file, &draw(&self.plot(op, &title))?)?;
-            let _ = write!(text, "\n![{title}](benchmarks/{file}.svg)\n");
+            output::write_plot(&file, &draw(&self.plot(op, &title))?)?;
+            let _ = write!(text, "\n![{title}]({file}.svg)\n");
         }
         Ok(text)
     }
@@ -100,53 +104,58 @@ impl Sweep {
     where
         Self: 'a,
     {
-        let line = |who: Who| Line {
-            name: who.name().to_owned(),
+        let line = |product: Product| Line {
+            name: product.name().to_owned(),
             points: self
                 .rows
                 .iter()
-                .map(|row| (row.point.x, rate(&row.seen[op as usize][who as usize])))
+                .map(|row| (row.point.x, rate(&row.samples[op as usize][product as usize])))
                 .collect(),
         };
-        Plot { title, x: self.axis, y: "answers a second", lines: Who::ALL.into_iter().map(line).collect() }
+        Plot {
+            title,
+            x: self.axis,
+            y: "requests per second",
+            lines: Product::ALL.into_iter().map(line).collect(),
+        }
     }
 
-    /// Where another one is faster.
-    fn losses(&self) -> String {
-        let mut lost = Vec::new();
-        for (op, who) in Op::BOTH.into_iter().flat_map(|op| [(op, Who::Redis), (op, Who::Etcd)]) {
+    /// Summarizes the points at which another product is faster.
+    fn slower_points(&self) -> String {
+        let mut slower = Vec::new();
+        for (op, product) in Op::BOTH.into_iter().flat_map(|op| [(op, Product::Redis), (op, Product::Etcd)]) {
             for row in &self.rows {
-                let seen = &row.seen[op as usize];
-                let ratio = rate(&seen[Who::Catstore as usize]) / rate(&seen[who as usize]);
+                let samples = &row.samples[op as usize];
+                let ratio = rate(&samples[Product::Catstore as usize]) / rate(&samples[product as usize]);
                 if ratio < 1.0 {
-                    lost.push(format!(
+                    slower.push(format!(
                         "{} at {} against {} ({ratio:.2})",
                         op.name(),
                         row.point.label,
-                        who.name()
+                        product.name()
                     ));
                 }
             }
         }
-        match lost.is_empty() {
-            true => "catstore loses at no point.".to_owned(),
-            false => format!("**Where catstore loses:** {}.", lost.join(", ")),
+        match slower.is_empty() {
+            true => "catstore is the fastest at every point.".to_owned(),
+            false => format!("**catstore is slower for:** {}.", slower.join(", ")),
         }
     }
 }
 
-fn durability(op: Op, who: Who) -> &'static str {
-    match (op, who) {
-        (Op::Get, Who::Redis) => "its only copy",
+fn durability(op: Op, product: Product) -> &'static str {
+    match (op, product) {
+        (Op::Get, Product::Redis) => "not replicated",
         (Op::Get, _) => "linearizable",
-        (Op::Put, Who::Redis) => "`appendfsync always`",
-        (Op::Put, _) => "synced",
+        (Op::Put, Product::Redis) => "`appendfsync always`",
+        (Op::Put, _) => "fsynced",
     }
 }
 
-fn cell(seen: &[Seen]) -> String {
-    match seen.is_empty() {
+fn cell(samples: &[Sample]) -> String {
+    match samples.is_empty() {
         true => "not measured".to_owned(),
-        false => format!("{:.0} ({:.1} ms)", rate(seen), p99(seen)),
+        false => format!("{:.0} ({:.1} ms)", rate(samples), p99(samples)),
     }
 }

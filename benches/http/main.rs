@@ -1,15 +1,16 @@
-//! Speed and memory, as ratios in one run: `make bench`, or `cargo bench --bench http`.
+//! Compares throughput with other servers, and measures memory use and startup time. Run it with `make bench`
+//! or `cargo bench --bench http`.
 //!
-//! A master and a worker of the built binary run in a fresh folder below `target/tmp` (a real disk, where /tmp may be
-//! memory). Each round measures, one after the other: GET of catstore, GET of a bare actix-web server that answers the
-//! same bytes, GET of Redis and a linearizable range of etcd; synced PUT of catstore, LevelDB's own group commit on the
-//! same disk, SET of Redis with `appendfsync always` and put of etcd. Interleaved rounds and medians take out most of
-//! what else the machine does. Memory and time to start are measured on a second cluster.
+//! One master and one worker store their data under `target/tmp`, because `/tmp` may be a RAM disk. Each
+//! round measures reads (catstore, a baseline actix-web server, Redis, etcd) and durable writes (catstore,
+//! Redis, etcd, LevelDB alone). Interleaving the rounds and reporting medians reduces noise. A second cluster
+//! measures memory and startup time.
 //!
-//! `CATSTORE_BENCH_ROUNDS` (5), `CATSTORE_BENCH_SECONDS` (5), `CATSTORE_BENCH_KEYS` (100000) and
-//! `CATSTORE_BENCH_MANY` (1000000) change the measure; figures are only comparable at the defaults.
+//! `CATSTORE_BENCH_ROUNDS` (default 5), `CATSTORE_BENCH_SECONDS` (5), `CATSTORE_BENCH_KEYS` (100000) and
+//! `CATSTORE_BENCH_LARGE_KEY_COUNT` (1000000) set the size of a run. Compare only runs with equal settings.
+//! The report is printed and written to `target/bench/http.md`.
 //!
-//! `cargo bench --bench http -- train` measures nothing: it is what the release binary is trained by.
+//! `cargo bench --bench http -- train` runs the training workload for profile-guided optimization instead.
 
 mod memory;
 mod report;
@@ -19,67 +20,67 @@ mod train;
 
 use report::Report;
 use shared::common::counter;
-use shared::load::{Data, get};
-use shared::servers::{Op, Servers, Who};
-use shared::wrk::Seen;
-use shared::{CONNECTIONS, Measure, Result, VALUE, document, hello, leveldb, note, wrk};
+use shared::dataset::{Dataset, get};
+use shared::servers::{Op, Product, Servers};
+use shared::wrk::Sample;
+use shared::{CONNECTIONS, Config, Result, VALUE_SIZE, baseline, leveldb, output, progress, wrk};
 use std::path::Path;
 use std::time::Duration;
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().collect();
     match arguments.get(1).map(String::as_str) {
-        Some("hello") => hello::serve(&arguments[2..]),
-        _ if !shared::asked("http") => Ok(()),
+        Some("baseline") => baseline::serve(&arguments[2..]),
+        _ if !shared::is_bench_run("http") => Ok(()),
         Some("train") => train::run(),
         _ => run(),
     }
 }
 
 fn run() -> Result<()> {
-    let measure = Measure::new(5, 5)?;
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let mut report = Report::new(&measure);
-    speed(&measure, &folder.path().join("speed"), &mut report)?;
-    memory::measure(&measure, &folder.path().join("memory"), &mut report)?;
-    document::publish("http", &report.markdown())?;
+    let config = Config::new(5, 5)?;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let mut report = Report::new(&config);
+    measure_throughput(&config, &dir.path().join("speed"), &mut report)?;
+    memory::run(&config, &dir.path().join("memory"), &mut report)?;
+    output::write_report("http", &report.markdown())?;
     Ok(())
 }
 
-fn speed(measure: &Measure, folder: &Path, report: &mut Report) -> Result<()> {
-    let data = Data { keys: measure.keys, size: VALUE };
-    let servers = Servers::start(folder, &data, &Who::ALL)?;
+fn measure_throughput(config: &Config, dir: &Path, report: &mut Report) -> Result<()> {
+    let data = Dataset { keys: config.keys, size: VALUE_SIZE };
+    let servers = Servers::start(dir, &data, &Product::ALL)?;
     let worker = &servers.cluster.worker;
-    let hello = hello::Hello::start(folder, &get(worker.port, &data.key(0)))?;
-    let syncs = || counter(&worker.get("/metrics").text(), "catstore_log_syncs_total");
-    let mut before = 0.0;
-    // The first second of each warms caches and connections; it is not counted.
-    for round in 0..=measure.rounds {
-        note(&format!("round {round} of {}", measure.rounds));
-        let seconds = if round == 0 { 1 } else { measure.seconds };
-        let run = |who: Who, op: Op| -> Result<Seen> {
-            servers.run(who, op, CONNECTIONS, seconds)?.ok_or_else(|| "a server is missing".into())
+    let baseline = baseline::BaselineServer::start(dir, &get(worker.port, &data.key(0)))?;
+    let syncs = || counter(&worker.get("/metrics").text(), "catstore_raft_log_fsyncs_total");
+    let mut syncs_after_warmup = 0.0;
+    // Round 0 is a one-second warm-up and is not reported.
+    for round in 0..=config.rounds {
+        progress(&format!("round {round} of {}", config.rounds));
+        let seconds = if round == 0 { 1 } else { config.seconds };
+        let run = |product: Product, op: Op| -> Result<Sample> {
+            servers.run(product, op, CONNECTIONS, seconds)?.ok_or_else(|| "server was not started".into())
         };
-        let database = folder.join(format!("group-commit-{round}"));
-        // In the order of the report.
-        let seen = [
-            run(Who::Catstore, Op::Get)?,
-            wrk::run(&servers.get, &hello.address(), CONNECTIONS, seconds)?,
-            run(Who::Redis, Op::Get)?,
-            run(Who::Etcd, Op::Get)?,
-            run(Who::Catstore, Op::Put)?,
-            run(Who::Redis, Op::Put)?,
-            run(Who::Etcd, Op::Put)?,
+        let database = dir.join(format!("group-commit-{round}"));
+        // The order must match `report::WORKLOADS`.
+        let samples = [
+            run(Product::Catstore, Op::Get)?,
+            wrk::run(&servers.get, &baseline.address(), CONNECTIONS, seconds)?,
+            run(Product::Redis, Op::Get)?,
+            run(Product::Etcd, Op::Get)?,
+            run(Product::Catstore, Op::Put)?,
+            run(Product::Redis, Op::Put)?,
+            run(Product::Etcd, Op::Put)?,
             leveldb::synced_puts(&database, &data, Duration::from_secs(seconds))?,
         ];
         if round == 0 {
-            before = syncs();
+            syncs_after_warmup = syncs();
         } else {
-            report.speeds.iter_mut().zip(seen).for_each(|(rounds, seen)| rounds.push(seen));
+            report.throughput.iter_mut().zip(samples).for_each(|(rounds, sample)| rounds.push(sample));
         }
     }
-    let puts: f64 = report.speeds[4].iter().map(|seen| seen.per_second * measure.seconds as f64).sum();
-    report.puts_per_sync = puts / (syncs() - before);
-    hello.stop()?;
+    let puts: f64 = report.throughput[4].iter().map(|sample| sample.per_second * config.seconds as f64).sum();
+    report.puts_per_sync = puts / (syncs() - syncs_after_warmup);
+    baseline.stop()?;
     servers.stop()
 }

@@ -1,36 +1,36 @@
-//! What the release binary is trained by: a little of everything that a cluster does, so that the compiler knows which
-//! code is used much. `scripts/trained` runs it with a build that counts; it measures nothing.
+//! The training workload for profile-guided optimization. `scripts/cargo-pgo` runs it against an instrumented
+//! build.
 //!
-//! Left out on purpose: failures. What happens then must work, and need not be fast.
+//! It covers all common operations. Failure handling is deliberately excluded because it need not be fast.
 
+use crate::shared::baseline::BaselineServer;
 use crate::shared::cluster::Cluster;
 use crate::shared::common::{Node, Rng};
-use crate::shared::hello::Hello;
-use crate::shared::load::{Data, get};
-use crate::shared::{CONNECTIONS, Result, VALUE, leveldb, note, wrk};
+use crate::shared::dataset::{Dataset, get};
+use crate::shared::{CONNECTIONS, Result, VALUE_SIZE, leveldb, progress, wrk};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Each load runs so long.
+/// Duration of each workload.
 const SECONDS: u64 = 5;
 const KEYS: &str = "50000";
 
 pub fn run() -> Result<()> {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let cluster = Cluster::start(folder.path());
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let cluster = Cluster::start(dir.path());
     let master = cluster.master.address();
     values(&master)?;
-    others(&cluster, folder.path())?;
-    files(&master, folder.path())?;
-    let mut more = groups(&cluster)?;
-    more.iter_mut().for_each(Node::stop);
+    wrk_workloads(&cluster, dir.path())?;
+    files(&master, dir.path())?;
+    let mut extra_workers = groups(&cluster)?;
+    extra_workers.iter_mut().for_each(Node::stop);
     cluster.stop();
     Ok(())
 }
 
-/// Small values, and some that are larger.
+/// Reads and writes values of several sizes.
 fn values(master: &str) -> Result<()> {
     for load in [
         ["--reads", "95"].as_slice(),
@@ -44,69 +44,68 @@ fn values(master: &str) -> Result<()> {
     Ok(())
 }
 
-/// The load of the other benchmarks, by wrk: another client's way to say the same. What catstore is compared with in
-/// this program, the bare server and LevelDB's writers, is trained too.
-fn others(cluster: &Cluster, folder: &Path) -> Result<()> {
-    note("wrk");
-    let data = Data { keys: 50_000, size: VALUE };
+/// Runs the wrk workloads, whose requests differ from those of `catstore bench`. Also trains the baseline
+/// server and the LevelDB benchmark, so that comparisons with them are fair.
+fn wrk_workloads(cluster: &Cluster, dir: &Path) -> Result<()> {
+    progress("wrk");
+    let data = Dataset { keys: 50_000, size: VALUE_SIZE };
     let worker = cluster.worker.address();
     data.load(&cluster.worker);
-    let hello = Hello::start(folder, &get(cluster.worker.port, &data.key(0)))?;
-    let (get, put) = (wrk::Script::get(folder, &data)?, wrk::Script::put(folder, &data)?);
-    for (script, address) in [(&get, &worker), (&get, &hello.address()), (&put, &worker)] {
+    let baseline = BaselineServer::start(dir, &get(cluster.worker.port, &data.key(0)))?;
+    let (get, put) = (wrk::Script::get(dir, &data)?, wrk::Script::put(dir, &data)?);
+    for (script, address) in [(&get, &worker), (&get, &baseline.address()), (&put, &worker)] {
         wrk::run(script, address, CONNECTIONS, SECONDS)?;
     }
-    leveldb::synced_puts(&folder.join("group-commit"), &data, Duration::from_secs(SECONDS))?;
-    hello.stop()
+    leveldb::synced_puts(&dir.join("group-commit"), &data, Duration::from_secs(SECONDS))?;
+    baseline.stop()
 }
 
-/// A file in, out, listed and verified.
-fn files(master: &str, folder: &Path) -> Result<()> {
-    note("files");
-    let (file, back) = (folder.join("file"), folder.join("back"));
+/// Uploads, downloads, lists and verifies a large file.
+fn files(master: &str, dir: &Path) -> Result<()> {
+    progress("files");
+    let (file, download) = (dir.join("file"), dir.join("download"));
     fs::write(&file, Rng::new(7).bytes(64 << 20))?;
-    let (file, back) = (file.display().to_string(), back.display().to_string());
+    let (file, download) = (file.display().to_string(), download.display().to_string());
     catstore(master, &["put-file", "film", &file])?;
     for _ in 0..4 {
-        catstore(master, &["get", "film", "-o", &back])?;
-        fs::remove_file(&back)?;
+        catstore(master, &["get", "film", "-o", &download])?;
+        fs::remove_file(&download)?;
     }
     catstore(master, &["list", "--limit", "5000"])?;
     catstore(master, &["verify"])
 }
 
-/// Two more members, so that writes and reads go through a group of three; a second group, to which slots move, and
-/// back.
+/// Exercises replication in a group of three, then migrates slots to a second group and back.
 fn groups(cluster: &Cluster) -> Result<Vec<Node>> {
-    note("groups");
+    progress("groups");
     let master = cluster.master.address();
     let mut nodes = vec![cluster.join("second", &["--clone", "0"]), cluster.join("third", &["--clone", "0"])];
     bench(&master, &["--reads", "20"])?;
-    nodes.push(cluster.join("founder", &[]));
+    nodes.push(cluster.join("fourth", &[]));
     catstore(&master, &["rebalance"])?;
     bench(&master, &["--reads", "50"])?;
-    // It is called after its founder, who came after three others.
+    // A group's ID is the index of its first worker.
     catstore(&master, &["drain", "--group", "3"])?;
     bench(&master, &["--reads", "50"])?;
     Ok(nodes)
 }
 
 fn bench(master: &str, load: &[&str]) -> Result<()> {
-    note(&format!("catstore bench {}", load.join(" ")));
+    progress(&format!("catstore bench {}", load.join(" ")));
     let seconds = SECONDS.to_string();
-    let mut words = vec!["bench", "--json", "--seconds", &seconds];
+    let mut args = vec!["bench", "--json", "--seconds", &seconds];
     if !load.contains(&"--keys") {
-        words.extend(["--keys", KEYS]);
+        args.extend(["--keys", KEYS]);
     }
-    words.extend(load);
-    catstore(master, &words)
+    args.extend(load);
+    catstore(master, &args)
 }
 
-fn catstore(master: &str, words: &[&str]) -> Result<()> {
+fn catstore(master: &str, args: &[&str]) -> Result<()> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_catstore"));
-    command.args(words).args(["--master", master]).stdout(Stdio::null());
+    command.args(args).args(["--master", master]).stdout(Stdio::null());
     match command.status()?.success() {
         true => Ok(()),
-        false => Err(format!("catstore {} failed", words.join(" ")).into()),
+        false => Err(format!("catstore {} failed", args.join(" ")).into()),
     }
 }

@@ -1,5 +1,5 @@
-//! A master and a worker of the built binary, with their data on a real disk, and servers that are not ours. Processes
-//! are those of the tests' harness, which panics where one does not start or stop.
+//! Starts and stops a catstore cluster and external servers. The catstore nodes use the test harness, which
+//! panics if a process fails to start or stop.
 
 use super::Result;
 use super::common::{ChildGuard, Node, TestEnv, free_port, wait_until};
@@ -11,22 +11,22 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub struct Cluster {
-    // Dropped in this order: the processes first, then their folders.
+    // Fields drop in order: the processes must exit before their directories are removed.
     pub worker: Node,
     pub master: Node,
-    home: TestEnv,
-    folder: PathBuf,
+    env: TestEnv,
+    dir: PathBuf,
 }
 
 impl Cluster {
-    pub fn start(folder: &Path) -> Cluster {
-        let home = TestEnv::new();
-        let master = home.node_spec("master", free_port(), &[]).data(&folder.join("master")).spawn();
-        let worker = start_worker(&home, &master, &folder.join("worker"), &[]);
-        Cluster { worker, master, home, folder: folder.to_owned() }
+    pub fn start(dir: &Path) -> Cluster {
+        let env = TestEnv::new();
+        let master = env.node_spec("master", free_port(), &[]).data(&dir.join("master")).spawn();
+        let worker = start_worker(&env, &master, &dir.join("worker"), &[]);
+        Cluster { worker, master, env, dir: dir.to_owned() }
     }
 
-    /// Stops the worker and starts it again on its folder; the time from its start to its first answer.
+    /// Restarts the worker and returns the time to its first response.
     pub fn restart_worker(&mut self) -> Duration {
         self.worker.stop();
         let started = Instant::now();
@@ -35,9 +35,9 @@ impl Cluster {
         started.elapsed()
     }
 
-    /// Starts one more worker in a folder of its own, and waits until it can serve.
-    pub fn join(&self, name: &str, words: &[&str]) -> Node {
-        start_worker(&self.home, &self.master, &self.folder.join(name), words)
+    /// Starts another worker and waits until it is ready.
+    pub fn join(&self, name: &str, args: &[&str]) -> Node {
+        start_worker(&self.env, &self.master, &self.dir.join(name), args)
     }
 
     pub fn stop(mut self) {
@@ -46,39 +46,39 @@ impl Cluster {
     }
 }
 
-fn start_worker(home: &TestEnv, master: &Node, folder: &Path, words: &[&str]) -> Node {
+fn start_worker(env: &TestEnv, master: &Node, dir: &Path, args: &[&str]) -> Node {
     let port = master.port.to_string();
-    home.node_spec("worker", free_port(), &[&["--master", &port], words].concat()).data(folder).spawn()
+    env.node_spec("worker", free_port(), &[&["--master", &port], args].concat()).data(dir).spawn()
 }
 
-/// Starts a worker on a new folder; the time from its start to its first answer.
-pub fn first_start(folder: &Path) -> Duration {
-    let home = TestEnv::new();
-    let master = home.node_spec("master", free_port(), &[]).data(&folder.join("master")).spawn();
+/// Starts a worker with an empty data directory and returns the time to its first response.
+pub fn first_start(dir: &Path) -> Duration {
+    let env = TestEnv::new();
+    let master = env.node_spec("master", free_port(), &[]).data(&dir.join("master")).spawn();
     let started = Instant::now();
-    let worker = start_worker(&home, &master, &folder.join("worker"), &[]);
+    let worker = start_worker(&env, &master, &dir.join("worker"), &[]);
     assert_eq!(worker.value("absent"), None);
     started.elapsed()
 }
 
-/// A server that is not ours.
-pub struct Peer {
+/// A server process other than catstore.
+pub struct ExternalServer {
     child: ChildGuard,
     pub port: u16,
 }
 
-impl Peer {
-    /// Starts it, and waits until it listens.
-    pub fn start(program: &str, port: u16, arguments: &[String], folder: &Path) -> Result<Peer> {
-        let log = || fs::File::options().create(true).append(true).open(folder.join("log"));
+impl ExternalServer {
+    /// Starts the server and waits until it accepts connections.
+    pub fn start(program: &str, port: u16, arguments: &[String], dir: &Path) -> Result<ExternalServer> {
+        let log = || fs::File::options().create(true).append(true).open(dir.join("log"));
         let child = Command::new(program)
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(log()?)
             .stderr(log()?)
             .spawn()
-            .map_err(|error| format!("{program} cannot be run ({error}); type: scripts/setup bench"))?;
-        let peer = Peer { child: ChildGuard(child), port };
+            .map_err(|error| format!("cannot run {program}: {error}; run `scripts/setup bench`"))?;
+        let peer = ExternalServer { child: ChildGuard(child), port };
         wait_until("the server listens", || TcpStream::connect(peer.address()).ok());
         Ok(peer)
     }
@@ -87,7 +87,7 @@ impl Peer {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// SIGTERM, and the end of the process.
+    /// Sends `SIGTERM` and waits for the process to exit.
     pub fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.child.0), Signal::TERM)?;
         self.child.0.wait()?;

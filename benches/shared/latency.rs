@@ -1,22 +1,23 @@
-//! The shipped `catstore bench`, at a rate: it counts each request from when it was due, and keeps a histogram.
+//! Measures latency with `catstore bench`. At a fixed rate it times each request from its scheduled start,
+//! which avoids coordinated omission.
 
 use super::{CONNECTIONS, Result};
 use std::process::Command;
 
-/// What it saw of one kind of request, in milliseconds.
+/// Throughput and latencies of one run. Latencies are in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
+pub struct Latencies {
     pub per_second: f64,
-    /// Those of [`PERCENTILES`].
+    /// One value for each of [`PERCENTILES`].
     pub percentiles: [f64; 4],
-    pub longest: f64,
+    pub max: f64,
 }
 
-/// What [`Times::percentiles`] are called.
+/// The labels of [`Latencies::percentiles`].
 pub const PERCENTILES: [&str; 4] = ["p50", "p90", "p99", "p99.9"];
 
-/// Reads or writes alone, by 50 connections; as many a second as there can be if no `rate` is given.
-pub fn run(reads: bool, address: &str, keys: usize, seconds: u64, rate: Option<f64>) -> Result<Times> {
+/// Runs a read-only or write-only workload at `rate` requests per second, or as fast as possible.
+pub fn run(reads: bool, address: &str, keys: usize, seconds: u64, rate: Option<f64>) -> Result<Latencies> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_catstore"));
     command
         .args(["bench", "--json", "--master", address, "--reads", if reads { "100" } else { "0" }])
@@ -29,12 +30,12 @@ pub fn run(reads: bool, address: &str, keys: usize, seconds: u64, rate: Option<f
     if !output.status.success() {
         return Err(format!("catstore bench failed: {}", String::from_utf8_lossy(&output.stderr)).into());
     }
-    let document: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-    let part = &document[if reads { "reads" } else { "writes" }];
-    let number = |name: &str| part[name].as_f64().unwrap_or(f64::NAN);
-    Ok(Times {
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let stats = &json[if reads { "reads" } else { "writes" }];
+    let number = |name: &str| stats[name].as_f64().unwrap_or(f64::NAN);
+    Ok(Latencies {
         per_second: number("requests_per_second"),
         percentiles: ["p50_ms", "p90_ms", "p99_ms", "p999_ms"].map(number),
-        longest: number("longest_ms"),
+        max: number("max_ms"),
     })
 }

@@ -1,9 +1,9 @@
-//! LevelDB by itself: what the disk and LevelDB give without a server.
+//! Measures LevelDB's write throughput without a server in front of it.
 
-use super::load::Data;
-use super::wrk::Seen;
+use super::dataset::Dataset;
+use super::wrk::Sample;
 use super::{CONNECTIONS, Result};
-// LevelDB takes its checksums from there, alone as in a worker (src/store/leveldb.rs).
+// Links the checksum routine that LevelDB uses in a worker (see `src/store/leveldb.rs`).
 use catstore as _;
 use leveldb::database::Database;
 use leveldb::kv::KV;
@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A step that shares no factor with round numbers of keys wanders over all of them.
-const STEP: usize = 7919;
+/// A prime stride, which visits every key when the key count is a round number.
+const KEY_STRIDE: usize = 7919;
 
-/// A key as bytes; the bindings want a type of their own.
+/// A byte-string key. The bindings require a type that implements `db_key::Key`.
 pub struct Bytes(Vec<u8>);
 
 impl db_key::Key for Bytes {
@@ -28,11 +28,11 @@ impl db_key::Key for Bytes {
     }
 }
 
-/// Synced writes a second by 50 threads on a new database: its group commit.
-pub fn synced_puts(folder: &Path, data: &Data, duration: Duration) -> Result<Seen> {
+/// Measures synchronous puts from [`CONNECTIONS`] threads, which exercises LevelDB's group commit.
+pub fn synced_puts(dir: &Path, data: &Dataset, duration: Duration) -> Result<Sample> {
     let mut options = Options::new();
     options.create_if_missing = true;
-    let database: Database<Bytes> = Database::open(folder, options).map_err(|error| error.to_string())?;
+    let database: Database<Bytes> = Database::open(dir, options).map_err(|error| error.to_string())?;
     let (value, written, started) = (vec![b'v'; data.size], AtomicU64::new(0), Instant::now());
     let work = |thread: usize| -> Result<()> {
         let mut number = thread;
@@ -42,15 +42,15 @@ pub fn synced_puts(folder: &Path, data: &Data, duration: Duration) -> Result<See
             options.sync = true;
             database.put(options, key, &value).map_err(|error| error.to_string())?;
             written.fetch_add(1, Ordering::Relaxed);
-            number = number.wrapping_add(STEP);
+            number = number.wrapping_add(KEY_STRIDE);
         }
         Ok(())
     };
     std::thread::scope(|scope| {
         let work = &work;
         let threads: Vec<_> = (0..CONNECTIONS).map(|thread| scope.spawn(move || work(thread))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a writing thread panicked")?)
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a writer thread panicked")?)
     })?;
     let per_second = written.load(Ordering::Relaxed) as f64 / started.elapsed().as_secs_f64();
-    Ok(Seen { per_second, p99: f64::NAN })
+    Ok(Sample { per_second, p99: f64::NAN })
 }

@@ -1,4 +1,4 @@
-//! Curves as SVG, for docs/benchmarks/. The text is set by whoever shows it: no fonts are needed here.
+//! Renders line charts as SVG. The viewer renders the text, so no fonts are required.
 
 use super::Result;
 use plotters::prelude::{
@@ -7,38 +7,38 @@ use plotters::prelude::{
 };
 use plotters::style::{Color, IntoFont, TRANSPARENT};
 
-/// Pixels.
+/// Image size in pixels.
 const SIZE: (u32, u32) = (900, 500);
-/// Colours that differ for eyes of all kinds (Okabe and Ito).
-const COLOURS: [RGBColor; 4] =
+/// The colorblind-safe palette of Okabe and Ito.
+const COLORS: [RGBColor; 4] =
     [RGBColor(0, 114, 178), RGBColor(213, 94, 0), RGBColor(0, 158, 115), RGBColor(204, 121, 167)];
-/// What is drawn.
+/// A line chart.
 pub struct Plot<'a> {
-    /// It names the durability.
+    /// The title, which should state the durability guarantee.
     pub title: &'a str,
-    /// Labels of the axes, with units.
+    /// Axis labels, including units.
     pub x: &'a str,
     pub y: &'a str,
     pub lines: Vec<Line>,
 }
 
-/// One curve of the legend.
+/// A named data series.
 pub struct Line {
     pub name: String,
     pub points: Vec<(f64, f64)>,
 }
 
-/// The SVG: the axis below is logarithmic, the other one begins at 0. Points that are not finite are left out. Errors if no point is left.
+/// Renders a plot with a logarithmic x-axis and a y-axis that starts at 0. Skips points that are not finite,
+/// and fails if none remain.
 pub fn draw(plot: &Plot) -> Result<String> {
     let finite = |point: &&(f64, f64)| point.0.is_finite() && point.1.is_finite();
     let all: Vec<(f64, f64)> =
         plot.lines.iter().flat_map(|line| line.points.iter().filter(finite)).copied().collect();
     if all.is_empty() {
-        return Err(format!("there is nothing to draw for {:?}", plot.title).into());
+        return Err(format!("no data points for {:?}", plot.title).into());
     }
-    let least = all.iter().map(|point| point.0).fold(f64::INFINITY, f64::min);
-    let most =
-        all.iter().fold((0.0, 0.0), |most: (f64, f64), point| (most.0.max(point.0), most.1.max(point.1)));
+    let min_x = all.iter().map(|point| point.0).fold(f64::INFINITY, f64::min);
+    let max = all.iter().fold((0.0, 0.0), |max: (f64, f64), point| (max.0.max(point.0), max.1.max(point.1)));
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
@@ -48,7 +48,7 @@ pub fn draw(plot: &Plot) -> Result<String> {
             .margin(12)
             .x_label_area_size(50)
             .y_label_area_size(84)
-            .build_cartesian_2d((least / 1.2..most.0 * 1.2).log_scale(), 0.0..most.1 * 1.2)?;
+            .build_cartesian_2d((min_x / 1.2..max.0 * 1.2).log_scale(), 0.0..max.1 * 1.2)?;
         chart
             .configure_mesh()
             .x_desc(plot.x)
@@ -57,15 +57,15 @@ pub fn draw(plot: &Plot) -> Result<String> {
             .label_style(("sans-serif", 17))
             .light_line_style(TRANSPARENT)
             .draw()?;
-        for (line, colour) in plot.lines.iter().zip(COLOURS.iter().cycle()) {
+        for (line, color) in plot.lines.iter().zip(COLORS.iter().cycle()) {
             let points: Vec<(f64, f64)> = line.points.iter().filter(finite).copied().collect();
             chart
-                .draw_series(LineSeries::new(points.iter().copied(), colour.stroke_width(2)))?
+                .draw_series(LineSeries::new(points.iter().copied(), color.stroke_width(2)))?
                 .label(line.name.as_str())
                 .legend(|(left, middle)| {
-                    PathElement::new([(left, middle), (left + 16, middle)], colour.stroke_width(2))
+                    PathElement::new([(left, middle), (left + 16, middle)], color.stroke_width(2))
                 });
-            chart.draw_series(points.into_iter().map(|point| Circle::new(point, 3, colour.filled())))?;
+            chart.draw_series(points.into_iter().map(|point| Circle::new(point, 3, color.filled())))?;
         }
         chart
             .configure_series_labels()

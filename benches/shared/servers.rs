@@ -1,33 +1,33 @@
-//! The three servers of one measurement, which hold the same keys and values.
+//! Runs catstore, Redis and etcd with equivalent data sets.
 
 use super::cluster::Cluster;
-use super::load::Data;
-use super::peers::{Etcd, Redis};
-use super::wrk::{self, Script, Seen};
-use super::{Result, note};
+use super::competitors::{Etcd, Redis};
+use super::dataset::Dataset;
+use super::wrk::{self, Sample, Script};
+use super::{Result, progress};
 use std::path::Path;
 
-/// Whose server.
+/// A server under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum Product {
     Catstore,
     Redis,
     Etcd,
 }
 
-impl Who {
-    pub const ALL: [Who; 3] = [Who::Catstore, Who::Redis, Who::Etcd];
+impl Product {
+    pub const ALL: [Product; 3] = [Product::Catstore, Product::Redis, Product::Etcd];
 
     pub fn name(self) -> &'static str {
         match self {
-            Who::Catstore => "catstore",
-            Who::Redis => "Redis",
-            Who::Etcd => "etcd",
+            Product::Catstore => "catstore",
+            Product::Redis => "Redis",
+            Product::Etcd => "etcd",
         }
     }
 }
 
-/// What is asked of it.
+/// The operation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     Get,
@@ -44,16 +44,16 @@ impl Op {
         }
     }
 
-    /// How durable, or how fresh.
+    /// Describes the consistency or durability guarantee.
     pub fn durability(self) -> &'static str {
         match self {
             Op::Get => "linearizable reads",
-            Op::Put => "synced before the answer",
+            Op::Put => "fsynced writes",
         }
     }
 }
 
-/// Running servers with their keys.
+/// The running servers.
 pub struct Servers {
     pub cluster: Cluster,
     redis: Option<Redis>,
@@ -63,34 +63,34 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Starts those of `who`, and loads them.
-    pub fn start(folder: &Path, data: &Data, who: &[Who]) -> Result<Servers> {
-        note(&format!("loading {} keys of {} bytes", data.keys, data.size));
-        let cluster = Cluster::start(folder);
+    /// Starts the given products and loads `data` into them.
+    pub fn start(dir: &Path, data: &Dataset, products: &[Product]) -> Result<Servers> {
+        progress(&format!("loading {} keys of {} bytes", data.keys, data.size));
+        let cluster = Cluster::start(dir);
         data.load(&cluster.worker);
-        let redis = who.contains(&Who::Redis).then(|| Redis::start(folder, data)).transpose()?;
-        let etcd = who.contains(&Who::Etcd).then(|| Etcd::start(folder, data)).transpose()?;
-        let (get, put) = (Script::get(folder, data)?, Script::put(folder, data)?);
+        let redis = products.contains(&Product::Redis).then(|| Redis::start(dir, data)).transpose()?;
+        let etcd = products.contains(&Product::Etcd).then(|| Etcd::start(dir, data)).transpose()?;
+        let (get, put) = (Script::get(dir, data)?, Script::put(dir, data)?);
         Ok(Servers { cluster, redis, etcd, get, put })
     }
 
-    /// One measurement; none of a server that was not started.
-    pub fn run(&self, who: Who, op: Op, connections: usize, seconds: u64) -> Result<Option<Seen>> {
-        let seen = match (who, &self.redis, &self.etcd) {
-            (Who::Catstore, ..) => {
+    /// Runs one measurement. Returns `None` if the product was not started.
+    pub fn run(&self, product: Product, op: Op, connections: usize, seconds: u64) -> Result<Option<Sample>> {
+        let sample = match (product, &self.redis, &self.etcd) {
+            (Product::Catstore, ..) => {
                 let script = if op == Op::Get { &self.get } else { &self.put };
                 wrk::run(script, &self.cluster.worker.address(), connections, seconds)
             }
-            (Who::Redis, Some(redis), _) => {
+            (Product::Redis, Some(redis), _) => {
                 redis.run(if op == Op::Get { "get" } else { "set" }, connections, seconds)
             }
-            (Who::Etcd, _, Some(etcd)) => {
+            (Product::Etcd, _, Some(etcd)) => {
                 let script = if op == Op::Get { etcd.get() } else { etcd.put() };
                 wrk::run(script, &etcd.address(), connections, seconds)
             }
             _ => return Ok(None),
         };
-        seen.map(Some)
+        sample.map(Some)
     }
 
     pub fn stop(self) -> Result<()> {

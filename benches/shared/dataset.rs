@@ -1,4 +1,4 @@
-//! Keys and values of the benchmark, how they get into the store, and one answer of it.
+//! Generates and loads the benchmark's keys and values.
 
 use super::CONNECTIONS;
 use super::common::{Node, Rng, Session};
@@ -8,30 +8,30 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// So many keys share a tag.
+/// Number of keys that share a hash tag.
 pub const BATCH: usize = 1000;
-/// Bytes of values that one batch has at most, about: a body has a limit.
+/// Approximate limit on the value bytes in a batch, to stay below the request size limit.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Keys and values. Neighbours share a tag, and with it a slot, so that many can be loaded in one batch.
+/// A set of keys and values. Consecutive keys share a hash tag so that they can be loaded in batches.
 #[derive(Debug, Clone, Copy)]
-pub struct Data {
+pub struct Dataset {
     pub keys: usize,
-    /// Bytes of each value.
+    /// Size of each value in bytes.
     pub size: usize,
 }
 
-impl Data {
-    /// The key with this number, as the wrk scripts make it too.
+impl Dataset {
+    /// Returns key `number`. The wrk scripts must generate the same format.
     pub fn key(&self, number: usize) -> String {
         format!("{{{}}}-{number:07}", number / BATCH)
     }
 
-    /// Puts all of it, in batches over 50 connections. The values are not text, and do not compress.
+    /// Stores all keys in concurrent batches. The values are incompressible binary data.
     pub fn load(&self, node: &Node) {
         let next = AtomicUsize::new(0);
         let value = json!({ "base64": BASE64.encode(Rng::new(7).bytes(self.size)) });
-        let most = (BATCH_BYTES / self.size.max(1)).clamp(1, BATCH);
+        let batch_len = (BATCH_BYTES / self.size.max(1)).clamp(1, BATCH);
         let work = || {
             let mut session = Session::new(node.port);
             loop {
@@ -41,27 +41,27 @@ impl Data {
                 }
                 let put = |number: usize| json!({"op": "put", "key": self.key(number), "value": value});
                 let ops: Vec<_> = (first..self.keys.min(first + BATCH)).map(put).collect();
-                ops.chunks(most).for_each(|some| drop(session.batch(some).assert_status(200)));
+                ops.chunks(batch_len).for_each(|batch| drop(session.batch(batch).assert_status(200)));
             }
         };
         std::thread::scope(|scope| (0..CONNECTIONS).for_each(|_| drop(scope.spawn(work))));
     }
 }
 
-/// One answer: its headers without those that every server makes itself, and its body.
+/// An HTTP response without the headers that the server library generates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct RecordedResponse {
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-/// What the server on `port` answers to a GET of `key`.
-pub fn get(port: u16, key: &str) -> Answer {
+/// Fetches `key` from the server on `port`.
+pub fn get(port: u16, key: &str) -> RecordedResponse {
     let reply = Session::new(port).request("GET", &format!("/kv/{key}"), &[], None).assert_status(200);
     let mut headers = reply.headers;
     headers.retain(|(name, _)| {
         !["content-length", "date", "connection"].contains(&name.to_lowercase().as_str())
     });
     headers.sort();
-    Answer { headers, body: reply.body }
+    RecordedResponse { headers, body: reply.body }
 }
