@@ -1,5 +1,5 @@
 //! `GET /openapi.json`: the table of endpoints as an OpenAPI 3.1 document. Paths, methods, parameters and roles are those that the
-//! router goes by; `openapi.json` beside this file says what each parameter means and what the bodies look like. `make openapi`
+//! router goes by; `openapi.json` beside this file says what each parameter means and what the bodies look like. `make test-openapi`
 //! holds the document against running nodes.
 
 use super::error::PROBLEM;
