@@ -40,7 +40,7 @@ const MOST_ENTRIES: u64 = 2 << 20;
 /// many bytes,
 const REPLAY_COMMAND: u64 = 512;
 /// and so many bytes of an entry, which are mostly values that are only read, as long as one. Counted as they are, long values
-/// had the state flushed several times a second, and LevelDB merges a table each time, however few rows it has (docs/tuning.md).
+/// had the state flushed several times a second, and LevelDB merges a table each time, however few rows it has.
 const REPLAY_BYTES: u64 = 4;
 
 /// A snapshot on its way into this member.

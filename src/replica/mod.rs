@@ -33,12 +33,9 @@
 //! sync of a log on the same disk meets one piece at most. The next piece goes to the system's memory meanwhile. Without
 //! waits writers beside a copy waited ten times as long.
 //!
-//! **A copy costs little processor and no memory of the system's.** On few cores a copy and those who write share them, so
+//! **A copy uses little CPU.** On few cores a copy and those who write share them, so
 //! what a copy spends is time that writers wait. Rows stay in the chunk that brought them until they stand in a table;
-//! LevelDB's checksums are made by the processor's own instruction. A table that is durable leaves the system's cache
-//! (`POSIX_FADV_DONTNEED`), and the next one is written in the same memory: that took a fifth of the processor time of
-//! filling the cache with all of them where a virtual machine gets its memory from its host page by page, and nothing that
-//! readers use is pushed out. The price: whoever reads the copy first, which is the digest, reads it from the disk.
+//! LevelDB's checksums are made by the processor's own instruction.
 //!
 //! **The log counts as cut behind its first entry.** What a group was founded with (its slots; for masters the id of the
 //! cluster) is in no entry. So a member that begins with nothing is never fed from the log alone: it gets a snapshot.
