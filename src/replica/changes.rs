@@ -4,10 +4,14 @@
 use super::blob::position;
 use super::machine::{DigestOrder, Effect, Payload};
 use crate::error::Result;
-use crate::store::record::{self, Meta};
+use crate::store::keys;
+use crate::store::record::{self, Meta, Record};
 use crate::store::state::{Batch, State};
 use crate::store::value_log::ValuePointer;
 use foldhash::HashMap;
+
+/// The file number in a pointer whose offset is an index into [`Changes::computed`]. Such pointers never leave this entry.
+const COMPUTED_FILE: u32 = u32::MAX;
 
 /// The rows as the commands of an entry have left them so far.
 pub struct Changes<'a> {
@@ -18,6 +22,8 @@ pub struct Changes<'a> {
     /// Where in the batch a row is.
     places: HashMap<Vec<u8>, usize>,
     replace: Option<Batch>,
+    /// Long values that are not in the payload. They are kept out of their rows so that looking up a row never copies one.
+    computed: Vec<Vec<u8>>,
     /// The length of the batch at the last savepoint.
     saved: usize,
     /// Earlier values of the first `saved` changes that were overwritten since, with their positions.
@@ -35,6 +41,7 @@ impl<'a> Changes<'a> {
             batch: Batch::default(),
             places: HashMap::default(),
             replace: None,
+            computed: Vec::new(),
             saved: 0,
             undo: Vec::new(),
             digest: None,
@@ -70,9 +77,22 @@ impl<'a> Changes<'a> {
                 let place = ValuePointer { file, offset: offset + position as u32 };
                 record::encode_indirect(&record::encode(meta, &[]), place, value.len())
             }
+            None if stays => {
+                let pointer = ValuePointer { file: COMPUTED_FILE, offset: self.computed.len() as u32 };
+                self.computed.push(value.to_vec());
+                record::encode_indirect(&record::encode(meta, &[]), pointer, value.len())
+            }
             None => record::encode(meta, value),
         };
         self.put(row, encoded);
+    }
+
+    /// Like [`Record::load_value`], but also finds values that this entry computed.
+    pub fn load_value(&self, key: &[u8], record: &Record) -> Result<Record> {
+        match inline_computed(&self.computed, &keys::record(key), record.row()) {
+            Some(inline) => Record::decode_unverified(inline),
+            None => record.load_value(key, self.state.value_log()),
+        }
     }
 
     /// Removes a row.
@@ -119,6 +139,15 @@ impl<'a> Changes<'a> {
             Some(rows) => (rows, Effect::Replace),
             None => (self.batch, Effect::Write),
         };
+        if !self.computed.is_empty() {
+            for (row, value) in &mut batch.changes {
+                if let Some(inline) =
+                    value.as_ref().and_then(|value| inline_computed(&self.computed, row, value))
+                {
+                    *value = Some(inline);
+                }
+            }
+        }
         batch.changes.push((row, Some(value)));
         effect(batch)
     }
@@ -142,6 +171,15 @@ impl<'a> Changes<'a> {
             }
         }
     }
+}
+
+/// Returns `encoded` with its value inline, if it points to one of the `computed` values.
+fn inline_computed(computed: &[Vec<u8>], row: &[u8], encoded: &[u8]) -> Option<Vec<u8>> {
+    let (pointer, head, length) = record::row_pointer(row, encoded)?;
+    let value = computed.get(pointer.offset as usize).filter(|_| pointer.file == COMPUTED_FILE)?;
+    let mut inline = record::inline_buffer(&encoded[..head], length);
+    inline.extend_from_slice(value);
+    Some(inline)
 }
 
 #[cfg(test)]

@@ -247,11 +247,6 @@ pub enum Reply {
     Flushed(SlotSet),
     /// The key counts of the group. This answers a read and never results from a log entry.
     Counted(Box<GroupCounts>),
-    /// The batch would have to read too many bytes of computed values; nothing was written.
-    OverBudget {
-        /// True if earlier commands had used up the entry's budget, so that the batch may succeed in a later entry.
-        retry: bool,
-    },
 }
 
 impl Reply {

@@ -396,8 +396,25 @@ where
         for (ticket, error) in refused {
             self.reply(ticket, Err(error));
         }
+        if outputs.spilled_bytes > 0 {
+            self.charge_spill(outputs.spilled_bytes);
+        }
         self.finish(outputs);
         Ok(())
+    }
+
+    /// Counts computed values against the free space. Their size was unknown when the queued commands were admitted, so those are
+    /// rejected if the reserve has now been reached.
+    fn charge_spill(&mut self, bytes: u64) {
+        self.space.consume(bytes);
+        let Err(full) = self.space.admit(0, true) else { return };
+        for (ticket, command) in std::mem::take(&mut self.queue) {
+            if M::needs_space(&command) {
+                self.reply(ticket, Err(full.clone()));
+            } else {
+                self.queue.push_back((ticket, command));
+            }
+        }
     }
 
     fn tick(&mut self, now: u64, clock: u64) -> Result<()> {

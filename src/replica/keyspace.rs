@@ -37,11 +37,9 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::record::{self, Meta};
 use crate::store::state::{Batch, State};
-use foldhash::HashMap;
 use key_counts::KeyCounts;
 use postcard::experimental::serialized_size;
 use std::collections::BTreeSet;
-use std::collections::hash_map::Entry;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -338,7 +336,7 @@ impl Keyspace {
             return Ok(Reply::TooManyRequestIds);
         }
         let reply = self.execute(changes, command)?;
-        if reply.refuses_an_upload() || matches!(reply, Reply::OverBudget { .. }) {
+        if reply.refuses_an_upload() {
             return Ok(reply);
         }
         let at = self.counters.clock;
@@ -414,22 +412,13 @@ impl Keyspace {
 
     /// Every condition is decided on the state before the batch; then everything is done, or nothing.
     fn batch(&mut self, changes: &mut Changes<'_>, commands: &[BatchCommand]) -> Result<Reply> {
-        // Rows of computed values are large. Each is read once, and before any write, so that the batch can still be rejected.
-        let mut before: HashMap<&[u8], Option<Meta>> = HashMap::default();
         for (position, command) in commands.iter().enumerate() {
             let (key, condition) = match command {
                 BatchCommand::Put(put) => (&put.key, put.condition),
                 BatchCommand::Delete { key } => (key, Condition::Any),
                 BatchCommand::Check { key, condition } => (key, *condition),
             };
-            let meta = match before.entry(key) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(unknown) => unknown.insert(self.current(changes, key)?),
-            };
-            if self.budget.is_exceeded() {
-                return Ok(Reply::OverBudget { retry: self.budget.is_reduced() });
-            }
-            let current = self.live(meta.as_ref());
+            let current = self.live(self.current(changes, key)?.as_ref());
             if !holds(condition, current) {
                 return Ok(Reply::ConditionFailed { current, op: u32::try_from(position).ok() });
             }
@@ -438,14 +427,11 @@ impl Keyspace {
         for command in commands {
             versions.push(match command {
                 BatchCommand::Put(put) => {
-                    let old =
-                        before.remove(&put.key[..]).map_or_else(|| self.current(changes, &put.key), Ok)?;
+                    let old = self.current(changes, &put.key)?;
                     Some(self.store(changes, put, old, None))
                 }
                 BatchCommand::Delete { key } => {
-                    if let Some(old) =
-                        before.remove(&key[..]).map_or_else(|| self.current(changes, key), Ok)?
-                    {
+                    if let Some(old) = self.current(changes, key)? {
                         self.remove(changes, key, &old);
                     }
                     // It takes a version even if the key is absent: see `expand_reply`.
@@ -487,8 +473,7 @@ impl Keyspace {
 
     fn current(&self, changes: &Changes<'_>, key: &[u8]) -> Result<Option<Meta>> {
         let row = changes.get(&keys::record(key))?;
-        let meta = row.map(|row| record::decode_meta(&row)).transpose()?.map(|(meta, _)| meta);
-        Ok(meta.inspect(|meta| self.budget.charge_lookup(meta)))
+        Ok(row.map(|row| record::decode_meta(&row)).transpose()?.map(|(meta, _)| meta))
     }
 
     /// The version that a key has, unless it has expired.
@@ -524,7 +509,6 @@ impl Keyspace {
             size,
             chunks: parts,
             indirect: like.is_some_and(|like| like.indirect),
-            computed: like.is_some_and(|like| like.computed),
         };
         self.key_counts.add(&put.key, &meta);
         changes.put_value(keys::record(&put.key), &meta, &put.value);

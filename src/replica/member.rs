@@ -29,6 +29,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::store::gc::{Relocation, relocation_batch};
 use crate::store::log::RaftLog;
 use crate::store::state::{Generations, State};
+use crate::store::value_log::SpillWriter;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::BTreeMap;
@@ -42,6 +43,8 @@ const REPLAY_COMMAND: u64 = 512;
 /// and so many bytes of an entry, which are mostly values that are only read, as long as one. Counted as they are, long values
 /// had the state flushed several times a second, and LevelDB merges a table each time, however few rows it has.
 const REPLAY_BYTES: u64 = 4;
+/// The replay cost of an entry that spills values, which takes an fsync.
+const REPLAY_SPILL: u64 = 16 << 10;
 
 /// A snapshot on its way into this member.
 struct Arriving<B> {
@@ -77,6 +80,7 @@ pub struct Member<M: Machine, L: RaftLog, G: Generations> {
     /// The log may be cut up to this index as soon as it is flushed. See [`Member::trim_log`].
     trim_index: u64,
     churn: Churn,
+    spill: SpillWriter,
     clock: GroupClock,
 }
 
@@ -121,6 +125,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             flushed: 0,
             trim_index: 0,
             churn: Churn::default(),
+            spill: SpillWriter::default(),
             clock: GroupClock::new(setup.now, setup.day),
         })
     }
@@ -128,6 +133,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// One tick of the clock.
     pub fn tick(&mut self, now: u64) {
         self.core.tick(now);
+        self.spill.seal_if_idle(now);
         if let Some(wanted) = self.machine.wanted() {
             self.wanted = Some(wanted);
         }
@@ -287,6 +293,11 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         std::mem::take(&mut self.churn)
     }
 
+    /// The number of files of computed values that have been handed to value-log GC.
+    pub(super) fn sealed_spill_files(&self) -> u64 {
+        self.spill.sealed_files()
+    }
+
     /// Values were written anew: rows that still name the old places name the new ones from here on. Errors: those of the state; the
     /// member must not be used again.
     pub fn relocate(&mut self, relocations: &[Relocation]) -> Result<()> {
@@ -430,12 +441,16 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
             host.shift();
         }
         match applied.effect {
-            Effect::Write(batch) => {
-                self.churn.record(entry.data.len(), &batch);
+            Effect::Write(mut batch) => {
+                let spilled = self.spill.spill(now, self.state.value_log(), &mut batch)?;
+                self.outputs.spilled_bytes += spilled;
+                self.unflushed += if spilled > 0 { REPLAY_SPILL } else { 0 };
+                self.churn.record(entry.data.len() + spilled as usize, &batch);
                 self.state.write_owned(batch)?;
                 self.core.applied(now, entry.index, entry.term);
             }
             Effect::Replace(rows) => {
+                self.spill.seal();
                 self.state = self.setup.before(self.generations.replace(&rows, self.core.log_mut())?);
                 self.core.applied(now, entry.index, entry.term);
                 // A new generation is in tables when it goes live: the log can give its space back, up to here.

@@ -117,6 +117,8 @@ pub struct Outputs<R, B> {
     pub installed: bool,
     /// True if many rows are gone whose space should come back soon.
     pub frees: bool,
+    /// Bytes of computed values that were written to the value log.
+    pub spilled_bytes: u64,
 }
 
 impl<R, B> Default for Outputs<R, B> {
@@ -133,6 +135,7 @@ impl<R, B> Default for Outputs<R, B> {
             commands: 0,
             installed: false,
             frees: false,
+            spilled_bytes: 0,
         }
     }
 }

@@ -39,6 +39,13 @@ impl Space {
         Space { free, reserve, accepted: 0 }
     }
 
+    /// Accounts for `bytes` that were written since the free space was measured, in addition to the admitted commands.
+    pub fn consume(&mut self, bytes: u64) {
+        if let Some(free) = &mut self.free {
+            free.bytes = free.bytes.saturating_sub(bytes);
+        }
+    }
+
     /// Accepts a command of `size` bytes. Errors with `DiskFull`.
     pub fn admit(&mut self, size: u64, needs_space: bool) -> Result<()> {
         const WRITTEN_TIMES: u64 = 3;

@@ -272,16 +272,6 @@ pub fn judge(reply: Reply) -> Result<Reply> {
              1048576)".to_owned(),
             "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session",
         ),
-        Reply::OverBudget { retry: true } => (
-            ErrorCode::Overloaded,
-            "the group is busy with large values; nothing was written".to_owned(),
-            "retry later",
-        ),
-        Reply::OverBudget { retry: false } => (
-            ErrorCode::RequestTooLarge,
-            "the batch touches more than 256 MiB of values that were built by APPEND or SETRANGE; nothing was written".to_owned(),
-            "split it into smaller batches",
-        ),
         Reply::RequestIdReused => (
             ErrorCode::Conflict,
             "the request ID was used for a different request in the last ten minutes".to_owned(),

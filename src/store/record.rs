@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | format | u8 | see below |
 //! | version | u64 | |
-//! | modified | u64 | milliseconds since the Unix epoch; the top bit is [`Meta::computed`] |
+//! | modified | u64 | milliseconds since the Unix epoch |
 //! | expires | u64 | milliseconds on the group's clock; 0 means never |
 //! | checksum | u32 | CRC-32 (IEEE) of the value |
 //! | content type | u16 length, UTF-8 | |
@@ -33,8 +33,6 @@ const POINTER_SIZE: usize = 12;
 const CHUNK_LAYOUT_SIZE: usize = 20;
 /// Size of the header without the content type's text.
 const HEADER_SIZE: usize = 1 + 8 + 8 + 8 + 4 + 2;
-/// The bit of the encoded modification time that holds [`Meta::computed`].
-const COMPUTED_BIT: u64 = 1 << 63;
 
 /// Maximum chunk size in bytes. Larger values are split into chunks.
 pub const CHUNK_SIZE: usize = 1 << 20;
@@ -67,11 +65,6 @@ pub struct Meta {
     pub chunks: Option<ChunkLayout>,
     /// Whether the record holds a pointer into the value log instead of the value.
     pub indirect: bool,
-    /// Whether the state machine computed the value (`APPEND`, `SETRANGE`). Such a value is not in any log
-    /// entry, so it may be stored inline whatever its size, and every access to the row then copies it.
-    /// Unlike `indirect`, this flag is the same on all replicas, so it can be used to charge deterministic
-    /// budgets.
-    pub computed: bool,
 }
 
 /// A decoded record. It owns the encoded bytes, so the value can be accessed without copying.
@@ -109,8 +102,7 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
         _ => FORMAT_INLINE,
     });
     row.extend_from_slice(&meta.version.to_le_bytes());
-    let flags = if meta.computed { COMPUTED_BIT } else { 0 };
-    row.extend_from_slice(&(meta.modified & !COMPUTED_BIT | flags).to_le_bytes());
+    row.extend_from_slice(&meta.modified.to_le_bytes());
     row.extend_from_slice(&meta.expires.unwrap_or(0).to_le_bytes());
     row.extend_from_slice(&meta.checksum.to_le_bytes());
     row.extend_from_slice(&(content_type.len() as u16).to_le_bytes());
@@ -139,7 +131,7 @@ pub(super) fn decode_pointer(row: &[u8]) -> Option<(ValuePointer, usize, usize)>
 }
 
 /// Like [`decode_pointer`], but accepts any row and returns `None` if it does not hold a record.
-pub(super) fn row_pointer(row: &[u8], value: &[u8]) -> Option<(ValuePointer, usize, usize)> {
+pub(crate) fn row_pointer(row: &[u8], value: &[u8]) -> Option<(ValuePointer, usize, usize)> {
     keys::holds_value(row).then(|| decode_pointer(value))?
 }
 
@@ -149,7 +141,7 @@ pub(super) fn split_row<'a>(row: &[u8], value: &'a [u8]) -> Option<(&'a [u8], &'
 }
 
 /// Starts an inline record from the header of an indirect one, reserving `length` bytes for the value.
-pub(super) fn inline_buffer(header: &[u8], length: usize) -> Vec<u8> {
+pub(crate) fn inline_buffer(header: &[u8], length: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(header.len() + length);
     row.extend_from_slice(header);
     row[0] = FORMAT_INLINE;
@@ -226,14 +218,13 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     };
     let meta = Meta {
         version,
-        modified: modified & !COMPUTED_BIT,
+        modified,
         expires: (expires != 0).then_some(expires),
         checksum,
         content_type: std::str::from_utf8(content_type).ok()?.to_owned(),
         size,
         chunks,
         indirect: format == FORMAT_INDIRECT,
-        computed: modified & COMPUTED_BIT != 0,
     };
     Some((meta, offset))
 }
@@ -292,6 +283,11 @@ impl Record {
         verify_checksum(&self.row, &self.meta, self.offset)
     }
 
+    /// Borrows the encoded record.
+    pub fn row(&self) -> &[u8] {
+        &self.row
+    }
+
     /// Returns the encoded record.
     pub fn into_row(self) -> Vec<u8> {
         self.row
@@ -323,7 +319,6 @@ mod tests {
             size: value.len() as u64,
             chunks: None,
             indirect: false,
-            computed: false,
         }
     }
 
@@ -363,8 +358,7 @@ mod tests {
         #[test]
         fn records_round_trip(
             version: u64,
-            modified in 0..COMPUTED_BIT,
-            computed: bool,
+            modified: u64,
             expires in proptest::option::of(1u64..),
             content_type in ".{0,20}",
             value: Vec<u8>
@@ -378,7 +372,6 @@ mod tests {
                 size: value.len() as u64,
                 chunks: None,
                 indirect: false,
-                computed,
             };
             let record = Record::decode(encode(&meta, &value)).unwrap();
             prop_assert_eq!(record.value(), &value[..]);

@@ -1,9 +1,9 @@
 //! The value log: storage for values that are too large to keep in the index.
 //!
-//! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot or
-//! are relocated by [garbage collection](super::gc) go into *value files* (`NNNNNNNN.values`), which are
-//! plain concatenations of values. The record in the index holds the file number, offset, length and
-//! checksum.
+//! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot,
+//! are computed at apply time ([`SpillWriter`]) or are relocated by [garbage collection](super::gc) go into
+//! *value files* (`NNNNNNNN.values`), which are plain concatenations of values. The record in the index
+//! holds the file number, offset, length and checksum.
 //!
 //! A value that fails its checksum is never returned. Its row is queued ([`ValueLog::rows_to_repair`]), and
 //! the replica fetches a good copy from a peer.
@@ -13,6 +13,10 @@
 //! - A row points to a value only after that value is synced.
 //! - A file is deleted only when no flushed row references it and every reader that may have seen such a row
 //!   has finished ([`ValueLog::pin`]).
+
+mod spill;
+
+pub use spill::SpillWriter;
 
 use super::disk::{Disk, DiskFile, disk_error};
 use super::{fs_util, record};
@@ -379,6 +383,15 @@ impl ValueLog {
         super::log::remove_recycled(&*self.disk);
     }
 
+    /// Allocates the number of a new value file, and hides that file from GC.
+    fn reserve_file(&self) -> u32 {
+        let mut files = self.files.lock();
+        let number = files.next;
+        files.next += 1;
+        files.uncommitted.insert(number);
+        number
+    }
+
     /// Returns a writer that appends values to new value files.
     pub fn writer(self: &Arc<ValueLog>) -> ValueLogWriter {
         ValueLogWriter {
@@ -436,13 +449,7 @@ impl ValueLogWriter {
     }
 
     fn start_file(&mut self) -> io::Result<()> {
-        let number = {
-            let mut files = self.values.files.lock();
-            files.next += 1;
-            let number = files.next - 1;
-            files.uncommitted.insert(number);
-            number
-        };
+        let number = self.values.reserve_file();
         self.number = number;
         self.written.push(number);
         self.file = Some(self.values.disk.create(&file_name(number))?);

@@ -26,6 +26,7 @@ mod close_and_open;
 mod cluster_scaling;
 mod cluster_status;
 mod command_line;
+mod computed_values;
 mod connection_limits;
 mod copied_cluster_isolation;
 mod crash_durability;

@@ -58,6 +58,8 @@ pub(super) struct Reclaiming {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct GcConditions {
     first_segment: u32,
+    /// Overwriting computed values creates garbage without changing the size of the data or filling the log.
+    spill_files: u64,
     data_bytes: u64,
     pressure: Pressure,
     removes_spares: bool,
@@ -223,7 +225,8 @@ where
         let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
         let tight = pressure >= Pressure::Tight;
         let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
-        let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
+        let spill_files = self.member.sealed_spill_files();
+        let now = GcConditions { first_segment, spill_files, data_bytes, pressure, removes_spares, may_copy };
         // The last pass may have spent its copy budget, or retired a segment to a spare after spares were removed.
         let resumes = *freed && (tight || monitor.is_quiet());
         let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });

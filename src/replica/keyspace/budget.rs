@@ -5,13 +5,10 @@
 //! only metadata that is identical on all replicas: every replica must reach the same decision.
 
 use crate::replica::operation::MAX_TRANSACTION_WORK;
-use crate::store::record::Meta;
 use std::cell::Cell;
 
 /// Once an entry has done this much work, each of its remaining commands is limited to an equal share of the same amount.
 const ENTRY_WORK: u64 = 8 << 20;
-/// Looking up a computed value only copies it, which is about this many times cheaper than verifying or rewriting it.
-const LOOKUP_DISCOUNT: u64 = 8;
 
 /// The work done by the entry that is being applied.
 #[derive(Debug, Default)]
@@ -48,13 +45,6 @@ impl EntryBudget {
         };
     }
 
-    /// Accounts for a row that was just looked up.
-    pub(super) fn charge_lookup(&self, meta: &Meta) {
-        if meta.computed {
-            self.spent.set(self.spent() + meta.size / LOOKUP_DISCOUNT);
-        }
-    }
-
     /// Reserves `bytes` of work. Returns `false`, and charges nothing, if the transaction would exceed its limit.
     pub(super) fn try_charge(&self, bytes: u64) -> bool {
         let fits = self.spent() + bytes <= self.limit;
@@ -62,11 +52,6 @@ impl EntryBudget {
             self.spent.set(self.spent() + bytes);
         }
         fits
-    }
-
-    /// Returns whether lookups have taken the current transaction past its limit.
-    pub(super) fn is_exceeded(&self) -> bool {
-        self.spent() > self.limit
     }
 
     /// Returns whether a transaction that exceeds its limit should be retried in a later entry rather than rejected.

@@ -34,12 +34,6 @@ impl Keyspace {
             if self.live(self.current(changes, key)?.as_ref()) != *version {
                 return Ok(Reply::Operated(None));
             }
-            if self.budget.is_exceeded() {
-                let rejected = if self.budget.is_reduced() { 0 } else { list.len() };
-                let outcomes = vec![Outcome::Refused(Refusal::TooMuchWork); rejected];
-                // Without operations to reject, an empty reply would mean that no key has changed.
-                return Ok(Reply::Operated(Some(outcomes).filter(|_| !list.is_empty())));
-            }
         }
         let mut limits = Limits { reply: max_reply, value: max_value };
         let mut outcomes = Vec::with_capacity(list.len());
@@ -106,15 +100,8 @@ impl Keyspace {
         let returned = live.map_or(0, |meta| action.bytes_returned(meta));
         limits.reply = limits.reply.checked_sub(returned).ok_or(Refusal::ReplyTooLarge)?;
         let read = if if_value.is_some() || action.reads_value() { size } else { 0 };
-        let rewritten = match action {
-            Action::Expire(..) | Action::Persist | Action::Copy { .. }
-                if live.is_some_and(|meta| meta.computed) =>
-            {
-                size
-            }
-            // A longer result is refused without being built.
-            _ => computed.min(size.max(LONGEST as u64)),
-        };
+        // A longer result is refused without being built.
+        let rewritten = computed.min(size.max(LONGEST as u64));
         if self.budget.try_charge(read + rewritten) { Ok(()) } else { Err(Refusal::TooMuchWork) }
     }
 
@@ -126,7 +113,6 @@ impl Keyspace {
         limits: &mut Limits,
     ) -> Result<Outcome> {
         let old = changes.get(&keys::record(&operation.key))?.map(Record::decode_unverified).transpose()?;
-        old.iter().for_each(|record| self.budget.charge_lookup(&record.meta));
         let now = self.counters.clock;
         let live = old.as_ref().filter(|record| !expired(&record.meta, now));
         if let Err(refusal) = self.admit(&operation, live.map(|record| &record.meta), limits) {
@@ -157,7 +143,7 @@ impl Keyspace {
                     }
                     _ => error,
                 };
-                loaded = Some(record.load_value(&key, changes.state().value_log()).map_err(damaged)?);
+                loaded = Some(changes.load_value(&key, record).map_err(damaged)?);
             }
         }
         let read = loaded.as_ref().or(live);
@@ -192,9 +178,6 @@ impl Keyspace {
                 for (key, _) in &pairs {
                     if self.current(changes, key)?.is_some_and(|meta| !expired(&meta, now)) {
                         return Ok(Outcome::Unmet);
-                    }
-                    if self.budget.is_exceeded() {
-                        return Ok(Outcome::Refused(Refusal::TooMuchWork));
                     }
                 }
                 for (key, value) in pairs {
@@ -312,11 +295,9 @@ impl Keyspace {
         let mut value = value.unwrap_or_default().to_vec();
         value.resize(value.len().max(end), 0);
         value[at..end].copy_from_slice(more);
-        let like = Meta { size: value.len() as u64, computed: true, ..Meta::default() };
-        let ((value, checksum), content_type) = (summed(value), String::new());
-        let put = Put { key, value, checksum, content_type, ttl, condition: Condition::Any };
-        self.store(changes, &put, old, Some(&like));
-        Outcome::Number(like.size as i64)
+        let length = value.len() as i64;
+        self.set(changes, key, summed(value), ttl, old);
+        Outcome::Number(length)
     }
 
     /// Stores what `record` holds under `key`, where `old` was, with another time to live.

@@ -40,13 +40,9 @@ impl Keyspace {
         let (first, to) = keys::expiries_until(self.counters.clock);
         let from = cursor.clamp(&first[..], &to[..]);
         let expiries = changes.first_rows(from, &to, SWEEP_ROWS)?;
-        let (mut removed, mut last, mut full) = (0, None, expiries.len() >= SWEEP_ROWS);
+        let (mut removed, full) = (0, expiries.len() >= SWEEP_ROWS);
+        let last = expiries.last().cloned();
         for row in expiries {
-            if self.budget.is_exceeded() {
-                full = true;
-                break;
-            }
-            last = Some(row.clone());
             let Some((at, key)) = keys::decode_expiry(&row) else { continue };
             if !self.serves(slot(key)) {
                 continue;

@@ -89,6 +89,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
         };
         let membership = (meta.get_conf_state().clone(), at.index);
         self.core.log_mut().reset(at.index, at.term, membership, built.persist())?;
+        self.spill.seal();
         self.state = self.setup.before(self.generations.activate(built));
         let former = std::mem::replace(&mut self.machine, M::load(&*self.state)?);
         self.machine.succeed(&former);

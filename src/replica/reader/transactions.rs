@@ -196,7 +196,7 @@ impl Reader {
 fn bytes_read(action: &Action, meta: &Meta) -> usize {
     match action {
         Action::Get => action.bytes_returned(meta),
-        _ if meta.chunks.is_none() && (meta.computed || action.reads_value()) => meta.size as usize,
+        _ if meta.chunks.is_none() && action.reads_value() => meta.size as usize,
         _ => 0,
     }
 }

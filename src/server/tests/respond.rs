@@ -21,7 +21,6 @@ fn meta(bytes: &[u8]) -> Meta {
         size: bytes.len() as u64,
         chunks: None,
         indirect: false,
-        computed: false,
     }
 }
 

@@ -1,0 +1,55 @@
+//! The results of `APPEND` and `SETRANGE` are stored in the value log, not in the index.
+
+use crate::common::redis_client::{Redis, Value};
+use crate::common::tmpfs::{Tmpfs, free_bytes};
+use crate::common::{Cluster, TestEnv, free_port, list_files, wait_until};
+use std::path::Path;
+
+const MIB: usize = 1 << 20;
+
+fn size(directory: &Path) -> usize {
+    list_files(directory).iter().filter_map(|file| Some(file.metadata().ok()?.len() as usize)).sum()
+}
+
+#[test]
+fn computed_values_bypass_the_index_survive_a_crash_and_are_collected() {
+    let mut cluster = Cluster::start();
+    let worker = &mut cluster.worker;
+    let mut redis = Redis::connect(worker.port).unwrap();
+    for round in 0..10 {
+        for key in 0..30 {
+            let reply = redis.query(&format!("SETRANGE k{key} {} {round}", MIB - 2)).unwrap();
+            assert_eq!(reply, Value::Integer(MIB as i64 - 1));
+        }
+        assert!(size(&worker.data.join("state")) < 4 * MIB);
+    }
+    wait_until("overwritten values are collected", || (size(&worker.data) < 220 * MIB).then_some(()));
+
+    // Commands that do not need the value are cheap even in the transaction that computed it.
+    let mut commands = vec!["APPEND k0 x", "RENAME k0 renamed"];
+    commands.extend(["EXPIRE renamed 1000"; 5000]);
+    commands.push("SETRANGE renamed 0 y");
+    assert!(matches!(redis.transaction(&commands), Value::Array(_)));
+
+    worker.kill_and_restart();
+    let zeros = vec![0; MIB - 2];
+    worker.assert_value("renamed", [b"y", &zeros[1..], b"9x"].concat());
+    for key in 1..30 {
+        worker.assert_value(format!("k{key}"), [&zeros[..], b"9"].concat());
+    }
+}
+
+#[test]
+fn computed_values_count_against_the_disk_reserve() {
+    let home = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=192m") else { return };
+    let master = home.master();
+    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
+    let worker = home.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    worker.put("first", "1");
+    let commands: Vec<String> = (0..400).map(|key| format!("SETRANGE k{key} {} x", MIB - 1)).collect();
+    let replies = Redis::connect(worker.port).unwrap().pipeline(&commands);
+    replies[399].assert_error("free on the disk");
+    assert!(free_bytes(&disk.path) as usize > 110 * MIB);
+    worker.assert_value("first", "1");
+}
