@@ -106,7 +106,7 @@ pub struct Incoming {
     pub phase: InPhase,
     /// What comes next.
     pub at: TransferPosition,
-    /// By how many milliseconds this group's clock was ahead of the source's, at most.
+    /// This group's clock when the latest chunk was applied, minus the source's when it was read, in milliseconds.
     pub ahead: i64,
 }
 

@@ -215,7 +215,10 @@ impl Migrator {
                 let is_near = matches!(at, TransferPosition::Changes(next) if *next >= sight.migrations.noted
                     || self.reached_end && sight.migrations.noted - next <= FEW_CHANGES);
                 if is_near && self.took <= PROMPT_MS {
-                    Act::Propose(MigrationStep::Freeze(out.id))
+                    // The expired keys of an abandoned import are never swept, and could prevent the freeze.
+                    Act::Propose(
+                        abandoned_import(sight).map_or(MigrationStep::Freeze(out.id), MigrationStep::Abort),
+                    )
                 } else {
                     Act::Send(out.clone(), at.clone())
                 }
@@ -287,11 +290,16 @@ fn begin(sight: &Sight<'_>) -> Act {
         });
     }
     // A migration by which it takes slots may be over for the masters, because its source is gone.
-    let taking = sight.migrations.taking().filter(|taking| taking.id < sight.next_migration);
-    match taking.filter(|taking| sight.takes.is_none_or(|order| order.id != taking.id)) {
-        Some(taking) => Act::Propose(MigrationStep::Abort(taking.id)),
+    match abandoned_import(sight) {
+        Some(id) => Act::Propose(MigrationStep::Abort(id)),
         None => Act::Rest(sight.now + REST_MS),
     }
+}
+
+/// The id of an unfinished import that the masters no longer list.
+fn abandoned_import(sight: &Sight<'_>) -> Option<u64> {
+    let id = sight.migrations.taking()?.id;
+    (id < sight.next_migration && sight.takes.is_none_or(|order| order.id != id)).then_some(id)
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ mod copied_cluster_isolation;
 mod crash_durability;
 mod cross_site_requests;
 mod data_corruption;
+mod delayed_migration;
 mod exactly_once;
 mod expiry_during_migration;
 mod extreme_requests;

@@ -37,12 +37,7 @@ impl Keyspace {
         };
         match step {
             MigrationStep::Begin { id, slots, to } => self.begin(id, slots, to),
-            MigrationStep::Freeze(id) => {
-                if let Some(out) = self.outgoing(id, OutPhase::Following) {
-                    out.phase = OutPhase::Frozen;
-                    self.shifts += 1;
-                }
-            }
+            MigrationStep::Freeze(id) => self.freeze(changes, id)?,
             MigrationStep::Finish(id) => {
                 if let Some(out) = self.outgoing(id, OutPhase::Frozen) {
                     out.phase = OutPhase::Given;
@@ -80,6 +75,27 @@ impl Keyspace {
         }
     }
 
+    /// Freezes the migrating slots, unless too many keys are waiting to expire; the migrator then proposes it again.
+    ///
+    /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear, so it must
+    /// be deleted, and the deletion must be in the outbox, before the outbox becomes final.
+    fn freeze(&mut self, changes: &mut Changes<'_>, id: u64) -> Result<()> {
+        if self.outgoing(id, OutPhase::Following).is_none() {
+            return Ok(());
+        }
+        let (_, more_due) = self.expire_keys(changes, &[])?;
+        if more_due {
+            return Ok(());
+        }
+        // Changes to frozen slots are not recorded, so this cannot wait for the end of the entry.
+        self.note_changes(changes)?;
+        if let Some(out) = self.outgoing(id, OutPhase::Following) {
+            out.phase = OutPhase::Frozen;
+            self.shifts += 1;
+        }
+        Ok(())
+    }
+
     /// A migration that was not begun never begins.
     fn cancel(&mut self, id: u64) {
         let (slots, phase) = (SlotSet::default(), OutPhase::Cancelled);
@@ -106,8 +122,9 @@ impl Keyspace {
         if !rows.iter().all(|moved| is_whole(&incoming.slots, moved)) {
             return Ok(());
         }
-        // The source's clock stands still while nobody leads there, and what has a time to live must not end the earlier for it.
-        (incoming.at, incoming.ahead) = (next, incoming.ahead.max(ahead));
+        // Each row keeps the TTL that it had left when it was read, so a delay can only make it expire late. The offset includes that
+        // delay, so it must not be used to move this group's clock.
+        (incoming.at, incoming.ahead) = (next, ahead);
         for row in rows {
             self.take_row(changes, row)?;
         }
@@ -116,8 +133,6 @@ impl Keyspace {
             incoming.phase = InPhase::Owned;
         }
         self.counters.version = self.counters.version.max(version);
-        // What was seen to have expired at the source stays so.
-        self.counters.clock = self.counters.clock.max(self.migrations.in_own_time(clock));
         self.own(changes, |own| own.assign(&slots, to))
     }
 
@@ -130,7 +145,7 @@ impl Keyspace {
         let owns = slots.iter().any(|slot| self.slots.owner(slot).is_some());
         if !owns && !self.migrations.purge.overlaps(slots) {
             let (slots, phase, at) = (slots.clone(), InPhase::Receiving, TransferPosition::default());
-            self.migrations_mut().incoming = Some(Incoming { id, slots, phase, at, ahead: i64::MIN });
+            self.migrations_mut().incoming = Some(Incoming { id, slots, phase, at, ahead: 0 });
         }
     }
 

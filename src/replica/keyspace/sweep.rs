@@ -36,7 +36,7 @@ impl Keyspace {
 
     /// Removes expired keys, visiting the expiry index from `cursor` on. Returns how many index rows were removed, and
     /// whether more may be due.
-    fn expire_keys(&mut self, changes: &mut Changes<'_>, cursor: &[u8]) -> Result<(u64, bool)> {
+    pub(super) fn expire_keys(&mut self, changes: &mut Changes<'_>, cursor: &[u8]) -> Result<(u64, bool)> {
         let (first, to) = keys::expiries_until(self.counters.clock);
         let from = cursor.clamp(&first[..], &to[..]);
         let expiries = changes.first_rows(from, &to, SWEEP_ROWS)?;

@@ -63,6 +63,29 @@ fn a_time_to_live_does_not_end_early_because_the_source_was_down_while_it_moved(
 }
 
 #[test]
+fn keys_that_expired_at_the_source_do_not_reappear_at_the_target() {
+    let mut pair = Pair::new(5);
+    pair.lossy = false;
+    // The migrating key expires after more keys than one sweep removes.
+    let moves = |key: &Vec<u8>| half().contains(crate::cluster::slots::slot(key));
+    let names = || (0u32..).map(|number| number.to_string().into_bytes());
+    let keys = names().filter(|key| !moves(key)).take(4100);
+    let put = |key| {
+        let (value, checksum) = (b"v".to_vec().into(), record::checksum(b"v"));
+        let (content_type, ttl) = (String::new(), Some(60_000));
+        let put = Put { key, checksum, value, content_type, ttl, condition: Condition::Any };
+        Request { id: None, command: Command::Put(put) }
+    };
+    pair.source.apply_all(&keys.map(put).collect::<Vec<_>>());
+    pair.source.apply(put(names().find(moves).unwrap()));
+    pair.order(1, half());
+    pair.run(false, |pair| !pair.target.records().is_empty());
+    pair.source.clock += 60_000;
+    pair.finish();
+    assert!(pair.target.records().keys().all(|row| row[1..].starts_with(b"key")), "only later writes remain");
+}
+
+#[test]
 fn what_comes_late_changes_nothing() {
     let mut pair = Pair::new(3);
     pair.lossy = false;

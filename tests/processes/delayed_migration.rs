@@ -1,0 +1,42 @@
+//! A migration whose target is paused must not make any key expire early.
+
+use crate::common::group::worker_status;
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{TestEnv, sleep_ms, slot_counts, wait_until};
+use rustix::process::Signal;
+use std::time::Instant;
+
+#[test]
+fn a_paused_target_does_not_shorten_ttls() {
+    const TTL_MS: i64 = 600_000;
+    let home = TestEnv::new();
+    let master = home.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
+    let (source, target) = (home.worker(&master), home.worker(&master));
+    let mut redis = Redis::connect(source.port).unwrap();
+    // Keys are copied in order, so the fillers come last. Exactly one of the tags moves.
+    let (tags, filler) = (["{a}", "{b}"], "v".repeat(512 << 10));
+    let began = Instant::now();
+    for tag in tags {
+        assert_eq!(redis.query(&format!("SET {tag}key 1 PX {TTL_MS}")).unwrap(), Value::ok());
+        for number in 0..8 {
+            assert_eq!(redis.call(&["SET", &format!("{tag}~{number}"), &filler]), Value::ok());
+        }
+    }
+    wait_until("the second group can take slots", || {
+        home.run_at(&master, &["rebalance", "--dry-run"]).text().contains("8192 slots").then_some(())
+    });
+    home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    wait_until("the copy has begun", || (worker_status(&target)["keys"].as_u64()? > 0).then_some(()));
+    target.signal(Signal::STOP);
+    sleep_ms(4500);
+    target.signal(Signal::CONT);
+    wait_until("the migration is finished", || {
+        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+
+    for tag in tags {
+        let reply = redis.query(&format!("PTTL {tag}key")).unwrap();
+        let at_least = TTL_MS - began.elapsed().as_millis() as i64 - 100;
+        assert!(matches!(reply, Value::Integer(ttl) if ttl >= at_least), "{tag}: {reply:?} < {at_least}");
+    }
+}
