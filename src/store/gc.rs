@@ -28,6 +28,11 @@ const MAX_BUFFERED_BYTES: usize = 8 << 20;
 const PREFETCH_DEPTH: usize = 8;
 /// Bytes to relocate before scanning the index again.
 const BYTES_PER_ROUND: u64 = 128 << 20;
+/// `COPY` makes rows share a value. From this size on, a shared value is counted and relocated once instead of
+/// once per row.
+const MIN_SHARED_SIZE: usize = 4 << 10;
+/// Maximum number of values that a scan remembers to detect sharing. Any others are counted once per row.
+const MAX_TRACKED_VALUES: usize = 256 << 10;
 
 /// A value that has been copied to a new location, and whose row has yet to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,7 +167,8 @@ pub fn collect(
             values.retire(dead);
             reclaimed = true;
         }
-        let live_in = |file: &u32| used.get(file).copied().unwrap_or_default();
+        // Shared values may have been counted more than once.
+        let live_in = |file: &u32| used.get(file).min(files.get(file)).copied().unwrap_or_default();
         let (total, live) = (files.values().sum::<u64>(), files.keys().map(live_in).sum::<u64>());
         values.record_gc_scan(total, live);
         if total <= live + allowed_garbage(live) {
@@ -172,8 +178,8 @@ pub fn collect(
             files.iter().map(|(file, length)| (live_in(file) * 1000 / length.max(&1), *file)).collect();
         sparsest.sort_unstable();
         let (mut bytes, mut chosen) = (0, BTreeSet::new());
-        for (_, file) in sparsest {
-            if bytes >= BYTES_PER_ROUND || bytes + live_in(&file) > copy_budget {
+        for (live_per_mille, file) in sparsest {
+            if live_per_mille >= 1000 || bytes >= BYTES_PER_ROUND || bytes + live_in(&file) > copy_budget {
                 break;
             }
             bytes += live_in(&file);
@@ -190,11 +196,14 @@ pub fn collect(
 
 /// Counts the bytes that rows reference in each file.
 fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
-    let mut live_bytes = BTreeMap::new();
+    let (mut live_bytes, mut seen) = (BTreeMap::new(), BTreeSet::new());
     let (from, to) = keys::VALUES;
     state.scan(from, to, &mut |_, value| {
-        if let Some((pointer, _, length)) = record::decode_pointer(value) {
+        if let Some((pointer, _, length)) = record::decode_pointer(value) && !seen.contains(&pointer) {
             *live_bytes.entry(pointer.file).or_default() += length as u64;
+            if length >= MIN_SHARED_SIZE && seen.len() < MAX_TRACKED_VALUES {
+                seen.insert(pointer);
+            }
         }
         if stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
@@ -212,6 +221,8 @@ fn relocate_files(
     let (values, mut copied) = (state.value_log(), false);
     let (mut writer, (first, to)) = (values.writer(), keys::VALUES);
     let mut from = first.to_vec();
+    // Old and new pointers. The live bytes of `files`, about `BYTES_PER_ROUND`, bound its size.
+    let mut relocated = BTreeMap::new();
     loop {
         let (mut found, mut buffered, mut next, _pin) = (Vec::new(), 0, None, values.pin());
         state.scan(&from, to, &mut |row, value| {
@@ -242,19 +253,20 @@ fn relocate_files(
                 return Ok(copied);
             }
             prefetch(1);
-            match values.resolve(row, value) {
-                Ok(resolved) => {
-                    let to = record::decode_pointer(&writer.separate(row, &resolved)?);
-                    relocations.extend(to.map(|(to, ..)| Relocation { row: row.clone(), from: *from, to }));
+            let mut to = relocated.get(from).copied();
+            if to.is_none() {
+                match values.resolve(row, value) {
+                    Ok(resolved) => {
+                        to = record::decode_pointer(&writer.separate(row, &resolved)?).map(|(to, ..)| to)
+                    }
+                    Err(error)
+                        if matches!(error.code(), ErrorCode::Repairing | ErrorCode::ValueUnrecoverable) => {}
+                    Err(error) => return Err(error),
                 }
-                Err(error)
-                    if matches!(
-                        error.code(),
-                        ErrorCode::Migrating | ErrorCode::Repairing | ErrorCode::ValueUnrecoverable
-                    ) => {}
-                Err(error) => return Err(error),
+                relocated.extend(to.filter(|_| *length >= MIN_SHARED_SIZE).map(|to| (*from, to)));
+                bytes += length;
             }
-            bytes += length;
+            relocations.extend(to.map(|to| Relocation { row: row.clone(), from: *from, to }));
             let batch_ready =
                 relocations.len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES || index + 1 == found.len();
             if batch_ready && !relocations.is_empty() {

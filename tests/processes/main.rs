@@ -72,6 +72,7 @@ mod resource_exhaustion;
 mod restart_cost;
 mod rolling_restart;
 mod rolling_upgrade;
+mod shared_values;
 mod space_reclamation;
 mod stale_data_dir;
 mod tenant_isolation;

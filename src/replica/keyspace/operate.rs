@@ -100,8 +100,12 @@ impl Keyspace {
         let returned = live.map_or(0, |meta| action.bytes_returned(meta));
         limits.reply = limits.reply.checked_sub(returned).ok_or(Refusal::ReplyTooLarge)?;
         let read = if if_value.is_some() || action.reads_value() { size } else { 0 };
-        // A longer result is refused without being built.
-        let rewritten = computed.min(size.max(LONGEST as u64));
+        let rewritten = match action {
+            // The copy usually shares the stored value, but not one computed in this entry, and snapshots send it once per key.
+            Action::Copy { rename: false, .. } => size,
+            // A longer result is refused without being built.
+            _ => computed.min(size.max(LONGEST as u64)),
+        };
         if self.budget.try_charge(read + rewritten) { Ok(()) } else { Err(Refusal::TooMuchWork) }
     }
 

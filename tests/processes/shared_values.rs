@@ -1,0 +1,33 @@
+//! `COPY` shares a value between keys. That must not keep garbage on the disk or multiply the value.
+
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, list_files, wait_until};
+
+const MIB: usize = 1 << 20;
+
+#[test]
+fn a_shared_value_is_counted_and_relocated_once() {
+    let cluster = Cluster::start();
+    let worker = &cluster.worker;
+    let mut redis = Redis::connect(worker.port).unwrap();
+    let (shared, garbage) = ("s".repeat(MIB), "g".repeat(MIB));
+    assert_eq!(redis.call(&["SET", "shared", &shared]), Value::ok());
+    let copies: Vec<String> = (0..500).map(|number| format!("COPY shared copy{number}")).collect();
+    redis.transaction(&copies).assert_error("at most 32 MiB");
+    assert_eq!(redis.pipeline(&copies), vec![Value::Integer(1); 500]);
+
+    // The small values keep every file alive, so space only comes back through relocation.
+    for number in 0..200 {
+        assert_eq!(redis.call(&["SET", &format!("garbage{number}"), &garbage]), Value::ok());
+        assert_eq!(redis.call(&["SET", &format!("kept{number}"), &shared[..20_000]]), Value::ok());
+    }
+    redis.pipeline(&(0..200).map(|number| format!("DEL garbage{number}")).collect::<Vec<_>>());
+    wait_until("the garbage is collected", || {
+        let files = list_files(&worker.data);
+        let size: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        (size < 140 * MIB as u64).then_some(())
+    });
+    for key in ["shared", "copy0", "copy499"] {
+        worker.assert_value(key, &shared);
+    }
+}
