@@ -1,0 +1,207 @@
+//! Runs the shell commands in README.md in order, and checks their effects.
+//!
+//! Commands run as written, except that ports are replaced with free ones and the home and working
+//! directories are temporary. `make` and `docker` commands are not run; the targets and services that they
+//! name must exist. Every other command needs an arm in [`Shell::check`], or the test fails.
+
+use crate::common::{BINARY, Node, TestEnv, free_port, run_command, slot_counts, wait_until};
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+const README: &str = include_str!("../../README.md");
+const MAKEFILE: &str = include_str!("../../Makefile");
+const COMPOSE_FILE: &str = include_str!("../../compose.yaml");
+const IMAGE: &[u8] = include_bytes!("../../examples/cat.jpg");
+
+/// The ports that the README uses.
+const PORTS: RangeInclusive<u16> = 3000..=3006;
+const MASTER_PORT: u16 = 3000;
+/// The keys that the quick start creates, in byte order.
+const KEYS: [&str; 6] = ["A", "B", "cat", "lock", "session", "visits"];
+
+/// Returns the commands in the `sh` code blocks of `markdown`, without comments.
+///
+/// Panics on any other kind of code block that could hide a command from the test.
+fn shell_commands(markdown: &str) -> Vec<&str> {
+    let mut commands = Vec::new();
+    let mut language = None;
+    for line in markdown.lines() {
+        match (language, line.trim_start().strip_prefix("```")) {
+            (None, Some(name @ ("sh" | "text" | "rust"))) => language = Some(name),
+            (None, Some(name)) => panic!("code block has the language {name:?}; use sh, text or rust"),
+            (None, None) => assert!(!line.starts_with("    "), "use a fenced code block for {line:?}"),
+            (Some(_), Some(_)) => language = None,
+            (Some("sh"), None) => commands.push(line.split(" #").next().unwrap().trim()),
+            (Some(_), None) => {}
+        }
+    }
+    commands.retain(|command| !command.is_empty() && !command.starts_with('#'));
+    commands
+}
+
+/// The state of a user who follows the README.
+struct Shell {
+    /// Running nodes by their port in the README. Declared first, so that they are dropped before `env`.
+    nodes: BTreeMap<u16, Node>,
+    /// Maps each port in the README to a free one.
+    ports: BTreeMap<u16, u16>,
+    env: TestEnv,
+}
+
+impl Shell {
+    fn new() -> Shell {
+        let env = TestEnv::new();
+        fs::create_dir(env.path("here/examples")).unwrap();
+        fs::write(env.path("here/examples/cat.jpg"), IMAGE).unwrap();
+        Shell { nodes: BTreeMap::new(), ports: PORTS.map(|port| (port, free_port())).collect(), env }
+    }
+
+    fn master(&self) -> &Node {
+        &self.nodes[&MASTER_PORT]
+    }
+
+    /// Puts the binary under test on `PATH`, and replaces the CLI's default port.
+    fn variables(&self) -> [(&'static str, String); 2] {
+        let binary_dir = Path::new(BINARY).parent().unwrap();
+        [
+            ("PATH", format!("{}:{}", binary_dir.display(), std::env::var("PATH").unwrap_or_default())),
+            ("CATSTORE_MASTER", self.ports[&MASTER_PORT].to_string()),
+        ]
+    }
+
+    fn substitute_ports(&self, command: &str) -> String {
+        let substitute = |piece: &str| {
+            let digits = piece.trim_end_matches(|character: char| !character.is_ascii_digit());
+            match digits.parse().ok().and_then(|port| self.ports.get(&port)) {
+                Some(port) => format!("{port}{}", &piece[digits.len()..]),
+                None => piece.to_owned(),
+            }
+        };
+        command.split_inclusive(|character: char| !character.is_ascii_digit()).map(substitute).collect()
+    }
+
+    /// Runs a command that must succeed, and returns its standard output.
+    fn run(&self, command: &str) -> String {
+        let mut shell = self.env.command("sh");
+        shell.args(["-c", &self.substitute_ports(command)]).envs(self.variables());
+        run_command(shell, &[]).assert_exit(0).text()
+    }
+
+    /// Starts a node and waits for its ready line, which must begin with `ready {name}`.
+    fn start(&mut self, command: &str, name: &str) {
+        let port: u16 = command.split(' ').nth(2).unwrap().parse().unwrap();
+        let mut spec = self.env.node_spec("node", self.ports[&port], &[]);
+        spec.program = "/bin/sh".to_owned();
+        spec.args = vec!["-c".to_owned(), format!("exec {}", self.substitute_ports(command))];
+        let node = self.variables().iter().fold(spec, |spec, (key, value)| spec.env(key, value)).spawn();
+        assert!(node.ready_line.starts_with(&format!("ready {name} at ")), "{}", node.ready_line);
+        self.nodes.insert(port, node);
+    }
+
+    /// Runs one command of the README and checks its effect.
+    fn check(&mut self, command: &str) {
+        match command {
+            "catstore master 3000" => self.start(command, "master"),
+            "catstore worker 3001 --master 3000" => self.start(command, "worker 0"),
+            "catstore worker 3002 --master 3000 --clone 0" => self.start(command, "worker 1"),
+            "catstore worker 3003 --master 3000 --clone 0" => self.start(command, "worker 2"),
+            "catstore worker 3004 --master 3000" => {
+                self.wait_for_groups(&[(0, 16384)]);
+                self.start(command, "worker 3");
+                wait_until("the status explains why the new group has no slots", || {
+                    self.run("catstore status").contains("group 3 needs 2 more members").then_some(())
+                });
+            }
+            "catstore worker 3005 --master 3000 --clone 3" => self.start(command, "worker 4"),
+            "catstore worker 3006 --master 3000 --clone 3" => self.start(command, "worker 5"),
+            "catstore put A happy" => self.check_write(command, "A", b"happy"),
+            "catstore get A" | "curl localhost:3000/kv/A" => assert_eq!(self.run(command), "happy"),
+            "curl -X PUT --data-binary hello localhost:3001/kv/B" => self.check_write(command, "B", b"hello"),
+            "redis-cli -p 3001 get B" => assert_eq!(self.run(command), "hello\n"),
+            "redis-cli -p 3001 incr visits" => self.check_write(command, "visits", b"1"),
+            "catstore put-file cat examples/cat.jpg" => self.check_write(command, "cat", IMAGE),
+            "catstore stat cat" => assert!(self.run(command).contains("image/jpeg")),
+            "catstore put session abc --ttl 1h" => {
+                self.check_write(command, "session", b"abc");
+                let stat = self.env.run_at(self.master(), &["stat", "session", "--json"]).json();
+                assert!((3_000_000..=3_600_000).contains(&stat["ttl_ms"].as_u64().unwrap()), "{stat}");
+            }
+            "catstore put lock owner-1 --if-absent" => self.check_write(command, "lock", b"owner-1"),
+            "catstore list --keys-only" => assert_eq!(self.run(command).lines().collect::<Vec<_>>(), KEYS),
+            "catstore backup keys.tar" => {
+                self.run(command);
+                self.run("catstore restore keys.tar --dry-run");
+                assert_eq!(self.run("tar -xOf keys.tar A"), "happy");
+            }
+            "catstore status" => {
+                let status = self.run(command);
+                assert!(self.nodes.values().all(|node| status.contains(&node.address())), "{status}");
+            }
+            _ => check_without_running(command),
+        }
+    }
+
+    fn check_write(&self, command: &str, key: &str, value: &[u8]) {
+        assert_eq!(self.master().value(key), None);
+        self.run(command);
+        self.master().assert_value(key, value);
+    }
+
+    /// Waits until the `(group, slot count)` pairs are `expected` and each group tolerates one failure.
+    fn wait_for_groups(&self, expected: &[(u64, u64)]) {
+        wait_until(&format!("the slots are distributed as {expected:?}"), || {
+            let (counts, migrations) = slot_counts(self.master().port);
+            (counts == expected && migrations == 0).then_some(())
+        });
+        wait_until("every group tolerates one failure", || {
+            let status = self.run("catstore status");
+            (status.matches("tolerates 1 failure among 3 voters").count() == expected.len()).then_some(())
+        });
+    }
+}
+
+/// Checks that the make target or Compose service that `command` names exists.
+fn check_without_running(command: &str) {
+    match command.split(' ').collect::<Vec<_>>()[..] {
+        ["make", target] => assert!(MAKEFILE.contains(&format!("\n{target}:")), "no make target {target}"),
+        ["docker", "compose", "up", ..] => {
+            assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("Dockerfile").is_file());
+        }
+        ["docker", "compose", "exec", service, "catstore", ..] => {
+            let (_, services) = COMPOSE_FILE.split_once("\nservices:").unwrap();
+            assert!(services.contains(&format!("\n  {service}:\n")), "no Compose service {service}");
+        }
+        _ => panic!("README.md has a command that is not tested: {command}"),
+    }
+}
+
+#[test]
+fn commands_work_as_written() {
+    let mut shell = Shell::new();
+    for command in shell_commands(README) {
+        println!("$ {command}");
+        shell.check(command);
+    }
+
+    // The last step moves half of the slots to the new group without losing a key.
+    shell.wait_for_groups(&[(0, 8192), (3, 8192)]);
+    wait_until("each key is stored in exactly one group, and both groups have keys", || {
+        let status = shell.env.status(shell.master());
+        let [old, new] = [0, 1].map(|position| status["groups"][position]["keys"].as_u64().unwrap_or(0));
+        (old > 0 && new > 0 && old + new == KEYS.len() as u64).then_some(())
+    });
+    assert_eq!(shell.run("catstore list --keys-only").lines().collect::<Vec<_>>(), KEYS);
+    for node in shell.nodes.values() {
+        node.assert_value("A", "happy");
+        node.assert_value("cat", IMAGE);
+    }
+    println!("{}", shell.run("catstore status"));
+}
+
+#[test]
+#[should_panic(expected = "not tested: catstore clear --all")]
+fn untested_command_fails() {
+    Shell::new().check(shell_commands("```sh\ncatstore clear --all  # Comment\n```")[0]);
+}
