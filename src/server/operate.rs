@@ -36,6 +36,7 @@ use futures_util::future::{join_all, ready};
 use futures_util::stream::once;
 use postcard::experimental::serialized_size;
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,6 +48,8 @@ const LONGEST_BODY: usize = MAX_REPLY_BYTES + (8 << 20);
 const MIN_GROUP_REPLY: usize = 4 << 20;
 /// Maximum number of large replies that a node with plenty of memory reads from disk concurrently.
 const MAX_LARGE_READS: usize = 4;
+/// Outcomes of up to this many bytes are not charged to the memory budget.
+const UNCHARGED_OUTCOME_BYTES: usize = 64 << 10;
 /// The pause before operations are divided anew.
 const PAUSE: Duration = Duration::from_millis(10);
 /// A group's clock that differs less from the time of day is taken for it, in milliseconds: what was said comes back to the digit.
@@ -104,6 +107,32 @@ struct UnsentReply {
 impl AsRef<[u8]> for UnsentReply {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
+    }
+}
+
+/// Charges the memory budget for outcomes that are held while their request waits for more.
+#[derive(Default)]
+struct HeldOutcomes(RefCell<Option<BudgetShare>>);
+
+impl HeldOutcomes {
+    /// Fails with `Overloaded` if `outcomes` do not fit. With `force` they are charged regardless.
+    fn charge(&self, context: &Context<'_>, outcomes: &[Outcome], force: bool) -> Result<()> {
+        let bytes = outcomes.iter().map(Outcome::size).sum();
+        if bytes <= UNCHARGED_OUTCOME_BYTES {
+            return Ok(());
+        }
+        let mut share = self.0.borrow_mut();
+        let share = share.get_or_insert_with(|| context.body_budget().lease());
+        if force {
+            share.grow_unchecked(bytes);
+            return Ok(());
+        }
+        share.grow(bytes)
+    }
+
+    /// Fails with `Overloaded` if outcomes are held and the budget is exceeded.
+    fn check(&self) -> Result<()> {
+        self.0.borrow_mut().as_mut().map_or(Ok(()), |share| share.grow(0))
     }
 }
 
@@ -204,13 +233,23 @@ pub async fn operate(
         transactions.enumerate().map(|(operation, transaction)| Position { operation, transaction });
     let mut left: Vec<(Position, Operation)> = positions.zip(list).collect();
     let (mut deadline, mut reply_left) = (Instant::now() + timeout, MAX_REPLY_BYTES);
+    let held = HeldOutcomes::default();
     loop {
         let shares = divide(context.node, &watched, std::mem::take(&mut left), &mut done)?;
         let group_reply = (MAX_REPLY_BYTES / shares.len().max(1)).max(MIN_GROUP_REPLY);
         let max_reply = group_reply.min(reply_left);
         let answers = shares.into_iter().map(async |Share { target, positions, operations }| {
             let request = GroupRequest::Operate(Operations { max_reply, ..operations });
-            (ask(context, target, &request, deadline).await, positions, request)
+            let answer = async {
+                held.check()?;
+                let reply = ask(context, target, &request, deadline).await?;
+                if let Reply::Operated(Some(outcomes)) = &reply {
+                    // A read can be discarded, but a write has already been applied.
+                    held.charge(context, outcomes, request.intent() != Intent::Read)?;
+                }
+                Ok(reply)
+            };
+            (answer.await, positions, request)
         });
         let (mut moved, mut progressed) = (false, false);
         for (answer, positions, request) in join_all(answers).await {
@@ -514,6 +553,11 @@ async fn read(
         return Ok((progress, outcomes));
     }
     drop(reader);
+    let held = HeldOutcomes::default();
+    if held.charge(context, &outcomes, false).is_err() {
+        // They are read again once there is a permit.
+        outcomes.clear();
+    }
     let _permit = context.node.large_replies.admit(context.tenant, deadline).await?;
     let (reader, _) = values::reader(replica, false, deadline).await?;
     let (operations, now) = (operations.clone(), replica.clock()?);

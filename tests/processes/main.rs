@@ -18,6 +18,7 @@ mod certificate_validation;
 mod cgroup_memory_limit;
 mod clear_command;
 mod cli_interrupt;
+mod client_isolation;
 mod clone_under_load;
 mod close_and_open;
 mod cluster_scaling;

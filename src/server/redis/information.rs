@@ -75,6 +75,7 @@ pub(super) fn reset(session: &mut RespSession, _: &RespRequest<'_>) -> RespResul
     *session = RespSession {
         id: session.id,
         out,
+        memory: std::mem::take(&mut session.memory),
         ..RespSession::new(session.handler.clone(), session.connection.clone())
     };
     Ok(RespValue::Simple("RESET"))

@@ -101,6 +101,17 @@ struct RespSession {
     /// The state of `WATCH` and `MULTI`.
     transaction: TransactionState,
     closing: bool,
+    memory: SessionMemory,
+}
+
+/// A connection's share of the node's memory budget.
+#[derive(Default)]
+struct SessionMemory {
+    lease: Option<BudgetShare>,
+    /// The size of the input that is buffered or being executed, in bytes.
+    input_bytes: usize,
+    /// Whether the budget was exceeded. The connection then executes nothing more and is closed.
+    exceeded: bool,
 }
 
 /// Serves a connection until it ends.
@@ -118,7 +129,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
     let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
     let (mut input, mut output) = tokio::io::split(socket);
     let mut flushed = true;
-    let (mut sent, mut lease): (usize, Option<BudgetShare>) = (0, None);
+    let mut sent = 0;
     loop {
         session.work(&mut parser).await;
         let unsent = session.out.len() - sent;
@@ -132,20 +143,19 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
                 session.fail("NOAUTH too much traffic before authentication; send AUTH first");
             }
         }
-        let held = parser.buffer.len() + unsent + session.transaction.bytes();
+        session.memory.input_bytes = parser.buffer.len();
+        let held = session.held_bytes();
+        if !session.charge(0) {
+            session.fail("TRYAGAIN too many bytes are under way to or from this node");
+            // The budget does not cover these buffers, so they cannot wait for the client to read.
+            let _ = output.write_all(&session.out[sent..]).now_or_never();
+            let _ = output.shutdown().now_or_never();
+            return;
+        }
         if held <= SMALL {
             // An idle connection must not keep the allocation of its last large request.
-            if lease.take().is_some() {
+            if session.memory.lease.take().is_some() {
                 parser.buffer = parser.buffer[..].into();
-            }
-        } else {
-            let quota_id = session.grant.as_ref().and_then(|grant| grant.quota_id);
-            if lease.get_or_insert_with(|| node.budget.for_token(quota_id).lease()).grow_to(held).is_err() {
-                session.fail("TRYAGAIN too many bytes are under way to or from this node");
-                // The budget does not cover these buffers, so they cannot wait for the client to read.
-                let _ = output.write_all(&session.out[sent..]).now_or_never();
-                let _ = output.shutdown().now_or_never();
-                return;
             }
         }
         if session.closing || stopped || unsent > TOO_MUCH {
@@ -210,7 +220,25 @@ impl RespSession {
             out: Vec::new(),
             transaction: TransactionState::default(),
             closing: false,
+            memory: SessionMemory::default(),
         }
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.memory.input_bytes + self.out.len() + self.transaction.bytes()
+    }
+
+    /// Charges the budget for the connection's buffers and `extra` bytes. Returns `false` if it is exceeded.
+    fn charge(&mut self, extra: usize) -> bool {
+        let held = self.held_bytes() + extra;
+        if held > SMALL && !self.memory.exceeded {
+            let quota_id = self.grant.as_ref().and_then(|grant| grant.quota_id);
+            let budget = &self.handler.node.budget;
+            let lease = self.memory.lease.get_or_insert_with(|| budget.for_token(quota_id).lease());
+            self.memory.exceeded = lease.grow_to(held).is_err();
+            self.closing |= self.memory.exceeded;
+        }
+        !self.memory.exceeded
     }
 
     /// What requests between nodes are made with. Each command is held against the token before.
@@ -245,6 +273,7 @@ impl RespSession {
         }
         // A token that was taken out of the file ends open connections too.
         self.grant = self.handler.node.guard.grant(&self.token);
+        self.memory.input_bytes = parser.buffer.len();
         let (mut pipeline, mut count) = (Pipeline::default(), 0);
         while !self.closing {
             match parser.next(self.grant.is_none() && self.token.is_empty()) {
@@ -265,6 +294,9 @@ impl RespSession {
 
     /// Executes the pending commands, and writes their replies unless the client has turned replies off.
     async fn settle(&mut self, pipeline: &mut Pipeline, silent: Silent) {
+        if !self.charge(pipeline.ready_bytes()) {
+            pipeline.cancel();
+        }
         pipeline.execute(&self.context()).await;
         let (replies, elapsed) = pipeline.take_replies();
         for run in replies.chunk_by(|one, next| one.status() == next.status()) {
@@ -272,6 +304,8 @@ impl RespSession {
         }
         let wanted = replies.into_iter().filter(|_| silent == Silent::No);
         wanted.for_each(|reply| reply.write(&mut self.out, self.resp3));
+        // The next command may wait, and these replies must not be held uncounted meanwhile.
+        self.charge(0);
     }
 
     /// Takes a request: it joins the pipeline, or is answered behind it.
@@ -281,6 +315,9 @@ impl RespSession {
         let alone = admitted.as_ref().is_ok_and(|command| command.flags.contains("no_auth"));
         if alone || silent != Silent::No || length > pipeline::MAX_BATCH_BYTES {
             self.settle(pipeline, Silent::No).await;
+        }
+        if self.memory.exceeded {
+            return;
         }
         match admitted {
             Err(failure) => {
@@ -298,7 +335,7 @@ impl RespSession {
             let ended = silent == Silent::Yes && self.silent == Silent::No;
             self.settle(pipeline, if ended { Silent::No } else { silent }).await;
         }
-        if is_full {
+        if is_full && !self.memory.exceeded {
             // Reads and session commands complete without waiting, so other connections would not get a turn.
             tokio::task::yield_now().await;
         }
@@ -352,17 +389,17 @@ impl RespSession {
     /// Adds a command to the pipeline; what is not on single keys is done at once.
     async fn step(&mut self, command: &RespCommand, words: &Words, pipeline: &mut Pipeline) {
         let request = self.request(words);
+        if matches!(command.run, Run::Keyspace(_) | Run::Transaction(_)) {
+            self.settle(pipeline, Silent::No).await;
+            if self.memory.exceeded {
+                return;
+            }
+        }
         let answer = match command.run {
             Run::Keys(plan) => return pipeline.push(&self.handler.node, plan(&request)),
             Run::Session(answer) => answer(self, &request),
-            Run::Keyspace(task) => {
-                pipeline.execute(&self.context()).await;
-                self.run_task(task, &request).await
-            }
-            Run::Transaction(part) => {
-                self.settle(pipeline, Silent::No).await;
-                Box::pin(self.transact(part, &request)).await
-            }
+            Run::Keyspace(task) => self.run_task(task, &request).await,
+            Run::Transaction(part) => Box::pin(self.transact(part, &request)).await,
         };
         pipeline.answer(answer);
     }

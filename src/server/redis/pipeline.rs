@@ -3,7 +3,7 @@
 use super::failure_of;
 use super::reply::RespValue;
 use super::strings::{KeyPlan, RespError, Wording};
-use crate::error::{ErrorCode, Result};
+use crate::error::{Error, ErrorCode, Result};
 use crate::replica::operation::{Operation, Operations, Outcome};
 use crate::server::handler::Context;
 use crate::server::node::Node;
@@ -87,6 +87,19 @@ impl Pipeline {
     /// Returns the encoded size of the pending operations, in bytes.
     pub(super) fn operation_bytes(&self) -> usize {
         self.operation_bytes
+    }
+
+    /// Returns the size of the replies that are already built, in bytes.
+    pub(super) fn ready_bytes(&self) -> usize {
+        self.replies.iter().map(|slot| if let Slot::Ready(reply) = slot { reply.size() } else { 0 }).sum()
+    }
+
+    /// Fails the pending commands without executing them.
+    pub(super) fn cancel(&mut self) {
+        let error =
+            Error::new(ErrorCode::Overloaded, "the node's memory for requests and replies is used up");
+        let count = std::mem::take(&mut self.operations).len();
+        self.complete(vec![Err(error); count]);
     }
 
     /// Returns whether the batch should be executed before more commands are added.
