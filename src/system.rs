@@ -34,6 +34,11 @@ pub fn default_row_cache_size() -> usize {
     usize::try_from((*MEMORY / ROWS).min(MOST_ROWS)).unwrap_or(usize::MAX)
 }
 
+/// The memory that this process may use, in bytes.
+pub fn memory_limit() -> usize {
+    usize::try_from(*MEMORY).unwrap_or(usize::MAX)
+}
+
 /// How large a budget of memory is here that is `full` where there is plenty.
 pub fn scale_to_memory(full: usize) -> usize {
     part(full, *MEMORY)

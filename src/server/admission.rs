@@ -11,6 +11,7 @@
 //! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
 //! that reconnects in a loop mainly displaces itself.
 
+use super::read_ahead::ReadAhead;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
@@ -83,6 +84,8 @@ pub struct Connection {
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
+    /// Limits reading if the connection speaks HTTP.
+    pub read_ahead: Arc<ReadAhead>,
     source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
@@ -127,6 +130,7 @@ impl Admission {
         let connection = Arc::new(Connection {
             id: self.next_id.fetch_add(1, Relaxed),
             address,
+            read_ahead: Arc::default(),
             source: source_of(address.ip()),
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),

@@ -2,6 +2,7 @@
 //! is read; all bodies of a node together hold a bounded number of bytes; a client that sends nothing for ten
 //! seconds, or next to nothing for longer, is cut off. A body that ends early changes nothing.
 
+use super::admission::Connection;
 use super::handler::Context;
 use super::node::Node;
 use crate::error::{Error, ErrorCode, Result};
@@ -147,6 +148,8 @@ impl Drop for BudgetShare {
 pub struct Intake<'a> {
     node: &'a Node,
     payload: Payload,
+    /// The connection that the body is read from, if any.
+    connection: Option<&'a Arc<Connection>>,
     /// Its length, if the client has said it.
     pub announced: Option<u64>,
     began: Instant,
@@ -160,12 +163,24 @@ impl<'a> Intake<'a> {
     pub fn of(context: &Context<'a>) -> Intake<'a> {
         let length = context.request.headers().get(CONTENT_LENGTH);
         let announced = length.and_then(|length| length.to_str().ok()?.parse().ok());
-        Intake::new(context.node, context.take_payload(), announced)
+        Intake {
+            connection: context.request.conn_data(),
+            ..Intake::new(context.node, context.take_payload(), announced)
+        }
     }
 
     /// Bytes that come as a body does; `announced` are so many.
     pub fn new(node: &'a Node, payload: Payload, announced: Option<u64>) -> Intake<'a> {
-        Intake { node, payload, announced, began: Instant::now(), got: 0, rest: Bytes::new(), ended: false }
+        Intake {
+            node,
+            payload,
+            connection: None,
+            announced,
+            began: Instant::now(),
+            got: 0,
+            rest: Bytes::new(),
+            ended: false,
+        }
     }
 
     /// Adds what comes to `buffer` until it has `length` bytes or the body ends.
@@ -201,6 +216,9 @@ impl<'a> Intake<'a> {
     async fn next(&mut self) -> Result<Option<Result<Bytes, PayloadError>>> {
         if let Some(there) = self.payload.next().now_or_never() {
             return Ok(there);
+        }
+        if let Some(connection) = self.connection.filter(|_| self.announced.is_none()) {
+            connection.read_ahead.allow_more_body();
         }
         let too_slow = Error::new(
             ErrorCode::RequestTimeout,

@@ -5,6 +5,7 @@ use super::admission::{Caller, Connection};
 use super::body::Budget;
 use super::error;
 use super::guard::check_browser;
+use super::guarded_body::keep_while_streaming;
 use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, check_protocol};
@@ -15,7 +16,7 @@ use super::tokens::{Grant, TokenRole};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::tenant::Tenant;
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
-use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use actix_web::http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
 use std::cell::Cell;
@@ -151,6 +152,9 @@ impl Handler {
             return std::future::pending().await;
         }
         connection.iter().for_each(|connection| connection.set_busy(true));
+        let length =
+            request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let serving = connection.map(|connection| connection.read_ahead.begin_request(length.unwrap_or(0)));
         let admitted = self.admit(&request);
         let quota = admitted.as_ref().ok().and_then(|(_, _, grant)| quota_id(&request, grant));
         let (endpoint, response, owner) = match admitted {
@@ -192,7 +196,7 @@ impl Handler {
         }
         connection.iter().for_each(|connection| connection.set_busy(false));
         drop(under_way);
-        Ok(ServiceResponse::new(request, response))
+        Ok(ServiceResponse::new(request, keep_while_streaming(response, serving)))
     }
 
     /// Asks for the token, compares the cluster, finds the endpoint, and guards what shows values or changes something.

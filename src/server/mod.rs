@@ -30,6 +30,7 @@ mod front_tests;
 #[cfg(test)]
 mod group_tests;
 mod guard;
+mod guarded_body;
 mod handler;
 mod health;
 mod lists;
@@ -45,6 +46,7 @@ mod options;
 pub mod params;
 mod peers;
 mod proxy;
+mod read_ahead;
 pub mod redis;
 #[cfg(test)]
 mod removed_tests;

@@ -48,6 +48,8 @@ const QUIET: u32 = 10;
 const LOOK: Duration = Duration::from_millis(100);
 /// The maximum number of client connections.
 const CONNECTIONS: usize = 50_000;
+/// Memory per client slot. A connection can hold about half of this in buffers that no budget covers.
+const MEMORY_PER_SLOT: usize = 512 << 10;
 /// Connections that are accepted beyond the capacity. Each of them causes an eviction.
 const ACCEPT_HEADROOM: usize = 8;
 
@@ -212,7 +214,7 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     let threads = options.threads.or_else(|| thread::available_parallelism().ok().map(Into::into));
     let threads = threads.unwrap_or(2).max(1);
     let auth_timeout = node.guard.tokens.is_some().then(|| limits.auth_timeout());
-    let admission = Arc::new(Admission::new(most_connections(open_files()), auth_timeout));
+    let admission = Arc::new(Admission::new(client_slots(), auth_timeout));
     let mut server = Server::build()
         .workers(threads)
         .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
@@ -267,6 +269,11 @@ fn listen_for_signals(node: &Node) -> Result<()> {
         }
     };
     spawn("signals", listen).map(drop)
+}
+
+/// The number of client slots that this process has the files and the memory for.
+fn client_slots() -> usize {
+    most_connections(open_files()).min(system::memory_limit() / MEMORY_PER_SLOT)
 }
 
 /// The number of client slots for a limit of open files: a third of it. Reserved slots take another sixth. The

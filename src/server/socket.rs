@@ -11,11 +11,11 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io;
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 /// How long a new certificate must remain valid to replace a good one.
@@ -136,7 +136,15 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = to.filled().len();
-        match self.stream.as_mut().poll_read(cx, to) {
+        let read = if self.backpressure {
+            let allowance = ready!(self.connection.read_ahead.poll_allowance(cx));
+            let read = pin!(self.stream.as_mut().take(allowance as u64)).poll_read(cx, to);
+            self.connection.read_ahead.consume(to.filled().len() - before);
+            read
+        } else {
+            self.stream.as_mut().poll_read(cx, to)
+        };
+        match read {
             // An end without TLS' close_notify must not break off the answers that are under way. Both
             // protocols notice by themselves when a request was cut.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),

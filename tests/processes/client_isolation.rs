@@ -1,8 +1,11 @@
 //! Whatever a client holds on a node is accounted for, and leaves room for other clients.
 
+use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, READER, TenantCluster, Token};
-use crate::common::{Node, peak_resident};
+use crate::common::{Node, anon_rss_bytes, counter, peak_resident, wait_until};
+use std::io::Write as _;
+use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
@@ -30,4 +33,47 @@ fn replies_are_counted_while_later_commands_wait() {
         let peak = peak_resident(worker.pid()) >> 20;
         assert!(peak < 700, "{separator:?}: {peak} MiB");
     }
+}
+
+fn get_request(node: &Node, token: Token, path: &str, headers: &[(&str, &str)]) -> Vec<u8> {
+    encode_request(node.port, "GET", path, &[headers, &[("Authorization", &token.bearer())]].concat(), None)
+}
+
+fn metric(node: &Node, name: &str) -> f64 {
+    counter(&ADMIN.get(node, "/metrics").text(), name)
+}
+
+#[test]
+fn requests_that_are_not_handled_yet_take_little_memory() {
+    const CLIENTS: u64 = 100;
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
+    let download = get_request(worker, READER, "/kv/big", &[]);
+    let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
+    let mut streams = Vec::new();
+    let mut growth_with = |pipelined: &[u8]| {
+        let before = anon_rss_bytes(worker.pid());
+        for _ in 0..CLIENTS {
+            let mut stream = connect(worker.port).unwrap();
+            stream.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
+            let _ = stream.write_all(&[&download, pipelined].concat());
+            stream.peek(&mut [0]).unwrap();
+            streams.push(stream);
+        }
+        anon_rss_bytes(worker.pid()).saturating_sub(before) / CLIENTS
+    };
+    // The first downloads fill the budget for replies.
+    growth_with(b"");
+    growth_with(b"");
+    for pipelined in [large_head.repeat(17), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(5000)] {
+        let growth = growth_with(&pipelined);
+        assert!(growth < 900 << 10, "{growth} bytes per connection");
+    }
+
+    let mut redis = log_in(worker, READER).unwrap();
+    redis.send(&[&b"*100000\r\n"[..], &b"$0\r\n\r\n".repeat(10_000)].concat()).unwrap();
+    wait_until("the parser is charged", || {
+        (metric(worker, "catstore_body_bytes_held") > 200e3).then_some(())
+    });
 }

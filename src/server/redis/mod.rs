@@ -143,7 +143,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
                 session.fail("NOAUTH too much traffic before authentication; send AUTH first");
             }
         }
-        session.memory.input_bytes = parser.buffer.len();
+        session.memory.input_bytes = parser.bytes();
         let held = session.held_bytes();
         if !session.charge(0) {
             session.fail("TRYAGAIN too many bytes are under way to or from this node");
@@ -273,7 +273,7 @@ impl RespSession {
         }
         // A token that was taken out of the file ends open connections too.
         self.grant = self.handler.node.guard.grant(&self.token);
-        self.memory.input_bytes = parser.buffer.len();
+        self.memory.input_bytes = parser.bytes();
         let (mut pipeline, mut count) = (Pipeline::default(), 0);
         while !self.closing {
             match parser.next(self.grant.is_none() && self.token.is_empty()) {

@@ -13,6 +13,8 @@ const LONGEST: usize = 64 << 20;
 const MOST_WORDS: i64 = 1 << 17;
 /// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not keep them.
 const MAX_RETAINED: usize = 64 << 10;
+/// The number of word ranges whose allocation is kept between requests.
+const MAX_RETAINED_WORDS: usize = 64;
 /// A line has so many bytes at most.
 const LONGEST_LINE: usize = 64 << 10;
 /// The same limits before a client has said its password.
@@ -38,6 +40,11 @@ impl Parser {
     /// A parser that begins with these bytes.
     pub fn new(buffer: BytesMut) -> Parser {
         Parser { buffer, ..Parser::default() }
+    }
+
+    /// Returns the memory that the incomplete requests take, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.buffer.len() + self.words.capacity() * size_of::<Range<usize>>()
     }
 
     /// The next request, if it is there whole; `stranger`: the client has not said its password. Errors with why the
@@ -109,6 +116,7 @@ impl Parser {
             }
             let request = self.buffer.split_to(std::mem::take(&mut self.at)).freeze();
             let words = self.words.drain(..).map(|word| request.slice(word)).collect();
+            self.words.shrink_to(MAX_RETAINED_WORDS);
             if request.len() > MAX_RETAINED && self.buffer.len() < request.len() {
                 (self.buffer, self.words) = (BytesMut::from(&self.buffer[..]), Vec::new());
             }
