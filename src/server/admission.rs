@@ -45,10 +45,23 @@ const TOKEN_SLOT_RATIO: usize = 7;
 pub enum Caller {
     /// A client, with the id of its token unless that is an admin token.
     Client(Option<u64>),
-    /// Another node that forwards a client's request.
-    Forwarder,
+    /// Another node that forwards a client's request, with the id of that client's token.
+    Forwarder(Option<u64>),
     /// Another node that sends Raft messages, heartbeats or snapshots.
     Peer,
+}
+
+/// The kinds of slots, which are counted separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pool {
+    Clients,
+    Forwarders,
+    Peers,
+}
+
+/// The number of slots for forwarded requests on a node with `client_slots`.
+pub fn forwarder_slots(client_slots: usize) -> usize {
+    client_slots / 2
 }
 
 /// The connections of one node.
@@ -69,14 +82,15 @@ struct Table {
     /// Pending connections by source, oldest first. No set is empty.
     pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
     pending_bytes: usize,
-    admitted: usize,
+    /// Indexed by [`Pool`].
+    admitted: [usize; 3],
     admitted_by_token: HashMap<u64, usize>,
     warned: Option<Instant>,
 }
 
 enum State {
     Pending { since: Instant, bytes: usize },
-    Admitted { token: Option<u64> },
+    Admitted { pool: Pool, token: Option<u64> },
 }
 
 /// One accepted connection, shared by the task that serves it and those that may end it.
@@ -94,6 +108,12 @@ pub struct Connection {
     busy: AtomicBool,
     /// Whether there was an HTTP request since the last idle check.
     used: AtomicBool,
+    /// Whether the connection carries forwarded requests, and so belongs to another node's pool.
+    forwards: AtomicBool,
+    /// Calls of [`Connection::close_if_unused_by_forwarder`] since the last HTTP request.
+    idle_checks: AtomicU32,
+    /// Whether a forwarder has borrowed a client slot for one request.
+    borrowed_slot: AtomicBool,
     input_closed: AtomicBool,
     aborted: AtomicBool,
     /// The task that serves the connection; registered by [`Connection::aborted`].
@@ -113,16 +133,16 @@ impl Admission {
 
     /// The number of open connections above which pending ones are evicted.
     pub fn capacity(&self) -> usize {
-        self.client_slots * 3 / 2
+        self.client_slots * 13 / 10 + forwarder_slots(self.client_slots)
     }
 
-    /// `caller` is admitted while fewer connections than this are.
-    fn slots_for(&self, caller: Caller) -> usize {
-        match caller {
-            Caller::Client(_) => self.client_slots,
-            Caller::Forwarder => self.client_slots * 12 / 10,
-            Caller::Peer => self.client_slots * 13 / 10,
-        }
+    fn free_slots(&self, table: &Table, pool: Pool) -> usize {
+        let slots = match pool {
+            Pool::Clients => self.client_slots,
+            Pool::Forwarders => forwarder_slots(self.client_slots),
+            Pool::Peers => self.client_slots / 10,
+        };
+        slots.saturating_sub(table.admitted[pool as usize])
     }
 
     /// Registers a new connection as pending. The caller must call [`Connection::release`] when it ends.
@@ -137,6 +157,9 @@ impl Admission {
             requests_without_slot: AtomicU32::new(0),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
+            forwards: AtomicBool::new(false),
+            idle_checks: AtomicU32::new(0),
+            borrowed_slot: AtomicBool::new(false),
             input_closed: AtomicBool::new(false),
             aborted: AtomicBool::new(false),
             task: AtomicWaker::new(),
@@ -207,13 +230,13 @@ impl Table {
         self.entries.insert(connection.id, (connection, State::Pending { since, bytes: 0 }));
     }
 
-    fn insert_admitted(&mut self, connection: Arc<Connection>, token: Option<u64>) {
-        self.admitted += 1;
+    fn insert_admitted(&mut self, connection: Arc<Connection>, pool: Pool, token: Option<u64>) {
+        self.admitted[pool as usize] += 1;
         if let Some(token) = token {
             *self.admitted_by_token.entry(token).or_default() += 1;
         }
         connection.admitted.store(true, Relaxed);
-        self.entries.insert(connection.id, (connection, State::Admitted { token }));
+        self.entries.insert(connection.id, (connection, State::Admitted { pool, token }));
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<Connection>> {
@@ -227,8 +250,8 @@ impl Table {
                     self.pending.remove(&connection.source);
                 }
             }
-            State::Admitted { token } => {
-                self.admitted -= 1;
+            State::Admitted { pool, token } => {
+                self.admitted[pool as usize] -= 1;
                 if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
                     *count -= 1;
                 }
@@ -258,6 +281,11 @@ impl Connection {
         self.admitted.load(Relaxed)
     }
 
+    /// Whether the connection may stay open after the current HTTP response.
+    pub fn may_stay_open(&self) -> bool {
+        self.is_admitted() && !self.borrowed_slot.load(Relaxed)
+    }
+
     /// Takes a slot, unless the connection already has one.
     ///
     /// # Errors
@@ -267,14 +295,23 @@ impl Connection {
         if self.is_admitted() {
             return Ok(());
         }
-        let token = if let Caller::Client(token) = caller { token } else { None };
         let mut table = self.admission.table.lock();
-        let free = self.admission.slots_for(caller).saturating_sub(table.admitted);
+        let has_free = |pool| self.admission.free_slots(&table, pool) > 0;
+        let (pool, token) = match caller {
+            Caller::Peer if has_free(Pool::Peers) => (Pool::Peers, None),
+            Caller::Peer | Caller::Forwarder(_) if has_free(Pool::Forwarders) => (Pool::Forwarders, None),
+            Caller::Peer => (Pool::Clients, None),
+            // Several nodes together can fill the forwarder slots. The excess counts as the client's own connections.
+            Caller::Client(token) | Caller::Forwarder(token) => (Pool::Clients, token),
+        };
+        let free = self.admission.free_slots(&table, pool);
         let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
         if held < TOKEN_SLOT_RATIO * free
             && let Some(connection) = table.remove(self.id)
         {
-            table.insert_admitted(connection, token);
+            table.insert_admitted(connection, pool, token);
+            self.borrowed_slot
+                .store(pool == Pool::Clients && matches!(caller, Caller::Forwarder(_)), Relaxed);
             return Ok(());
         }
         let slots = self.admission.client_slots;
@@ -327,6 +364,22 @@ impl Connection {
     pub fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Relaxed);
         self.used.store(true, Relaxed);
+        self.idle_checks.store(0, Relaxed);
+    }
+
+    /// Records that another node forwards requests over this connection.
+    pub fn mark_as_forwarder(&self) {
+        self.forwards.store(true, Relaxed);
+    }
+
+    /// Ends the input of a forwarder's connection once it has been idle for more than `checks` calls in a row.
+    pub fn close_if_unused_by_forwarder(&self, checks: u32) {
+        if self.forwards.load(Relaxed)
+            && !self.read_ahead.is_serving()
+            && self.idle_checks.fetch_add(1, Relaxed) >= checks
+        {
+            self.close_if_idle(true);
+        }
     }
 
     /// Ends the input if no request is in flight and, unless `force` is set, none arrived since the last

@@ -38,6 +38,11 @@ impl Quota {
         Arc::new(Quota { limit, usage: Mutex::default() })
     }
 
+    /// The amount beyond which only guaranteed shares are granted.
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
     /// The amount that all tenants hold.
     pub fn held(&self) -> usize {
         self.usage.lock().total

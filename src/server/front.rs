@@ -45,6 +45,10 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Estimated size of the TLS and protocol buffers of a connection that has started to send.
 const BUFFER_OVERHEAD: usize = 32 << 10;
+/// A forwarder's idle connection is closed after this many check intervals, in 20 to 25 s. Its pool stops reusing it
+/// after 15 s, but does not close it.
+const FORWARDER_IDLE_CHECKS: u32 = 4;
+const FORWARDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The first byte of a TLS client (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -97,6 +101,7 @@ pub fn service(
                 .h1(map_config(app, |()| AppConfig::default()));
             let http = Rc::new(http.new_service(()).await?);
             actix_web::rt::spawn(keep_a_thread());
+            actix_web::rt::spawn(close_idle_forwarders(Rc::clone(&connections)));
             actix_web::rt::spawn(end_idle(node, Rc::clone(&connections), limits.idle));
             Ok(fn_service(move |socket: TcpStream| {
                 let (http, handler, connections, admission) =
@@ -219,6 +224,15 @@ async fn end_idle(node: Arc<Node>, connections: Rc<Connections>, idle: Duration)
         }
         for connection in connections.borrow().values() {
             connection.close_if_idle(stops);
+        }
+    }
+}
+
+async fn close_idle_forwarders(connections: Rc<Connections>) {
+    loop {
+        sleep(FORWARDER_CHECK_INTERVAL).await;
+        for connection in connections.borrow().values() {
+            connection.close_if_unused_by_forwarder(FORWARDER_IDLE_CHECKS);
         }
     }
 }

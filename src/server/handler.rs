@@ -182,7 +182,7 @@ impl Handler {
             headers.insert(OWNER, owner);
         }
         let may_stay = response.status() != StatusCode::UNAUTHORIZED
-            && connection.is_none_or(|connection| connection.is_admitted());
+            && connection.is_none_or(|connection| connection.may_stay_open());
         // A client that offers to speak another protocol hears that the connection ends behind the answer.
         if !may_stay || *node.stopping.borrow() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
@@ -277,10 +277,14 @@ fn take_slot(request: &HttpRequest, grant: &Grant) -> Result<()> {
     let Some(connection) = connection.filter(|connection| !connection.is_admitted()) else { return Ok(()) };
     let from_node = grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL);
     let caller = match (from_node, request.headers().contains_key(FORWARDED)) {
-        (true, true) => Caller::Forwarder,
+        (true, true) => Caller::Forwarder(quota_id(request, grant)),
         (true, false) => Caller::Peer,
         (false, _) => Caller::Client(grant.quota_id),
     };
+    // Also for a request that is relayed with its client's token.
+    if request.headers().contains_key(FORWARDED) {
+        connection.mark_as_forwarder();
+    }
     let essential = matches!(caller, Caller::Peer) || MONITORING_PATHS.contains(&request.path());
     connection.admit(caller).or_else(|error| if essential { Ok(()) } else { Err(error) })
 }

@@ -13,8 +13,8 @@ use super::metrics::Metrics;
 use super::operate::LargeReplies;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
-use super::proxy::MAX_PENDING_FORWARDS;
 use super::redis::cursors::Cursors;
+use super::run::max_pending_forwards;
 use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
@@ -163,7 +163,7 @@ impl Node {
             batch_parsers: FairSemaphore::new(scale_to_memory(BATCH_PARSERS)),
             unbuffered_reads: FairSemaphore::new(UNBUFFERED_READS),
             write_windows: TenantWindows::new(scale_to_memory(WRITE_WINDOW)),
-            forwarding: Quota::new(MAX_PENDING_FORWARDS),
+            forwarding: Quota::new(max_pending_forwards()),
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
             upstream_seen: Mutex::default(),

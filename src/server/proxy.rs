@@ -12,6 +12,7 @@
 use super::body;
 use super::error::{self, ERROR};
 use super::fairness::QuotaShare;
+use super::guarded_body::keep_while_streaming;
 use super::handler::Context;
 use super::node::Node;
 use super::peers::{PROTOCOL, PROTOCOL_VERSION};
@@ -388,7 +389,7 @@ impl<'a> Proxy<'a> {
         state: &mut RetryState,
         peer: &PeerAddress,
     ) -> Result<Result<HttpResponse, Refused>> {
-        let _waiting = wait(self.context)?;
+        let waiting = wait(self.context)?;
         if Instant::now() + MARGIN >= self.deadline {
             // That says nothing of the node.
             let late = || Error::new(ErrorCode::NoQuorum, "no time was left to forward the request");
@@ -412,7 +413,7 @@ impl<'a> Proxy<'a> {
         {
             node.avoid(peer.index);
         }
-        Ok(answer)
+        Ok(answer.map(|answer| keep_while_streaming(answer, waiting)))
     }
 
     /// Sends the request to `peer`, once. The answer may take `patience` to begin.
@@ -597,7 +598,7 @@ pub fn wait(context: &Context<'_>) -> Result<QuotaShare> {
     context.node.forwarding.try_take(context.tenant, 1).ok_or_else(|| {
         Error::new(
             ErrorCode::Overloaded,
-            format!("{MAX_PENDING_FORWARDS} requests already wait for other nodes"),
+            format!("{} requests already wait for other nodes", context.node.forwarding.limit()),
         )
     })
 }
@@ -665,10 +666,11 @@ pub async fn relay(context: &Context<'_>, address: String, writes: bool) -> Resu
     let intent = if writes { Intent::Write { repeatable: false } } else { Intent::Read };
     let proxy = Proxy { context, target: Target::Group(0), intent, deadline: context.deadline()?, message };
     let peer = PeerAddress { index: 0, address };
-    let _waiting = wait(context)?;
+    let waiting = wait(context)?;
     // With the client's own token: the other node decides by its role what is done.
     let authorization = context.request.headers().get(AUTHORIZATION).cloned();
-    proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)
+    let answer = proxy.forward(&peer, Duration::MAX, authorization).await.map_err(|refused| refused.error)?;
+    Ok(keep_while_streaming(answer, waiting))
 }
 
 /// Reads an internal `path` of the node at `address` with a single request. The reply has at most `limit` bytes.

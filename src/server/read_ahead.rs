@@ -34,6 +34,11 @@ impl ReadAhead {
         ServingGuard(Arc::clone(self))
     }
 
+    /// Whether a request is being handled or its response is being streamed.
+    pub fn is_serving(&self) -> bool {
+        self.serving.load(Relaxed)
+    }
+
     /// Allows the next piece of a body of unknown length to be read.
     pub fn allow_more_body(&self) {
         self.allow(BODY_STEP);

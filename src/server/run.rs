@@ -6,11 +6,12 @@
 //! dropped), then the replica is closed, all within five seconds. A listening socket that is closed resets the connections that wait in
 //! it: so they are taken out to the last and told that nothing was done, instead of being left to wonder.
 
-use super::admission::Admission;
+use super::admission::{Admission, forwarder_slots};
 use super::front::{self, Limits};
 use super::guard::host_of;
 use super::node::{Event, Node};
 use super::options::NodeOptions;
+use super::proxy::MAX_PENDING_FORWARDS;
 use super::{error, health, spawn};
 use crate::error::{Error, ErrorCode, Result};
 use crate::{stderr, system};
@@ -273,11 +274,18 @@ fn listen_for_signals(node: &Node) -> Result<()> {
 
 /// The number of client slots that this process has the files and the memory for.
 fn client_slots() -> usize {
+    raise_open_files();
     most_connections(open_files()).min(system::memory_limit() / MEMORY_PER_SLOT)
 }
 
-/// The number of client slots for a limit of open files: a third of it. Reserved slots take another sixth. The
-/// other half is for the store and for outgoing connections.
+/// The number of requests that this node forwards concurrently. Together with the shares that tenants are guaranteed
+/// beyond it, this stays below the forwarder slots of a node with the same limits.
+pub fn max_pending_forwards() -> usize {
+    (forwarder_slots(client_slots()) * 3 / 4).min(MAX_PENDING_FORWARDS)
+}
+
+/// The number of client slots for a limit of open files: a third of it. Reserved slots take another 27%. The
+/// rest is for the store and for outgoing connections.
 fn most_connections(files: Option<u64>) -> usize {
     let third = files.and_then(|files| usize::try_from(files / 3).ok());
     third.map_or(CONNECTIONS, |third| third.min(CONNECTIONS))

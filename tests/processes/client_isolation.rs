@@ -2,8 +2,8 @@
 
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::tenants::{ADMIN, READER, TenantCluster, Token};
-use crate::common::{Node, anon_rss_bytes, counter, peak_resident, wait_until};
+use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
+use crate::common::{Node, NodeSpec, anon_rss_bytes, counter, peak_resident, wait_until};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -76,4 +76,42 @@ fn requests_that_are_not_handled_yet_take_little_memory() {
     wait_until("the parser is charged", || {
         (metric(worker, "catstore_body_bytes_held") > 200e3).then_some(())
     });
+}
+
+/// Starts a worker that may open 240 files, which gives it 80 client slots and 40 forwarder slots.
+fn start_with_few_slots() -> TenantCluster {
+    TenantCluster::start_with(1, |_, mut launch: NodeSpec| {
+        let program = std::mem::replace(&mut launch.program, "prlimit".into());
+        launch.args.splice(..0, ["--nofile=240".to_owned(), program]);
+        launch
+    })
+}
+
+fn take_all_slots(node: &Node, token: Token) -> Vec<Redis> {
+    std::iter::from_fn(|| log_in(node, token)).collect()
+}
+
+#[test]
+fn forwarded_requests_leave_slots_for_other_clients() {
+    let cluster = start_with_few_slots();
+    let (worker, master) = (&cluster.workers[0], &cluster.master);
+    ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
+    let direct = take_all_slots(worker, READER);
+    let download = |_| {
+        let mut stream = connect(master.port).unwrap();
+        stream.write_all(&get_request(master, READER, "/kv/big", &[])).unwrap();
+        stream.peek(&mut [0]).unwrap();
+        stream
+    };
+    let downloads: Vec<_> = (0..50).map(download).collect();
+    for node in [worker, master] {
+        BYSTANDER.get(node, "/kv/b/absent").assert_status(404);
+    }
+    assert!(metric(master, "catstore_forwards_in_flight") >= 30.0);
+    drop((direct, downloads));
+
+    let mut pooled = connect(worker.port).unwrap();
+    pooled.write_all(&get_request(worker, ADMIN, "/kv/absent", &[("Catstore-Forwarded", "1")])).unwrap();
+    pooled.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    std::io::copy(&mut pooled, &mut std::io::sink()).expect("the node closes an idle forwarder's connection");
 }
