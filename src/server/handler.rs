@@ -94,6 +94,11 @@ impl<'a> Context<'a> {
         hops.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(MOST_HOPS).max(1)
     }
 
+    /// Whether another node forwarded the request. Unlike [`Context::hops`], a limited token cannot fake this.
+    pub fn is_forwarded_by_node(&self) -> bool {
+        is_forwarded_by_node(self.request, &self.grant)
+    }
+
     /// When the request must be answered, counted from now: call it once the body is here.
     pub fn deadline(&self) -> Result<Instant> {
         let now = Instant::now();
@@ -157,6 +162,9 @@ impl Handler {
         let serving = connection.map(|connection| connection.read_ahead.begin_request(length.unwrap_or(0)));
         let admitted = self.admit(&request);
         let quota = admitted.as_ref().ok().and_then(|(_, _, grant)| quota_id(&request, grant));
+        let is_internal = admitted
+            .as_ref()
+            .is_ok_and(|(endpoint, _, grant)| is_forwarded_by_node(&request, grant) && !endpoint.is_public());
         let (endpoint, response, owner) = match admitted {
             Ok((endpoint, rest, grant)) => match self.at_once(&request, endpoint, rest, &grant) {
                 Some(response) => (endpoint, Ok(response), None),
@@ -188,7 +196,7 @@ impl Handler {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         // A request counts where it came in.
-        let label = if request.headers().contains_key(FORWARDED) { "internal" } else { endpoint.label };
+        let label = if is_internal { "internal" } else { endpoint.label };
         node.metrics.finish(1, label, response.status().as_u16(), began.elapsed());
         // actix handles pipelined requests back to back without yielding, and reads can complete without ever waiting.
         if endpoint.access != Access::Write && began.elapsed() > YIELD_AFTER {
@@ -267,6 +275,14 @@ impl Handler {
     }
 }
 
+fn is_from_node(request: &HttpRequest, grant: &Grant) -> bool {
+    grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL)
+}
+
+fn is_forwarded_by_node(request: &HttpRequest, grant: &Grant) -> bool {
+    request.headers().contains_key(FORWARDED) && is_from_node(request, grant)
+}
+
 /// Admits the connection of an authenticated request.
 ///
 /// # Errors
@@ -275,8 +291,7 @@ impl Handler {
 fn take_slot(request: &HttpRequest, grant: &Grant) -> Result<()> {
     let connection = request.conn_data::<Arc<Connection>>();
     let Some(connection) = connection.filter(|connection| !connection.is_admitted()) else { return Ok(()) };
-    let from_node = grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL);
-    let caller = match (from_node, request.headers().contains_key(FORWARDED)) {
+    let caller = match (is_from_node(request, grant), request.headers().contains_key(FORWARDED)) {
         (true, true) => Caller::Forwarder(quota_id(request, grant)),
         (true, false) => Caller::Peer,
         (false, _) => Caller::Client(grant.quota_id),

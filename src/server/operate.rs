@@ -427,7 +427,8 @@ async fn enter_write_window(
     };
     let cost = bytes + COMMAND_COST + KEY_COST * keys;
     let is_batch = matches!(request, GroupRequest::Write(Request { command: Command::Batch(_), .. }));
-    if context.hops() > 0 || context.tenant == Tenant::ADMIN && cost <= ORDINARY_COST && !is_batch {
+    if context.is_forwarded_by_node() || context.tenant == Tenant::ADMIN && cost <= ORDINARY_COST && !is_batch
+    {
         return Ok(None);
     }
     let group = match target {

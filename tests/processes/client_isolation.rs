@@ -3,7 +3,7 @@
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
-use crate::common::{Node, NodeSpec, anon_rss_bytes, counter, peak_resident, wait_until};
+use crate::common::{Node, NodeSpec, Session, anon_rss_bytes, counter, peak_resident, wait_until};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -114,4 +114,23 @@ fn forwarded_requests_leave_slots_for_other_clients() {
     pooled.write_all(&get_request(worker, ADMIN, "/kv/absent", &[("Catstore-Forwarded", "1")])).unwrap();
     pooled.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     std::io::copy(&mut pooled, &mut std::io::sink()).expect("the node closes an idle forwarder's connection");
+}
+
+#[test]
+fn a_client_cannot_pose_as_a_forwarding_node() {
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    // The write window and this label depend on the same check.
+    let client_puts = || {
+        let page = ADMIN.get(worker, "/metrics").text();
+        let lines = page
+            .lines()
+            .filter(|line| line.starts_with("catstore_requests_total") && line.contains("\"put\""));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
+    };
+    let forged = [("Catstore-Forwarded", "1"), ("Catstore-Protocol", "2")];
+    BYSTANDER.ask(&mut Session::new(worker.port), "PUT", "/kv/b/1", &forged, Some(b"x")).assert_status(201);
+    assert_eq!(client_puts(), 1);
+    BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
+    assert_eq!(client_puts(), 1);
 }
