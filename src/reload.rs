@@ -40,6 +40,11 @@ impl<T> Reloadable<T> {
         self.current.read().clone()
     }
 
+    /// Whether the files hold a value that failed the check of [`Reloadable::reload_checked`] and satisfies `predicate`.
+    pub fn has_rejected(&self, predicate: impl FnOnce(&T) -> bool) -> bool {
+        self.last_read.lock().rejected.as_ref().is_some_and(predicate)
+    }
+
     /// Reads the files again. Files that are missing or make no sense change nothing, and are logged once.
     pub fn reload(&self) {
         self.reload_checked(|_| Ok(()));

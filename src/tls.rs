@@ -13,6 +13,7 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStor
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
     TransportAdapter,
@@ -20,7 +21,11 @@ use ureq::unversioned::transport::{
 
 /// The certificate authorities of a PEM file, which is read again for each new connection.
 #[derive(Debug)]
-pub struct CaBundle(Reloadable<Arc<WebPkiServerVerifier>>);
+pub struct CaBundle {
+    verifier: Reloadable<Arc<WebPkiServerVerifier>>,
+    /// Whether only [`CaBundle::reload_checked`] reads the file.
+    checked: AtomicBool,
+}
 
 impl CaBundle {
     /// Errors: `Usage` if the file cannot be read or holds no certificate.
@@ -32,7 +37,14 @@ impl CaBundle {
                 WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider()).build();
             verifier.map_err(|_| Error::new(ErrorCode::Usage, "there is no certificate in PEM form"))
         };
-        Ok(Arc::new(CaBundle(Reloadable::open(vec![path.to_owned()], parse)?)))
+        let verifier = Reloadable::open(vec![path.to_owned()], parse)?;
+        Ok(Arc::new(CaBundle { verifier, checked: AtomicBool::new(false) }))
+    }
+
+    /// Switches to changed authorities if they pass `check`. After the first call, new connections no longer read the file.
+    pub fn reload_checked(&self, check: impl Fn(&dyn ServerCertVerifier) -> Result<()>) {
+        self.checked.store(true, Ordering::Relaxed);
+        self.verifier.reload_checked(|verifier| check(&**verifier));
     }
 
     /// TLS 1.2 and 1.3 with servers that these authorities vouch for.
@@ -66,8 +78,10 @@ impl ServerCertVerifier for CaBundle {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.0.reload();
-        self.0.get().verify_server_cert(own, chain, name, ocsp, now)
+        if !self.checked.load(Ordering::Relaxed) {
+            self.verifier.reload();
+        }
+        self.verifier.get().verify_server_cert(own, chain, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -76,7 +90,7 @@ impl ServerCertVerifier for CaBundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.get().verify_tls12_signature(message, certificate, signature)
+        self.verifier.get().verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -85,11 +99,11 @@ impl ServerCertVerifier for CaBundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.get().verify_tls13_signature(message, certificate, signature)
+        self.verifier.get().verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.get().supported_verify_schemes()
+        self.verifier.get().supported_verify_schemes()
     }
 }
 

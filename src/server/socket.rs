@@ -6,7 +6,7 @@ use crate::reload::Reloadable;
 use crate::tls::{CaBundle, crypto_provider, handshake_error};
 use actix_web::rt::net::TcpStream;
 use rustls::ServerConfig;
-use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io;
@@ -43,8 +43,26 @@ impl NodeTls {
     }
 
     /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is about
-    /// to expire and the current one is not.
+    /// to expire and the current one is not. Switches to changed authorities if they verify the node's certificate.
     pub(super) fn reload(&self, host: &str) {
+        self.reload_certificate(host);
+        self.authorities.reload_checked(|new| {
+            // When all files are replaced together, the new certificate is still waiting for its authority.
+            let verifies_next = self.certificate.has_rejected(|(chain, _)| {
+                [Duration::ZERO, MIN_REMAINING_VALIDITY]
+                    .iter()
+                    .all(|delay| Self::verify_with(new, chain, host, *delay).is_ok())
+            });
+            if verifies_next {
+                return Ok(());
+            }
+            Self::verify_with(new, &self.certificate.get().0, host, Duration::ZERO)
+                .map_err(|error| error.context("the new authorities would reject this node"))
+        });
+        self.reload_certificate(host);
+    }
+
+    fn reload_certificate(&self, host: &str) {
         let lasts = |chain: &[CertificateDer<'_>]| self.verify(chain, host, MIN_REMAINING_VALIDITY).is_ok();
         self.certificate.reload_checked(|(chain, _)| {
             self.verify(chain, host, Duration::ZERO)?;
@@ -58,11 +76,20 @@ impl NodeTls {
 
     /// Verifies `chain` as another node would after `delay`.
     fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
+        Self::verify_with(&*self.authorities, chain, host, delay)
+    }
+
+    fn verify_with(
+        authorities: &dyn ServerCertVerifier,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+        delay: Duration,
+    ) -> Result<()> {
         let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
         let name =
             host.try_into().map_err(|_| Error::new(ErrorCode::Usage, "no certificate has such a name"))?;
         // rustls took the chain, so it is not empty.
-        let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
+        let verified = authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
         verified.map(drop).map_err(|error| handshake_error(&error))
     }
 

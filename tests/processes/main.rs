@@ -14,6 +14,7 @@ mod authentication;
 mod authorization;
 mod backup_restore;
 mod blocked_log_output;
+mod ca_reload;
 mod certificate_validation;
 mod cgroup_memory_limit;
 mod clear_command;

@@ -1,0 +1,39 @@
+//! A node does not switch to certificate authorities that reject its own certificate.
+
+use crate::common::{TestEnv, wait_until};
+use std::fs;
+
+const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
+
+#[test]
+fn a_wrong_ca_file_is_ignored_until_the_certificate_follows() {
+    let home = TestEnv::new();
+    let path = |name: &str| home.path("here").join(name);
+    for directory in ["old", "new"] {
+        fs::create_dir(path(directory)).unwrap();
+        home.run(&["token", &format!("{directory}/token"), "--tls", "cat"]).assert_exit(0);
+    }
+    let install = |directory: &str, name: &str| fs::copy(path(directory).join(name), path(name)).unwrap();
+    for name in ["catstore-ca.pem", "cat.pem", "cat.key"] {
+        install("old", name);
+    }
+    let master = home.start("master", &TLS);
+    let worker = home.worker_with(&master, &TLS);
+    let put = |ca: &str| {
+        let mut curl = home.command("curl");
+        curl.args(["-fsS", "-XPUT", "-dx", "--cacert", ca, &format!("https://{}/kv/a", master.address())]);
+        curl.output().unwrap().status.success().then_some(())
+    };
+
+    install("new", "catstore-ca.pem");
+    master.wait_for_log("would reject this node");
+    wait_until("the master forwards", || put("old/catstore-ca.pem"));
+
+    install("new", "cat.pem");
+    install("new", "cat.key");
+    for node in [&master, &worker] {
+        node.wait_for_log("reloaded catstore-ca.pem");
+        node.wait_for_log("reloaded cat.pem");
+    }
+    wait_until("the master forwards with the new files", || put("new/catstore-ca.pem"));
+}
