@@ -33,7 +33,7 @@ impl Client {
     pub fn master_statuses(&self, addresses: &[String]) -> Vec<Result<MasterStatus>> {
         parallel_map(addresses, |address| match self.ask_node(address, Method::GET, "/health") {
             // One that knows no leader still tells what it has heard.
-            Err(error) if error.code() != ErrorCode::NoQuorum => Err(error),
+            Err(error) if !matches!(error.code(), ErrorCode::NoQuorum | ErrorCode::Overloaded) => Err(error),
             _ => json(self.ask_node(address, Method::GET, "/master")?),
         })
     }
@@ -41,8 +41,11 @@ impl Client {
     /// What worker `index` says of itself. Errors: `Closed` if it is closed (to ask `/worker` itself would open it).
     pub fn worker_report(&self, index: u32) -> Result<WorkerReport> {
         let address = self.worker(index)?;
-        self.ask_node(&address, Method::GET, "/health")?;
-        json(self.ask_node(&address, Method::GET, "/worker")?)
+        match self.ask_node(&address, Method::GET, "/health") {
+            // A worker without a free client slot still reports its status.
+            Err(error) if error.code() != ErrorCode::Overloaded => Err(error),
+            _ => json(self.ask_node(&address, Method::GET, "/worker")?),
+        }
     }
 
     /// Closes the store of worker `index`; its process stays.

@@ -37,6 +37,8 @@ const EVICTION_GRACE: Duration = Duration::from_millis(100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two warnings about the limits.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A node is unhealthy once no client slot has been free for this long.
+const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
 /// A read or write token may hold this many slots for each one that is still free: 7/8 of them if it is alone.
 const TOKEN_SLOT_RATIO: usize = 7;
 
@@ -85,6 +87,8 @@ struct Table {
     /// Indexed by [`Pool`].
     admitted: [usize; 3],
     admitted_by_token: HashMap<u64, usize>,
+    /// When the last client slot was taken, if none has been freed since.
+    full_since: Option<Instant>,
     warned: Option<Instant>,
 }
 
@@ -252,6 +256,7 @@ impl Table {
             }
             State::Admitted { pool, token } => {
                 self.admitted[pool as usize] -= 1;
+                self.full_since.take_if(|_| pool == Pool::Clients);
                 if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
                     *count -= 1;
                 }
@@ -310,6 +315,9 @@ impl Connection {
             && let Some(connection) = table.remove(self.id)
         {
             table.insert_admitted(connection, pool, token);
+            if pool == Pool::Clients && free == 1 {
+                table.full_since = Some(Instant::now());
+            }
             self.borrowed_slot
                 .store(pool == Pool::Clients && matches!(caller, Caller::Forwarder(_)), Relaxed);
             return Ok(());
@@ -324,6 +332,20 @@ impl Connection {
         table.warn(&detail);
         Err(Error::new(ErrorCode::Overloaded, detail)
             .hint("close idle connections, or raise the node's limit of open files"))
+    }
+
+    /// Checks that this connection's node accepts new clients.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Overloaded`] if no client slot has been free for [`MAX_TIME_WITHOUT_FREE_SLOT`].
+    pub fn check_client_slots(&self) -> Result<()> {
+        let full_since = self.admission.table.lock().full_since;
+        if full_since.is_none_or(|since| since.elapsed() < MAX_TIME_WITHOUT_FREE_SLOT) {
+            return Ok(());
+        }
+        let detail = format!("all {} client connection slots are in use", self.admission.client_slots);
+        Err(Error::new(ErrorCode::Overloaded, detail).hint("use another node, or close idle connections"))
     }
 
     /// Makes an admitted connection pending again because it is no longer authenticated.

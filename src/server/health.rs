@@ -8,6 +8,7 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
+use super::admission::Connection;
 use super::node::{Node, NodeRole};
 use super::proxy::WAY_OUT;
 use super::route::Call;
@@ -51,6 +52,13 @@ pub fn check(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a new client would get a connection slot. This is not part of [`check`], because other nodes and
+/// clients that are already connected are still served.
+pub fn check_client_slots(call: &Call<'_>) -> Result<()> {
+    let connection = call.context.request.conn_data::<Arc<Connection>>();
+    connection.map_or(Ok(()), |connection| connection.check_client_slots())
+}
+
 /// `GET /livez`: the process responds. It ignores the disk and other nodes, which a restart would not repair.
 pub async fn live() -> Result<HttpResponse> {
     Ok(respond::text("ok".to_owned()))
@@ -58,6 +66,12 @@ pub async fn live() -> Result<HttpResponse> {
 
 /// `GET /readyz`: [`check`] without the reason, because the caller may have no token.
 pub async fn ready(call: Call<'_>) -> Result<HttpResponse> {
+    check_client_slots(&call).map_err(|_| Error::new(ErrorCode::NoQuorum, "not ready"))?;
+    ready_for_nodes(call).await
+}
+
+/// `GET /internal/ready`: like [`ready`], but regardless of the client slots.
+pub async fn ready_for_nodes(call: Call<'_>) -> Result<HttpResponse> {
     check(call.context.node).map_err(|_| Error::new(ErrorCode::NoQuorum, "not ready"))?;
     live().await
 }

@@ -219,7 +219,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     internal("POST", "/internal/operate/", Control, |it| Box::pin(operate::take(it))),
     internal("GET", "/internal/cursor/", Read, |it| Box::pin(redis::cursors::serve(it))),
     internal("GET", "/internal/list", Read, |it| Box::pin(list(it))),
-    internal("GET", "/internal/ready", Look, |it| Box::pin(health::ready(it))),
+    internal("GET", "/internal/ready", Look, |it| Box::pin(health::ready_for_nodes(it))),
     internal("GET", "/internal/facts", Look, |it| Box::pin(status::facts(it))),
     internal("POST", "/internal/register", Control, |it| Box::pin(requests::register(it, false))),
     internal("POST", "/internal/register-master", Control, |it| Box::pin(requests::register(it, true))),

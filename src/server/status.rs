@@ -188,6 +188,7 @@ pub fn check_copy(node: &Node, address: &str) -> Result<()> {
 pub async fn health(it: Call<'_>) -> Result<HttpResponse> {
     let node = it.context.node;
     health::check(node)?;
+    health::check_client_slots(&it)?;
     let role = if node.as_worker().is_some() { "worker" } else { "master" };
     let (state, address) = (node.store().state(), node.address());
     let document = serde_json::json!({

@@ -134,3 +134,21 @@ fn a_client_cannot_pose_as_a_forwarding_node() {
     BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
 }
+
+#[test]
+fn a_node_without_a_free_client_slot_is_not_ready() {
+    let cluster = start_with_few_slots();
+    let worker = &cluster.workers[0];
+    let mut held = Vec::new();
+    wait_until("the worker is not ready", || {
+        held.extend(take_all_slots(worker, ADMIN));
+        (worker.get("/readyz").status == 503).then_some(())
+    });
+    ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
+    worker.get("/livez").assert_status(200);
+    let as_node = [("Catstore-Protocol", "2")];
+    ADMIN.ask(&mut Session::new(worker.port), "GET", "/internal/ready", &as_node, None).assert_status(200);
+    ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
+    held.pop();
+    wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));
+}
