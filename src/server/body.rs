@@ -42,6 +42,8 @@ pub struct Budget {
     own: AtomicUsize,
     /// Whether this is the view of a token, to which [`TOKEN_RATIO`] applies.
     has_quota: bool,
+    /// Whether the limit is half of the usual one.
+    is_half: bool,
     views: Mutex<HashMap<u64, Arc<Budget>>>,
 }
 
@@ -59,6 +61,15 @@ pub struct Body {
 }
 
 impl Budget {
+    /// A budget of half the usual size.
+    pub fn half() -> Budget {
+        Budget { is_half: true, ..Budget::default() }
+    }
+
+    fn limit(&self) -> usize {
+        scale_to_memory(if self.is_half { TOTAL / 2 } else { TOTAL })
+    }
+
     /// The view of this budget for the token with `quota_id`; the budget itself for a token without a quota.
     pub fn for_token(self: &Arc<Budget>, quota_id: Option<u64>) -> Arc<Budget> {
         let Some(id) = quota_id else { return Arc::clone(self) };
@@ -67,13 +78,18 @@ impl Budget {
             return Arc::clone(view);
         }
         views.retain(|_, view| Arc::strong_count(view) > 1);
-        let view = Budget { total: Arc::clone(&self.total), has_quota: true, ..Budget::default() };
+        let view = Budget {
+            total: Arc::clone(&self.total),
+            has_quota: true,
+            is_half: self.is_half,
+            ..Budget::default()
+        };
         Arc::clone(views.entry(id).or_insert(Arc::new(view)))
     }
 
     /// Whether `more` bytes would fit if this budget could hold `ratio` bytes for each one left free.
     fn has_room(&self, more: usize, ratio: usize) -> bool {
-        let free = scale_to_memory(TOTAL).checked_sub(self.held() + more);
+        let free = self.limit().checked_sub(self.held() + more);
         free.is_some_and(|free| self.own.load(Ordering::Relaxed) + more <= ratio * free)
     }
 
@@ -113,7 +129,7 @@ impl BudgetShare {
     pub fn grow(&mut self, more: usize) -> Result<()> {
         // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
         self.grow_unchecked(more);
-        let detail = if self.budget.held() > scale_to_memory(TOTAL) {
+        let detail = if self.budget.held() > self.budget.limit() {
             "too many bytes are under way to or from this node"
         } else if self.budget.has_quota && !self.budget.has_room(0, TOKEN_RATIO) {
             "this token has used up its share of the node's memory for requests and unread replies"
@@ -129,6 +145,11 @@ impl BudgetShare {
         self.budget.total.fetch_add(more, Ordering::Relaxed);
         self.budget.own.fetch_add(more, Ordering::Relaxed);
         self.bytes += more;
+    }
+
+    /// Holds at most `bytes`.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        self.shrink(self.bytes.saturating_sub(bytes));
     }
 
     fn shrink(&mut self, less: usize) {

@@ -89,6 +89,8 @@ pub struct Node {
     pub metrics: Metrics,
     /// Bytes of request bodies in memory.
     pub budget: Arc<Budget>,
+    /// The part of `budget` that open Redis transactions and watches hold. They can stay idle indefinitely.
+    pub transactions: Arc<Budget>,
     /// Bytes of large answers that are still being sent.
     pub answers: Arc<Budget>,
     /// Admission control for large Redis replies.
@@ -156,6 +158,7 @@ impl Node {
             tls: options.tls.clone(),
             metrics: Metrics::default(),
             budget: Arc::default(),
+            transactions: Arc::new(Budget::half()),
             answers: Arc::default(),
             large_replies: LargeReplies::default(),
             lists: FairSemaphore::new(scale_to_memory(LISTS)),

@@ -3,7 +3,7 @@
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
-use crate::common::{Node, NodeSpec, Session, anon_rss_bytes, counter, peak_resident, wait_until};
+use crate::common::{Cluster, Node, NodeSpec, Session, anon_rss_bytes, counter, peak_resident, wait_until};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -151,4 +151,29 @@ fn a_node_without_a_free_client_slot_is_not_ready() {
     ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
     held.pop();
     wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));
+}
+
+#[test]
+fn idle_transactions_leave_memory_for_requests() {
+    let Cluster { worker, .. } = &Cluster::start();
+    let value = "x".repeat(1_000_000);
+    let mut idle = Vec::new();
+    let (mut client, error) = loop {
+        let mut client = Redis::connect(worker.port).unwrap();
+        client.call(&["MULTI"]);
+        let mut replies = (0..7).map(|_| client.call(&["SET", "k", &value]));
+        match replies.find(|reply| matches!(reply, Value::Error(_))) {
+            Some(error) => break (client, error),
+            None => idle.push(client),
+        }
+    };
+    error.assert_error("open transactions");
+    client.call(&["EXEC"]).assert_error("EXECABORT");
+    let keys = (0..2000).map(|number| format!("{number:04000}"));
+    client
+        .call(&["WATCH".to_owned()].into_iter().chain(keys).collect::<Vec<_>>())
+        .assert_error("open transactions");
+    client.call(&["UNWATCH"]);
+    assert_eq!(client.transaction(&["SET a 1"]), Value::Array(vec![Value::ok()]));
+    worker.put("large", vec![b'x'; 3 * MIB]).assert_status(201);
 }

@@ -27,7 +27,7 @@ use crate::replica::operation::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use actix_web::HttpRequest;
 use actix_web::dev::Payload;
 use actix_web::test::TestRequest;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use information::RespResult;
 use parser::{Parser, Words};
@@ -156,6 +156,12 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
             // An idle connection must not keep the allocation of its last large request.
             if session.memory.lease.take().is_some() {
                 parser.buffer = parser.buffer[..].into();
+            }
+        } else if let Some(lease) = &mut session.memory.lease {
+            // An open transaction must not keep the share or the allocation of an earlier request or reply.
+            lease.shrink_to(held);
+            if parser.buffer.is_empty() {
+                parser.buffer = BytesMut::new();
             }
         }
         if session.closing || stopped || unsent > TOO_MUCH {
@@ -325,7 +331,7 @@ impl RespSession {
                 pipeline.answer(Err(failure));
             }
             Ok(command) if !alone && self.transaction.queues(command) => {
-                pipeline.answer(self.transaction.enqueue(command, &words));
+                pipeline.answer(self.enqueue(command, &words));
             }
             Ok(command) => self.step(command, &words, pipeline).await,
         }

@@ -9,11 +9,12 @@ use super::pipeline::{Pipeline, REPLY_TIMEOUT};
 use super::reply::{OK, RespValue};
 use super::strings::{RespError, RespRequest};
 use super::table::{RespCommand, Run, Transaction};
-use super::{NO_AUTH, RespSession, failure_of};
+use super::{NO_AUTH, RespSession, SMALL, failure_of};
 use crate::error::{Error, ErrorCode};
 use crate::replica::operation::{
     Action, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Operation, Operations, Outcome,
 };
+use crate::server::body::BudgetShare;
 use crate::server::operate::{Watched, operate, too_many_bytes, too_many_keys};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -33,6 +34,8 @@ pub(super) struct TransactionState {
     watched_bytes: usize,
     /// Whether a `WATCH` has failed. A client that pipelines it with `EXEC` must not run the transaction unguarded.
     watch_failed: bool,
+    /// Its share of the node's memory for open transactions. Small ones need none.
+    share: Option<BudgetShare>,
 }
 
 #[derive(Default)]
@@ -68,10 +71,16 @@ impl TransactionState {
             Some(queue) => *queue = Queue { rejected: true, ..Queue::default() },
             None => self.watch_failed |= name.eq_ignore_ascii_case(b"watch"),
         }
+        self.release_unused();
+    }
+
+    fn release_unused(&mut self) {
+        let bytes = self.bytes();
+        self.share.iter_mut().for_each(|share| share.shrink_to(bytes));
     }
 
     /// Queues a command, unless that makes the transaction too large.
-    pub(super) fn enqueue(&mut self, command: &'static RespCommand, words: &Words) -> RespResult {
+    fn enqueue(&mut self, command: &'static RespCommand, words: &Words) -> RespResult {
         if let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) {
             queue.bytes += words.iter().map(Bytes::len).sum::<usize>();
             queue.words += words.len();
@@ -93,6 +102,29 @@ impl TransactionState {
 }
 
 impl RespSession {
+    /// Queues a command, or aborts the transaction if it exceeds a limit.
+    pub(super) fn enqueue(&mut self, command: &'static RespCommand, words: &Words) -> RespResult {
+        let queued = self.transaction.enqueue(command, words)?;
+        self.reserve_transaction_memory(0).inspect_err(|_| self.transaction.reject(&words[0]))?;
+        Ok(queued)
+    }
+
+    /// Reserves memory for the queued commands, the watched keys and `extra` bytes.
+    fn reserve_transaction_memory(&mut self, extra: usize) -> Result<(), RespError> {
+        let bytes = self.transaction.bytes() + extra;
+        if bytes <= SMALL {
+            return Ok(());
+        }
+        let quota_id = self.grant.as_ref().and_then(|grant| grant.quota_id);
+        let budget = &self.handler.node.transactions;
+        let share = self.transaction.share.get_or_insert_with(|| budget.for_token(quota_id).lease());
+        share.grow_to(bytes).map_err(|_| {
+            let error =
+                Error::new(ErrorCode::Overloaded, "open transactions and watches hold too much memory");
+            failure_of(&error.hint("finish or discard other transactions, then start this one again"))
+        })
+    }
+
     /// Executes one of the transaction commands.
     pub(super) async fn transact(&mut self, part: Transaction, request: &RespRequest<'_>) -> RespResult {
         match (part, self.transaction.is_open()) {
@@ -104,6 +136,7 @@ impl RespSession {
             (Transaction::Watch, false) => {
                 let watched = self.watch(request).await;
                 self.transaction.watch_failed |= watched.is_err();
+                self.transaction.release_unused();
                 watched?;
             }
             (Transaction::Exec, true) => return self.exec().await,
@@ -127,6 +160,7 @@ impl RespSession {
         if bytes > MAX_TRANSACTION_BYTES {
             return Err(failure_of(&too_many_bytes()));
         }
+        self.reserve_transaction_memory(keys.iter().map(|key| key.len() + OVERHEAD_BYTES).sum())?;
         let lookups = keys.iter().map(|key| Operation::new(key.clone(), Action::Stat)).collect();
         let found = operate(&self.context(), Operations::new(Watched::new(), lookups), REPLY_TIMEOUT).await;
         let found = found.and_then(|found| found.unwrap_or_default().into_iter().collect());
