@@ -107,6 +107,8 @@ pub struct Connection {
     source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
+    /// The token that the connection last authenticated with.
+    token: Mutex<Vec<u8>>,
     requests_without_slot: AtomicU32,
     /// Whether an HTTP request is in flight.
     busy: AtomicBool,
@@ -158,6 +160,7 @@ impl Admission {
             source: source_of(address.ip()),
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
+            token: Mutex::default(),
             requests_without_slot: AtomicU32::new(0),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
@@ -185,6 +188,25 @@ impl Admission {
             }
             let wake_at = self.evict(now).map_or(next_expiry, |retry| retry.min(next_expiry));
             let _ = tokio::time::timeout_at(wake_at.into(), self.over_limit.notified()).await;
+        }
+    }
+
+    /// Frees the client slots of connections whose token is no longer valid. Like any pending connection, they are
+    /// closed unless they authenticate in time.
+    pub fn demote_revoked(&self, is_valid: impl Fn(&[u8]) -> bool) {
+        let table = self.table.lock();
+        let clients = table
+            .entries
+            .values()
+            .filter(|(_, state)| matches!(state, State::Admitted { pool: Pool::Clients, .. }));
+        let clients: Vec<_> = clients.map(|(connection, _)| Arc::clone(connection)).collect();
+        drop(table);
+        for connection in clients {
+            // Locked throughout, so that a connection that is switching to a valid token keeps its slot.
+            let token = connection.token.lock();
+            if !is_valid(&token) {
+                connection.demote();
+            }
         }
     }
 
@@ -289,6 +311,11 @@ impl Connection {
     /// Whether the connection may stay open after the current HTTP response.
     pub fn may_stay_open(&self) -> bool {
         self.is_admitted() && !self.borrowed_slot.load(Relaxed)
+    }
+
+    /// Records the token that the connection has authenticated with.
+    pub fn set_token(&self, token: Vec<u8>) {
+        *self.token.lock() = token;
     }
 
     /// Takes a slot, unless the connection already has one.

@@ -44,10 +44,10 @@ impl Guard {
         self.tokens.as_ref().map_or(Some(Grant::all()), |tokens| tokens.get().grant(token))
     }
 
-    /// What a request with this `Authorization` may do. Errors with [`Kind::Unauthorized`].
-    pub fn check_token(&self, authorization: Option<&[u8]>) -> Result<Grant> {
+    /// What a request with this `Authorization` may do, and its token. Errors with [`Kind::Unauthorized`].
+    pub fn check_token(&self, authorization: Option<&[u8]>) -> Result<(Grant, Vec<u8>)> {
         if self.tokens.is_none() {
-            return Ok(Grant::all());
+            return Ok((Grant::all(), Vec::new()));
         }
         let Some(header) = authorization else {
             return Err(Error::new(ErrorCode::Unauthorized, "this node asks for a token")
@@ -61,7 +61,7 @@ impl Guard {
         let basic = || BASE64.decode(scheme(b"Basic ")?).ok();
         let password = || basic()?.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec);
         let given = scheme(b"Bearer ").map(<[u8]>::to_vec).or_else(password).unwrap_or_default();
-        self.grant(&given).ok_or_else(|| {
+        self.grant(&given).map(|grant| (grant, given)).ok_or_else(|| {
             Error::new(ErrorCode::Unauthorized, "the token is not one of this cluster")
                 .hint("use one of the token file that the node has")
         })

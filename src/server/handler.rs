@@ -215,12 +215,15 @@ impl Handler {
         }
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {
+        let (mut grant, token) = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {
             // A request without credentials is not a login attempt: every browser starts with one.
             if headers.contains_key(AUTHORIZATION) {
                 self.node.failed_logins.record("HTTP", request.peer_addr());
             }
         })?;
+        if let Some(connection) = request.conn_data::<Arc<Connection>>() {
+            connection.set_token(token);
+        }
         take_slot(request, &grant)?;
         bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {

@@ -64,6 +64,7 @@ pub struct Serving {
     pub thread: JoinHandle<()>,
     /// Second handles of what it listens on.
     listeners: Vec<TcpListener>,
+    admission: Arc<Admission>,
 }
 
 /// Runs a node until it is told to stop. `start` gets the port and returns the ready line.
@@ -89,13 +90,13 @@ pub fn run(
         // The main thread may be gone already; then nobody needs to be told.
         Err(error) => drop(starting.events.send(Event::Fatal(error))),
     })?;
-    let outcome = watch(&node, &events);
+    let outcome = watch(&node, &serving.admission, &events);
     stop(&node, serving);
     outcome
 }
 
 /// Waits for the event that ends the process.
-fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
+fn watch(node: &Node, admission: &Admission, events: &Receiver<Event>) -> Result<()> {
     let mut next_warning = Instant::now();
     let mut was_stalled = false;
     loop {
@@ -112,7 +113,13 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
         }
         system::retry_pending_spawns();
         node.failed_logins.tick();
-        node.guard.tokens.iter().for_each(|tokens| tokens.reload());
+        if let Some(tokens) = &node.guard.tokens {
+            let before = tokens.get();
+            tokens.reload();
+            if !Arc::ptr_eq(&before, &tokens.get()) {
+                admission.demote_revoked(|token| node.guard.grant(token).is_some());
+            }
+        }
         // A new certificate cannot be checked before the node knows its own address.
         if !node.address().is_empty() {
             node.tls.iter().for_each(|tls| tls.reload(host_of(node.address())));
@@ -228,15 +235,16 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     }
     let (server, node) = (server.run(), Arc::clone(node));
     let handle = server.handle();
+    let enforce = Arc::clone(&admission).enforce();
     let thread = spawn("http", move || {
         let system = System::new();
-        system.runtime().spawn(admission.enforce());
+        system.runtime().spawn(enforce);
         if let Err(error) = system.block_on(server) {
             log::error!("the HTTP server: {error}");
         }
         let _ = node.events.send(Event::ServerEnded);
     })?;
-    Ok(Serving { handle, port, thread, listeners })
+    Ok(Serving { handle, port, thread, listeners, admission })
 }
 
 /// Binds every address that `host` stands for, as far as they can be bound.

@@ -177,3 +177,19 @@ fn idle_transactions_leave_memory_for_requests() {
     assert_eq!(client.transaction(&["SET a 1"]), Value::Array(vec![Value::ok()]));
     worker.put("large", vec![b'x'; 3 * MIB]).assert_status(201);
 }
+
+#[test]
+fn a_revoked_token_loses_its_slots_and_connections() {
+    let cluster = start_with_few_slots();
+    let worker = &cluster.workers[0];
+    let mut valid = log_in(worker, BYSTANDER).unwrap();
+    let revoked = take_all_slots(worker, READER);
+    let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
+    std::fs::write(cluster.home.path("here/tokens"), tokens).unwrap();
+    wait_until("the slots are free", || (take_all_slots(worker, ADMIN).len() > 60).then_some(()));
+    for mut redis in revoked {
+        redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        std::io::copy(&mut redis.0, &mut std::io::sink()).expect("the node closes the connection");
+    }
+    assert_eq!(valid.call(&["GET", "b/absent"]), Value::Nil);
+}

@@ -135,6 +135,7 @@ fn log_in(session: &mut RespSession, password: &[u8]) -> RespResult {
         session.handler.node.failed_logins.record("Redis", Some(session.connection.address));
     }
     let grant = grant.ok_or("WRONGPASS invalid username-password pair or user is disabled.")?;
+    session.connection.set_token(password.to_vec());
     if let Err(full) = session.connection.admit(Caller::Client(grant.quota_id)) {
         session.closing = true;
         return Err(format!("ERR {full}").into());

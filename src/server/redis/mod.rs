@@ -143,6 +143,16 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
                 session.fail("NOAUTH too much traffic before authentication; send AUTH first");
             }
         }
+        if !connection.is_admitted() && !session.token.is_empty() {
+            session.grant = node.guard.grant(&session.token);
+        }
+        if let Some(grant) = session.grant.as_ref().filter(|_| !session.closing) {
+            unauthenticated_bytes = 0;
+            // The slot is gone if the token was revoked and then restored.
+            if connection.admit(Caller::Client(grant.quota_id)).is_err() {
+                session.fail("ERR max number of clients reached");
+            }
+        }
         session.memory.input_bytes = parser.bytes();
         let held = session.held_bytes();
         if !session.charge(0) {
