@@ -11,6 +11,8 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+/// Minimum length of every token in a node's file. Otherwise a line such as `read only` would be a token.
+const MIN_TOKEN_LEN: usize = 16;
 /// Minimum length of a token on a line without a role.
 const MIN_BARE_TOKEN_LEN: usize = 32;
 
@@ -128,6 +130,13 @@ impl Tokens {
     pub fn of_node(path: &Path) -> Result<TokenFile> {
         let parse = |text: &str| {
             let tokens = Tokens::parse(text)?;
+            let is_short = |line| parse_line(line, false).is_ok_and(|(token, _)| token.len() < MIN_TOKEN_LEN);
+            if let Some((number, _)) = entries(text).find(|(_, line)| is_short(line)) {
+                let detail = format!("line {number}: a token must have at least {MIN_TOKEN_LEN} characters");
+                return Err(
+                    Error::new(ErrorCode::Usage, detail).hint("`catstore token --role ROLE` makes one")
+                );
+            }
             if tokens.has_admin() { Ok(tokens) } else { Err(wrong("a node needs a token of the role admin")) }
         };
         Reloadable::open(vec![path.to_owned()], parse).map(Arc::new)
@@ -147,7 +156,7 @@ impl Tokens {
 pub(super) fn looks_like_token_file(text: &str) -> bool {
     let has_role_and_token = |line: &str| {
         line.contains(char::is_whitespace)
-            && parse_line(line, false).is_ok_and(|(token, _)| token.len() >= 16)
+            && parse_line(line, false).is_ok_and(|(token, _)| token.len() >= MIN_TOKEN_LEN)
     };
     entries(text).any(|(_, line)| has_role_and_token(line))
         || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
@@ -207,7 +216,7 @@ pub(super) mod tests {
     pub fn file(text: &str) -> TokenFile {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text).unwrap();
-        Tokens::of_node(file.path()).unwrap()
+        Arc::new(Reloadable::open(vec![file.path().to_owned()], Tokens::parse).unwrap())
     }
 
     #[test]

@@ -201,7 +201,7 @@ def check_token(cluster, browser):
     context = browser.new_context()
     assert context.request.get(origin).status == 401
     context.close()
-    context = browser.new_context(http_credentials={"username": "", "password": "reader"})
+    context = browser.new_context(http_credentials={"username": "", "password": "reader-0123456789"})
     page = context.new_page()
     page.goto(origin)
     page.get_by_role("heading", name="Group 0").wait_for()
@@ -219,7 +219,7 @@ def main():
     with sync_playwright() as playwright, tempfile.TemporaryDirectory() as folder:
         browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")))
         token = pathlib.Path(folder, "token")
-        token.write_text(f"admin {TOKEN}\nread reader load/1\n")
+        token.write_text(f"admin {TOKEN}\nread reader-0123456789 load/1\n")
         token.chmod(0o600)
         for words, story in [((), check), (("--token-file", str(token)), check_token)]:
             home = tempfile.mkdtemp(dir=folder)

@@ -21,6 +21,8 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
         "write photos/",
         "read session:",
         "admin read",
+        "admin tokens",
+        "read only",
         "admin #todo",
     ] {
         fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();

@@ -7,7 +7,9 @@ use crate::common::{Cluster, Node, Reply, TestEnv, listed_keys, wait_until};
 /// Tokens, with the rank of their role and whether they are for all keys.
 const TOKENS: [(&str, usize, bool); 5] =
     [("r-app", 0, false), ("r", 0, true), ("w-app", 1, false), ("w", 1, true), ("a", 2, true)];
-const FILE: &str = "read r-app app/\nread r\nwrite w-app app/\nwrite w\nadmin a\n";
+/// The tokens are padded to the minimum length.
+const FILE: &str = "read r-app----------- app/\nread r---------------\nwrite w-app----------- app/\n\
+    write w---------------\nadmin a---------------\n";
 
 fn cluster() -> Cluster {
     let home = TestEnv::new();
@@ -18,12 +20,12 @@ fn cluster() -> Cluster {
 }
 
 fn ask(node: &Node, token: &str, method: &str, path: &str, body: &str) -> Reply {
-    node.request(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body.as_bytes()))
+    node.request(method, path, &[("Authorization", &format!("Bearer {token:-<16}"))], Some(body.as_bytes()))
 }
 
 fn redis(node: &Node, token: &str) -> Redis {
     let mut redis = Redis::connect(node.port).expect("a connection");
-    redis.query(&format!("AUTH {token}")).expect("a reply");
+    redis.query(&format!("AUTH {token:-<16}")).expect("a reply");
     redis
 }
 
@@ -72,7 +74,7 @@ fn every_endpoint_against_every_role() {
         }
     }
     // Both are closed by now. Whoever may only look opens nothing, not by way of another node either.
-    let relayed = [("Authorization", "Bearer w"), ("Catstore-Node", &worker.address())];
+    let relayed = [("Authorization", "Bearer w---------------"), ("Catstore-Node", &worker.address())];
     assert_eq!(master.request("GET", "/worker", &relayed, None).json()["state"], "closed");
     assert_eq!(ask(worker, "a", "GET", "/worker", "").json()["state"], "open");
 }
@@ -133,7 +135,9 @@ fn a_token_sees_its_own_keys_from_when_it_is_made_until_it_is_taken_out() {
     assert!(is_refused(&mut open, "DEL a", "NOPERM") && is_refused(&mut open, "EXEC", "EXECABORT"));
     // The role of one token does not join the keys of another.
     let mut both = redis(worker, token);
-    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r"].iter().for_each(|line| drop(both.query(line)));
+    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"]
+        .iter()
+        .for_each(|line| drop(both.query(line)));
     assert!(is_refused(&mut both, "EXEC", "NOPERM"));
     assert_eq!(open.query("KEYS *").expect("a reply"), Value::Array(vec![Value::Bulk("new/1".into())]));
 

@@ -8,7 +8,8 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-const TOKENS: &str = "admin admin-token\nread greedy-token\nwrite modest-token\n";
+/// The tokens are padded to the minimum length.
+const TOKENS: &str = "admin admin-token-----\nread greedy-token----\nwrite modest-token----\n";
 const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
 /// A third of the limit of open files in `start`.
 const CLIENT_SLOTS: usize = 80;
@@ -27,13 +28,13 @@ fn start(arguments: &[&str]) -> Cluster {
 }
 
 fn ask(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
-    node.request(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body))
+    node.request(method, path, &[("Authorization", &format!("Bearer {token:-<16}"))], Some(body))
 }
 
 /// Opens an authenticated Redis connection, or returns the node's error.
 fn log_in(node: &Node, token: &str) -> Result<Redis, String> {
     let mut redis = Redis::connect(node.port).unwrap();
-    match redis.query(&format!("AUTH default {token}")).unwrap() {
+    match redis.query(&format!("AUTH default {token:-<16}")).unwrap() {
         Value::Error(error) => Err(error),
         _ => Ok(redis),
     }

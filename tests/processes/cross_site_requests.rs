@@ -8,8 +8,8 @@ use std::io::Read as _;
 type Headers = &'static [(&'static str, &'static str)];
 
 const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64) Chrome/140.0.0.0");
-/// Cached credentials for the token `secret`, which a browser attaches whoever caused the request.
-const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldA==");
+/// Cached credentials for the token `secret-0123456789`, which a browser attaches whoever caused the request.
+const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldC0wMTIzNDU2Nzg5");
 
 /// What a browser reveals about requests that another site caused.
 const FORGED: [Headers; 7] = [
@@ -47,7 +47,7 @@ const REQUESTS: [(&str, &str); 14] = [
 fn forged_requests_are_rejected_with_and_without_a_token() {
     for arguments in [&[][..], &["--token-file", "tokens"]] {
         let home = TestEnv::new();
-        fs::write(home.path("here/tokens"), "admin secret").unwrap();
+        fs::write(home.path("here/tokens"), "admin secret-0123456789").unwrap();
         let master = home.start("master", arguments);
         let worker = home.worker_with(&master, arguments);
         worker.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);

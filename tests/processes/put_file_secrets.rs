@@ -12,7 +12,7 @@ fn keys_tokens_and_data_directories_are_not_readable() {
     let client = home.run(&["token", "--role", "read", "--for", "a/"]).assert_exit(0).text();
     fs::write(path("client.txt"), client).unwrap();
     home.run(&["token", "other-cluster"]).assert_exit(0);
-    fs::write(path("tokens"), "admin secret").unwrap();
+    fs::write(path("tokens"), "admin secret-0123456789").unwrap();
     let master = home.node_spec("master", free_port(), &["--token-file", "tokens"]).data(&path("m")).spawn();
     let worker = home.worker_with(&master, &["--token-file", "tokens", "--files", "/"]);
     // The node keeps using the old tokens, although the file is no longer recognizable.
@@ -28,7 +28,7 @@ fn keys_tokens_and_data_directories_are_not_readable() {
     fs::hard_link(path("m/linked"), path("hardlink")).unwrap();
     fs::write(path("notes.txt"), "read me").unwrap();
 
-    let token = [("Authorization", "Bearer secret")];
+    let token = [("Authorization", "Bearer secret-0123456789")];
     let put_file = |path: &str| worker.request("GET", &format!("/put_file/F{path}"), &token, None);
     for name in [
         "cat.key",

@@ -210,12 +210,13 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 #[test]
 fn a_token_cannot_use_or_evict_the_cursors_and_scripts_of_another() {
     let home = TestEnv::new();
-    std::fs::write(home.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
+    let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
+    std::fs::write(home.path("here/tokens"), tokens).unwrap();
     let master = home.start("master", &["--token-file", "tokens"]);
     let worker = home.worker_with(&master, &["--token-file", "tokens"]);
     let login = |node, token| {
         let mut redis = connect(node);
-        assert_eq!(call(&mut redis, &["AUTH", token]), ok());
+        assert_eq!(call(&mut redis, &["AUTH", &format!("{token:-<16}")]), ok());
         redis
     };
     let (mut app, mut guest) = (login(&worker, "app"), login(&worker, "guest"));

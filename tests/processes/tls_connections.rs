@@ -89,6 +89,7 @@ fn a_certificate_that_is_not_right_is_refused_with_the_reason() {
 
 #[test]
 fn tokens_certificates_and_the_authority_change_under_load() {
+    const NEW: &str = "new-token-0123456789";
     let home = TestEnv::new();
     let mut nodes = cluster(&home, 3);
     let read = |name: &str| fs::read_to_string(home.path("here").join(name)).expect("a file");
@@ -117,11 +118,13 @@ fn tokens_certificates_and_the_authority_change_under_load() {
         });
         let a_whole_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
         for (step, text) in
-            [format!("{old}\nadmin new"), format!("admin new\n{old}"), "admin new".into()].iter().enumerate()
+            [format!("{old}\nadmin {NEW}"), format!("admin {NEW}\n{old}"), format!("admin {NEW}")]
+                .iter()
+                .enumerate()
         {
             replace("catstore-token", text);
             reloaded("catstore-token", step + 1);
-            *token.lock().expect("a token") = "new".into();
+            *token.lock().expect("a token") = NEW.into();
             a_whole_round();
         }
         home.run(&["token", "--tls", "cat"]).assert_exit(0);
@@ -144,8 +147,8 @@ fn tokens_certificates_and_the_authority_change_under_load() {
     let connect = |token: &str, ca: &str| {
         Client::builder(&nodes[0].address()).token(Some(token.into())).ca(Some(home.path(ca))).connect()
     };
-    let client = connect("new", "here/catstore-ca.pem").expect("a client");
+    let client = connect(NEW, "here/catstore-ca.pem").expect("a client");
     let version = client.put("A", "happy").expect("a put").version;
     wait_until("it has caught up", || client.worker_report(0).ok().filter(|facts| facts.version >= version));
-    assert!(connect(&old, "here/catstore-ca.pem").is_err() && connect("new", "here/old-ca.pem").is_err());
+    assert!(connect(&old, "here/catstore-ca.pem").is_err() && connect(NEW, "here/old-ca.pem").is_err());
 }
