@@ -45,6 +45,12 @@ impl<T> Reloadable<T> {
         self.current.read().clone()
     }
 
+    /// Returns whether the files hold a value that failed the check of [`Reloadable::reload_checked`] and
+    /// satisfies `predicate`.
+    pub fn has_rejected(&self, predicate: impl FnOnce(&T) -> bool) -> bool {
+        self.last_read.lock().rejected.as_ref().is_some_and(predicate)
+    }
+
     /// Reloads the files. If they are missing or invalid, the current value is kept and a warning is logged
     /// once per change.
     pub fn reload(&self) {

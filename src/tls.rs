@@ -14,6 +14,7 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStor
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
     TransportAdapter,
@@ -21,7 +22,11 @@ use ureq::unversioned::transport::{
 
 /// The trusted certificate authorities (CAs) from a PEM file, which is reloaded for each new connection.
 #[derive(Debug)]
-pub struct CaBundle(Reloadable<Arc<WebPkiServerVerifier>>);
+pub struct CaBundle {
+    verifier: Reloadable<Arc<WebPkiServerVerifier>>,
+    /// Whether only [`CaBundle::reload_checked`] reads the file.
+    checked: AtomicBool,
+}
 
 impl CaBundle {
     /// Loads the CA certificates in `path`.
@@ -37,7 +42,14 @@ impl CaBundle {
                 WebPkiServerVerifier::builder_with_provider(roots.into(), crypto_provider()).build();
             verifier.map_err(|_| Error::new(ErrorCode::Usage, "no PEM certificate found"))
         };
-        Ok(Arc::new(CaBundle(Reloadable::open(vec![path.to_owned()], parse)?)))
+        let verifier = Reloadable::open(vec![path.to_owned()], parse)?;
+        Ok(Arc::new(CaBundle { verifier, checked: AtomicBool::new(false) }))
+    }
+
+    /// Switches to changed authorities if they pass `check`. After the first call, new connections no longer read the file.
+    pub fn reload_checked(&self, check: impl Fn(&dyn ServerCertVerifier) -> Result<()>) {
+        self.checked.store(true, Ordering::Relaxed);
+        self.verifier.reload_checked(|verifier| check(&**verifier));
     }
 
     /// Returns a TLS 1.2 and 1.3 client configuration that trusts only these CAs.
@@ -72,8 +84,10 @@ impl ServerCertVerifier for CaBundle {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.0.reload();
-        self.0.get().verify_server_cert(end_entity, intermediates, name, ocsp, now)
+        if !self.checked.load(Ordering::Relaxed) {
+            self.verifier.reload();
+        }
+        self.verifier.get().verify_server_cert(end_entity, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -82,7 +96,7 @@ impl ServerCertVerifier for CaBundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.get().verify_tls12_signature(message, certificate, signature)
+        self.verifier.get().verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -91,11 +105,11 @@ impl ServerCertVerifier for CaBundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.get().verify_tls13_signature(message, certificate, signature)
+        self.verifier.get().verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.get().supported_verify_schemes()
+        self.verifier.get().supported_verify_schemes()
     }
 }
 

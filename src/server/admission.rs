@@ -11,6 +11,7 @@
 //! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
 //! that reconnects in a loop mainly displaces itself.
 
+use super::read_ahead::ReadAhead;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
@@ -36,6 +37,8 @@ const EVICTION_GRACE: Duration = Duration::from_millis(100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two warnings about the limits.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A node is unhealthy once no client slot has been free for this long.
+const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
 /// A read or write token may hold this many slots for each one that is still free: 7/8 of them if it is alone.
 const TOKEN_SLOT_RATIO: usize = 7;
 
@@ -44,10 +47,23 @@ const TOKEN_SLOT_RATIO: usize = 7;
 pub enum Caller {
     /// A client, with the id of its token unless that is an admin token.
     Client(Option<u64>),
-    /// Another node that forwards a client's request.
-    Forwarder,
+    /// Another node that forwards a client's request, with the id of that client's token.
+    Forwarder(Option<u64>),
     /// Another node that sends Raft messages, heartbeats or snapshots.
     Peer,
+}
+
+/// The kinds of slots, which are counted separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pool {
+    Clients,
+    Forwarders,
+    Peers,
+}
+
+/// The number of slots for forwarded requests on a node with `client_slots`.
+pub fn forwarder_slots(client_slots: usize) -> usize {
+    client_slots / 2
 }
 
 /// The connections of one node.
@@ -68,14 +84,17 @@ struct Table {
     /// Pending connections by source, oldest first. No set is empty.
     pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
     pending_bytes: usize,
-    admitted: usize,
+    /// Indexed by [`Pool`].
+    admitted: [usize; 3],
     admitted_by_token: HashMap<u64, usize>,
+    /// When the last client slot was taken, if none has been freed since.
+    full_since: Option<Instant>,
     warned: Option<Instant>,
 }
 
 enum State {
     Pending { since: Instant, bytes: usize },
-    Admitted { token: Option<u64> },
+    Admitted { pool: Pool, token: Option<u64> },
 }
 
 /// One accepted connection, shared by the task that serves it and those that may end it.
@@ -83,14 +102,24 @@ pub struct Connection {
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
+    /// Limits reading if the connection speaks HTTP.
+    pub read_ahead: Arc<ReadAhead>,
     source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
+    /// The token that the connection last authenticated with.
+    token: Mutex<Vec<u8>>,
     requests_without_slot: AtomicU32,
     /// Whether an HTTP request is in flight.
     busy: AtomicBool,
     /// Whether there was an HTTP request since the last idle check.
     used: AtomicBool,
+    /// Whether the connection carries forwarded requests, and so belongs to another node's pool.
+    forwards: AtomicBool,
+    /// Calls of [`Connection::close_if_unused_by_forwarder`] since the last HTTP request.
+    idle_checks: AtomicU32,
+    /// Whether a forwarder has borrowed a client slot for one request.
+    borrowed_slot: AtomicBool,
     input_closed: AtomicBool,
     aborted: AtomicBool,
     /// The task that serves the connection; registered by [`Connection::aborted`].
@@ -110,16 +139,16 @@ impl Admission {
 
     /// The number of open connections above which pending ones are evicted.
     pub fn capacity(&self) -> usize {
-        self.client_slots * 3 / 2
+        self.client_slots * 13 / 10 + forwarder_slots(self.client_slots)
     }
 
-    /// `caller` is admitted while fewer connections than this are.
-    fn slots_for(&self, caller: Caller) -> usize {
-        match caller {
-            Caller::Client(_) => self.client_slots,
-            Caller::Forwarder => self.client_slots * 12 / 10,
-            Caller::Peer => self.client_slots * 13 / 10,
-        }
+    fn free_slots(&self, table: &Table, pool: Pool) -> usize {
+        let slots = match pool {
+            Pool::Clients => self.client_slots,
+            Pool::Forwarders => forwarder_slots(self.client_slots),
+            Pool::Peers => self.client_slots / 10,
+        };
+        slots.saturating_sub(table.admitted[pool as usize])
     }
 
     /// Registers a new connection as pending. The caller must call [`Connection::release`] when it ends.
@@ -127,12 +156,17 @@ impl Admission {
         let connection = Arc::new(Connection {
             id: self.next_id.fetch_add(1, Relaxed),
             address,
+            read_ahead: Arc::default(),
             source: source_of(address.ip()),
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
+            token: Mutex::default(),
             requests_without_slot: AtomicU32::new(0),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
+            forwards: AtomicBool::new(false),
+            idle_checks: AtomicU32::new(0),
+            borrowed_slot: AtomicBool::new(false),
             input_closed: AtomicBool::new(false),
             aborted: AtomicBool::new(false),
             task: AtomicWaker::new(),
@@ -154,6 +188,25 @@ impl Admission {
             }
             let wake_at = self.evict(now).map_or(next_expiry, |retry| retry.min(next_expiry));
             let _ = tokio::time::timeout_at(wake_at.into(), self.over_limit.notified()).await;
+        }
+    }
+
+    /// Frees the client slots of connections whose token is no longer valid. Like any pending connection, they are
+    /// closed unless they authenticate in time.
+    pub fn demote_revoked(&self, is_valid: impl Fn(&[u8]) -> bool) {
+        let table = self.table.lock();
+        let clients = table
+            .entries
+            .values()
+            .filter(|(_, state)| matches!(state, State::Admitted { pool: Pool::Clients, .. }));
+        let clients: Vec<_> = clients.map(|(connection, _)| Arc::clone(connection)).collect();
+        drop(table);
+        for connection in clients {
+            // Locked throughout, so that a connection that is switching to a valid token keeps its slot.
+            let token = connection.token.lock();
+            if !is_valid(&token) {
+                connection.demote();
+            }
         }
     }
 
@@ -203,13 +256,13 @@ impl Table {
         self.entries.insert(connection.id, (connection, State::Pending { since, bytes: 0 }));
     }
 
-    fn insert_admitted(&mut self, connection: Arc<Connection>, token: Option<u64>) {
-        self.admitted += 1;
+    fn insert_admitted(&mut self, connection: Arc<Connection>, pool: Pool, token: Option<u64>) {
+        self.admitted[pool as usize] += 1;
         if let Some(token) = token {
             *self.admitted_by_token.entry(token).or_default() += 1;
         }
         connection.admitted.store(true, Relaxed);
-        self.entries.insert(connection.id, (connection, State::Admitted { token }));
+        self.entries.insert(connection.id, (connection, State::Admitted { pool, token }));
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<Connection>> {
@@ -223,8 +276,9 @@ impl Table {
                     self.pending.remove(&connection.source);
                 }
             }
-            State::Admitted { token } => {
-                self.admitted -= 1;
+            State::Admitted { pool, token } => {
+                self.admitted[pool as usize] -= 1;
+                self.full_since.take_if(|_| pool == Pool::Clients);
                 if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
                     *count -= 1;
                 }
@@ -254,6 +308,16 @@ impl Connection {
         self.admitted.load(Relaxed)
     }
 
+    /// Whether the connection may stay open after the current HTTP response.
+    pub fn may_stay_open(&self) -> bool {
+        self.is_admitted() && !self.borrowed_slot.load(Relaxed)
+    }
+
+    /// Records the token that the connection has authenticated with.
+    pub fn set_token(&self, token: Vec<u8>) {
+        *self.token.lock() = token;
+    }
+
     /// Takes a slot, unless the connection already has one.
     ///
     /// # Errors
@@ -263,14 +327,26 @@ impl Connection {
         if self.is_admitted() {
             return Ok(());
         }
-        let token = if let Caller::Client(token) = caller { token } else { None };
         let mut table = self.admission.table.lock();
-        let free = self.admission.slots_for(caller).saturating_sub(table.admitted);
+        let has_free = |pool| self.admission.free_slots(&table, pool) > 0;
+        let (pool, token) = match caller {
+            Caller::Peer if has_free(Pool::Peers) => (Pool::Peers, None),
+            Caller::Peer | Caller::Forwarder(_) if has_free(Pool::Forwarders) => (Pool::Forwarders, None),
+            Caller::Peer => (Pool::Clients, None),
+            // Several nodes together can fill the forwarder slots. The excess counts as the client's own connections.
+            Caller::Client(token) | Caller::Forwarder(token) => (Pool::Clients, token),
+        };
+        let free = self.admission.free_slots(&table, pool);
         let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
         if held < TOKEN_SLOT_RATIO * free
             && let Some(connection) = table.remove(self.id)
         {
-            table.insert_admitted(connection, token);
+            table.insert_admitted(connection, pool, token);
+            if pool == Pool::Clients && free == 1 {
+                table.full_since = Some(Instant::now());
+            }
+            self.borrowed_slot
+                .store(pool == Pool::Clients && matches!(caller, Caller::Forwarder(_)), Relaxed);
             return Ok(());
         }
         let slots = self.admission.client_slots;
@@ -283,6 +359,20 @@ impl Connection {
         table.warn(&detail);
         Err(Error::new(ErrorCode::Overloaded, detail)
             .hint("close idle connections, or raise the node's open file limit"))
+    }
+
+    /// Checks that this connection's node accepts new clients.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Overloaded`] if no client slot has been free for [`MAX_TIME_WITHOUT_FREE_SLOT`].
+    pub fn check_client_slots(&self) -> Result<()> {
+        let full_since = self.admission.table.lock().full_since;
+        if full_since.is_none_or(|since| since.elapsed() < MAX_TIME_WITHOUT_FREE_SLOT) {
+            return Ok(());
+        }
+        let detail = format!("all {} client connection slots are in use", self.admission.client_slots);
+        Err(Error::new(ErrorCode::Overloaded, detail).hint("use another node, or close idle connections"))
     }
 
     /// Makes an admitted connection pending again because it is no longer authenticated.
@@ -323,6 +413,22 @@ impl Connection {
     pub fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Relaxed);
         self.used.store(true, Relaxed);
+        self.idle_checks.store(0, Relaxed);
+    }
+
+    /// Records that another node forwards requests over this connection.
+    pub fn mark_as_forwarder(&self) {
+        self.forwards.store(true, Relaxed);
+    }
+
+    /// Ends the input of a forwarder's connection once it has been idle for more than `checks` calls in a row.
+    pub fn close_if_unused_by_forwarder(&self, checks: u32) {
+        if self.forwards.load(Relaxed)
+            && !self.read_ahead.is_serving()
+            && self.idle_checks.fetch_add(1, Relaxed) >= checks
+        {
+            self.close_if_idle(true);
+        }
     }
 
     /// Ends the input if no request is in flight and, unless `force` is set, none arrived since the last

@@ -5,6 +5,7 @@ use super::admission::{Caller, Connection};
 use super::body::Budget;
 use super::error;
 use super::guard::check_browser;
+use super::guarded_body::keep_while_streaming;
 use super::metrics::UnderWay;
 use super::node::Node;
 use super::peers::{PROTOCOL, check_protocol};
@@ -15,7 +16,7 @@ use super::tokens::{Grant, TokenRole};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::tenant::Tenant;
 use actix_web::dev::{Payload, ServiceRequest, ServiceResponse};
-use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use actix_web::http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue};
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
 use std::cell::Cell;
@@ -93,6 +94,11 @@ impl<'a> Context<'a> {
         hops.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(MOST_HOPS).max(1)
     }
 
+    /// Whether another node forwarded the request. Unlike [`Context::hops`], a limited token cannot fake this.
+    pub fn is_forwarded_by_node(&self) -> bool {
+        is_forwarded_by_node(self.request, &self.grant)
+    }
+
     /// When the request must be answered, counted from now: call it once the body is here.
     pub fn deadline(&self) -> Result<Instant> {
         let now = Instant::now();
@@ -151,8 +157,14 @@ impl Handler {
             return std::future::pending().await;
         }
         connection.iter().for_each(|connection| connection.set_busy(true));
+        let length =
+            request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let serving = connection.map(|connection| connection.read_ahead.begin_request(length.unwrap_or(0)));
         let admitted = self.admit(&request);
         let quota = admitted.as_ref().ok().and_then(|(_, _, grant)| quota_id(&request, grant));
+        let is_internal = admitted
+            .as_ref()
+            .is_ok_and(|(endpoint, _, grant)| is_forwarded_by_node(&request, grant) && !endpoint.is_public());
         let (endpoint, response, owner) = match admitted {
             Ok((endpoint, rest, grant)) => match self.at_once(&request, endpoint, rest, &grant) {
                 Some(response) => (endpoint, Ok(response), None),
@@ -178,13 +190,13 @@ impl Handler {
             headers.insert(OWNER, owner);
         }
         let may_stay = response.status() != StatusCode::UNAUTHORIZED
-            && connection.is_none_or(|connection| connection.is_admitted());
+            && connection.is_none_or(|connection| connection.may_stay_open());
         // A client that offers to speak another protocol hears that the connection ends behind the answer.
         if !may_stay || *node.stopping.borrow() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         // A request counts where it came in.
-        let label = if request.headers().contains_key(FORWARDED) { "internal" } else { endpoint.label };
+        let label = if is_internal { "internal" } else { endpoint.label };
         node.metrics.finish(1, label, response.status().as_u16(), began.elapsed());
         // actix handles pipelined requests back to back without yielding, and reads can complete without ever waiting.
         if endpoint.access != Access::Write && began.elapsed() > YIELD_AFTER {
@@ -192,7 +204,7 @@ impl Handler {
         }
         connection.iter().for_each(|connection| connection.set_busy(false));
         drop(under_way);
-        Ok(ServiceResponse::new(request, response))
+        Ok(ServiceResponse::new(request, keep_while_streaming(response, serving)))
     }
 
     /// Asks for the token, compares the cluster, finds the endpoint, and guards what shows values or changes something.
@@ -203,12 +215,15 @@ impl Handler {
         }
         let headers = request.headers();
         let bytes = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let mut grant = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {
+        let (mut grant, token) = self.node.guard.check_token(bytes(AUTHORIZATION)).inspect_err(|_| {
             // A request without credentials is not a login attempt: every browser starts with one.
             if headers.contains_key(AUTHORIZATION) {
                 self.node.failed_logins.record("HTTP", request.peer_addr());
             }
         })?;
+        if let Some(connection) = request.conn_data::<Arc<Connection>>() {
+            connection.set_token(token);
+        }
         take_slot(request, &grant)?;
         bytes(PROTOCOL).map_or(Ok(()), check_protocol)?;
         for given in headers.get_all(CLUSTER) {
@@ -267,6 +282,14 @@ impl Handler {
     }
 }
 
+fn is_from_node(request: &HttpRequest, grant: &Grant) -> bool {
+    grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL)
+}
+
+fn is_forwarded_by_node(request: &HttpRequest, grant: &Grant) -> bool {
+    request.headers().contains_key(FORWARDED) && is_from_node(request, grant)
+}
+
 /// Admits the connection of an authenticated request.
 ///
 /// # Errors
@@ -275,12 +298,15 @@ impl Handler {
 fn take_slot(request: &HttpRequest, grant: &Grant) -> Result<()> {
     let connection = request.conn_data::<Arc<Connection>>();
     let Some(connection) = connection.filter(|connection| !connection.is_admitted()) else { return Ok(()) };
-    let from_node = grant.role == TokenRole::Admin && request.headers().contains_key(PROTOCOL);
-    let caller = match (from_node, request.headers().contains_key(FORWARDED)) {
-        (true, true) => Caller::Forwarder,
+    let caller = match (is_from_node(request, grant), request.headers().contains_key(FORWARDED)) {
+        (true, true) => Caller::Forwarder(quota_id(request, grant)),
         (true, false) => Caller::Peer,
         (false, _) => Caller::Client(grant.quota_id),
     };
+    // Also for a request that is relayed with its client's token.
+    if request.headers().contains_key(FORWARDED) {
+        connection.mark_as_forwarder();
+    }
     let essential = matches!(caller, Caller::Peer) || MONITORING_PATHS.contains(&request.path());
     connection.admit(caller).or_else(|error| if essential { Ok(()) } else { Err(error) })
 }

@@ -211,12 +211,13 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 #[test]
 fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
     let env = TestEnv::new();
-    std::fs::write(env.path("here/tokens"), "admin root\nwrite app app/\nread guest guest/\n").unwrap();
+    let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
+    std::fs::write(env.path("here/tokens"), tokens).unwrap();
     let master = env.start("master", &["--token-file", "tokens"]);
     let worker = env.worker_with(&master, &["--token-file", "tokens"]);
     let login = |node, token| {
         let mut redis = connect(node);
-        assert_eq!(call(&mut redis, &["AUTH", token]), ok());
+        assert_eq!(call(&mut redis, &["AUTH", &format!("{token:-<16}")]), ok());
         redis
     };
     let (mut app, mut guest) = (login(&worker, "app"), login(&worker, "guest"));

@@ -1,0 +1,195 @@
+//! Whatever a client holds on a node is accounted for, and leaves room for other clients.
+
+use crate::common::http_client::{connect, encode_request};
+use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
+use crate::common::{Cluster, Node, NodeSpec, Session, anon_rss_bytes, counter, peak_resident, wait_until};
+use std::io::Write as _;
+use std::time::Duration;
+
+const MIB: usize = 1 << 20;
+
+/// Opens an authenticated Redis connection, unless the node rejects it.
+fn log_in(node: &Node, token: Token) -> Option<Redis> {
+    let mut redis = Redis::connect(node.port).unwrap();
+    (redis.call(&["AUTH", token.secret]) == Value::ok()).then_some(redis)
+}
+
+#[test]
+fn replies_are_counted_while_later_commands_wait() {
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    ADMIN.put(worker, "/kv/big", &vec![b'x'; 15 * MIB]).assert_status(201);
+    let get = encode_command(&["GET", "big"]);
+    for separator in [&["UNWATCH"][..], &["DBSIZE"]] {
+        let mut clients: Vec<_> = (0..80).map(|_| log_in(worker, READER).unwrap()).collect();
+        for client in &mut clients {
+            client.send(&[get.clone(), encode_command(separator)].concat().repeat(2)).unwrap();
+        }
+        for client in &clients {
+            // Replies have started to arrive, or the connection was closed.
+            let _ = client.0.get_ref().peek(&mut [0]);
+        }
+        let peak = peak_resident(worker.pid()) >> 20;
+        assert!(peak < 700, "{separator:?}: {peak} MiB");
+    }
+}
+
+fn get_request(node: &Node, token: Token, path: &str, headers: &[(&str, &str)]) -> Vec<u8> {
+    encode_request(node.port, "GET", path, &[headers, &[("Authorization", &token.bearer())]].concat(), None)
+}
+
+fn metric(node: &Node, name: &str) -> f64 {
+    counter(&ADMIN.get(node, "/metrics").text(), name)
+}
+
+#[test]
+fn requests_that_are_not_handled_yet_take_little_memory() {
+    const CLIENTS: u64 = 100;
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
+    let download = get_request(worker, READER, "/kv/big", &[]);
+    let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
+    let mut streams = Vec::new();
+    let mut growth_with = |pipelined: &[u8]| {
+        let before = anon_rss_bytes(worker.pid());
+        for _ in 0..CLIENTS {
+            let mut stream = connect(worker.port).unwrap();
+            stream.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
+            let _ = stream.write_all(&[&download, pipelined].concat());
+            stream.peek(&mut [0]).unwrap();
+            streams.push(stream);
+        }
+        anon_rss_bytes(worker.pid()).saturating_sub(before) / CLIENTS
+    };
+    // The first downloads fill the budget for replies.
+    growth_with(b"");
+    growth_with(b"");
+    for pipelined in [large_head.repeat(17), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(5000)] {
+        let growth = growth_with(&pipelined);
+        assert!(growth < 900 << 10, "{growth} bytes per connection");
+    }
+
+    let mut redis = log_in(worker, READER).unwrap();
+    redis.send(&[&b"*100000\r\n"[..], &b"$0\r\n\r\n".repeat(10_000)].concat()).unwrap();
+    wait_until("the parser is charged", || {
+        (metric(worker, "catstore_body_bytes_held") > 200e3).then_some(())
+    });
+}
+
+/// Starts a worker that may open 240 files, which gives it 80 client slots and 40 forwarder slots.
+fn start_with_few_slots() -> TenantCluster {
+    TenantCluster::start_with(1, |_, mut launch: NodeSpec| {
+        let program = std::mem::replace(&mut launch.program, "prlimit".into());
+        launch.args.splice(..0, ["--nofile=240".to_owned(), program]);
+        launch
+    })
+}
+
+fn take_all_slots(node: &Node, token: Token) -> Vec<Redis> {
+    std::iter::from_fn(|| log_in(node, token)).collect()
+}
+
+#[test]
+fn forwarded_requests_leave_slots_for_other_clients() {
+    let cluster = start_with_few_slots();
+    let (worker, master) = (&cluster.workers[0], &cluster.master);
+    ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
+    let direct = take_all_slots(worker, READER);
+    let download = |_| {
+        let mut stream = connect(master.port).unwrap();
+        stream.write_all(&get_request(master, READER, "/kv/big", &[])).unwrap();
+        stream.peek(&mut [0]).unwrap();
+        stream
+    };
+    let downloads: Vec<_> = (0..50).map(download).collect();
+    for node in [worker, master] {
+        BYSTANDER.get(node, "/kv/b/absent").assert_status(404);
+    }
+    assert!(metric(master, "catstore_forwards_in_flight") >= 30.0);
+    drop((direct, downloads));
+
+    let mut pooled = connect(worker.port).unwrap();
+    pooled.write_all(&get_request(worker, ADMIN, "/kv/absent", &[("Catstore-Forwarded", "1")])).unwrap();
+    pooled.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    std::io::copy(&mut pooled, &mut std::io::sink()).expect("the node closes an idle forwarder's connection");
+}
+
+#[test]
+fn a_client_cannot_pose_as_a_forwarding_node() {
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    // The write window and this label depend on the same check.
+    let client_puts = || {
+        let page = ADMIN.get(worker, "/metrics").text();
+        let lines = page
+            .lines()
+            .filter(|line| line.starts_with("catstore_requests_total") && line.contains("\"put\""));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
+    };
+    let forged = [("Catstore-Forwarded", "1"), ("Catstore-Protocol", "2")];
+    BYSTANDER.ask(&mut Session::new(worker.port), "PUT", "/kv/b/1", &forged, Some(b"x")).assert_status(201);
+    assert_eq!(client_puts(), 1);
+    BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
+    assert_eq!(client_puts(), 1);
+}
+
+#[test]
+fn a_node_without_a_free_client_slot_is_not_ready() {
+    let cluster = start_with_few_slots();
+    let worker = &cluster.workers[0];
+    let mut held = Vec::new();
+    wait_until("the worker is not ready", || {
+        held.extend(take_all_slots(worker, ADMIN));
+        (worker.get("/readyz").status == 503).then_some(())
+    });
+    ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
+    worker.get("/livez").assert_status(200);
+    let as_node = [("Catstore-Protocol", "2")];
+    ADMIN.ask(&mut Session::new(worker.port), "GET", "/internal/ready", &as_node, None).assert_status(200);
+    ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
+    held.pop();
+    wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));
+}
+
+#[test]
+fn idle_transactions_leave_memory_for_requests() {
+    let Cluster { worker, .. } = &Cluster::start();
+    let value = "x".repeat(1_000_000);
+    let mut idle = Vec::new();
+    let (mut client, error) = loop {
+        let mut client = Redis::connect(worker.port).unwrap();
+        client.call(&["MULTI"]);
+        let mut replies = (0..7).map(|_| client.call(&["SET", "k", &value]));
+        match replies.find(|reply| matches!(reply, Value::Error(_))) {
+            Some(error) => break (client, error),
+            None => idle.push(client),
+        }
+    };
+    error.assert_error("open transactions");
+    client.call(&["EXEC"]).assert_error("EXECABORT");
+    let keys = (0..2000).map(|number| format!("{number:04000}"));
+    client
+        .call(&["WATCH".to_owned()].into_iter().chain(keys).collect::<Vec<_>>())
+        .assert_error("open transactions");
+    client.call(&["UNWATCH"]);
+    assert_eq!(client.transaction(&["SET a 1"]), Value::Array(vec![Value::ok()]));
+    worker.put("large", vec![b'x'; 3 * MIB]).assert_status(201);
+}
+
+#[test]
+fn a_revoked_token_loses_its_slots_and_connections() {
+    let cluster = start_with_few_slots();
+    let worker = &cluster.workers[0];
+    let mut valid = log_in(worker, BYSTANDER).unwrap();
+    let revoked = take_all_slots(worker, READER);
+    let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
+    std::fs::write(cluster.home.path("here/tokens"), tokens).unwrap();
+    wait_until("the slots are free", || (take_all_slots(worker, ADMIN).len() > 60).then_some(()));
+    for mut redis in revoked {
+        redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        std::io::copy(&mut redis.0, &mut std::io::sink()).expect("the node closes the connection");
+    }
+    assert_eq!(valid.call(&["GET", "b/absent"]), Value::Nil);
+}
