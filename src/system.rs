@@ -36,6 +36,11 @@ pub fn default_row_cache_size() -> usize {
     usize::try_from((*MEMORY_LIMIT / ROW_CACHE_DIVISOR).min(MAX_DEFAULT_ROW_CACHE_SIZE)).unwrap_or(usize::MAX)
 }
 
+/// Returns the memory that this process may use, in bytes.
+pub fn memory_limit() -> usize {
+    usize::try_from(*MEMORY).unwrap_or(usize::MAX)
+}
+
 /// Scales a memory budget of `full` bytes down proportionally if less than 2 GiB of memory is available.
 pub fn scale_to_memory(full: usize) -> usize {
     scale_budget(full, *MEMORY_LIMIT)

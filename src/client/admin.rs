@@ -39,7 +39,7 @@ impl Client {
         parallel_map(addresses, |address| match self.query_node(address, Method::GET, "/health") {
             // `GET /master` would reopen a closed master, so `/health` is checked first. A master without a
             // leader can still report its status.
-            Err(error) if !error.code().is_unavailable() => Err(error),
+            Err(error) if !error.code().is_unavailable() && error.code() != ErrorCode::Overloaded => Err(error),
             _ => parse_json(self.query_node(address, Method::GET, "/master")?),
         })
     }
@@ -53,8 +53,11 @@ impl Client {
     pub fn worker_report(&self, index: u32) -> Result<WorkerReport> {
         let address = self.worker_address(index)?;
         // `GET /worker` would reopen a closed worker, so `/health` is checked first.
-        self.query_node(&address, Method::GET, "/health")?;
-        parse_json(self.query_node(&address, Method::GET, "/worker")?)
+        match self.query_node(&address, Method::GET, "/health") {
+            // A worker without a free client slot still reports its status.
+            Err(error) if error.code() != ErrorCode::Overloaded => Err(error),
+            _ => parse_json(self.query_node(&address, Method::GET, "/worker")?),
+        }
     }
 
     /// Closes the store of worker `index`. The process keeps running.

@@ -13,8 +13,8 @@ use super::metrics::Metrics;
 use super::operate::LargeReplies;
 use super::options::NodeOptions;
 use super::peers::HttpWire;
-use super::proxy::MAX_PENDING_FORWARDS;
 use super::redis::cursors::Cursors;
+use super::run::max_pending_forwards;
 use super::socket::NodeTls;
 use super::worker::Worker;
 use crate::cluster::view::ClusterView;
@@ -90,6 +90,8 @@ pub struct Node {
     pub metrics: Metrics,
     /// Bytes of request bodies in memory.
     pub budget: Arc<Budget>,
+    /// The part of `budget` that open Redis transactions and watches hold. They can stay idle indefinitely.
+    pub transactions: Arc<Budget>,
     /// Bytes of large answers that are still being sent.
     pub answers: Arc<Budget>,
     /// Admission control for large Redis replies.
@@ -157,6 +159,7 @@ impl Node {
             tls: options.tls.clone(),
             metrics: Metrics::default(),
             budget: Arc::default(),
+            transactions: Arc::new(Budget::half()),
             answers: Arc::default(),
             large_replies: LargeReplies::default(),
             lists: FairSemaphore::new(scale_to_memory(LISTS)),
@@ -164,7 +167,7 @@ impl Node {
             batch_parsers: FairSemaphore::new(scale_to_memory(BATCH_PARSERS)),
             unbuffered_reads: FairSemaphore::new(UNBUFFERED_READS),
             write_windows: TenantWindows::new(scale_to_memory(WRITE_WINDOW)),
-            forwarding: Quota::new(MAX_PENDING_FORWARDS),
+            forwarding: Quota::new(max_pending_forwards()),
             submitting: AtomicU64::new(0),
             silent: Mutex::default(),
             upstream_seen: Mutex::default(),

@@ -6,11 +6,12 @@
 //! dropped), then the replica is closed, all within five seconds. A listening socket that is closed resets the connections that wait in
 //! it: so they are taken out to the last and told that nothing was done, instead of being left to wonder.
 
-use super::admission::Admission;
+use super::admission::{Admission, forwarder_slots};
 use super::front::{self, Limits};
 use super::guard::host_of;
 use super::node::{Event, Node};
 use super::options::NodeOptions;
+use super::proxy::MAX_PENDING_FORWARDS;
 use super::{error, health, spawn};
 use crate::error::{Error, ErrorCode, Result};
 use crate::{stderr, system};
@@ -48,6 +49,8 @@ const QUIET: u32 = 10;
 const LOOK: Duration = Duration::from_millis(100);
 /// The maximum number of client connections.
 const CONNECTIONS: usize = 50_000;
+/// Memory per client slot. A connection can hold about half of this in buffers that no budget covers.
+const MEMORY_PER_SLOT: usize = 512 << 10;
 /// Connections that are accepted beyond the capacity. Each of them causes an eviction.
 const ACCEPT_HEADROOM: usize = 8;
 
@@ -61,6 +64,7 @@ pub struct Serving {
     pub thread: JoinHandle<()>,
     /// Second handles of what it listens on.
     listeners: Vec<TcpListener>,
+    admission: Arc<Admission>,
 }
 
 /// Runs a node until it is told to stop. `start` gets the port and returns the ready line.
@@ -86,13 +90,13 @@ pub fn run(
         // The main thread may be gone already; then nobody needs to be told.
         Err(error) => drop(starting.events.send(Event::Fatal(error))),
     })?;
-    let outcome = watch(&node, &events);
+    let outcome = watch(&node, &serving.admission, &events);
     stop(&node, serving);
     outcome
 }
 
 /// Waits for the event that ends the process.
-fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
+fn watch(node: &Node, admission: &Admission, events: &Receiver<Event>) -> Result<()> {
     let mut next_warning = Instant::now();
     let mut was_stalled = false;
     loop {
@@ -109,7 +113,13 @@ fn watch(node: &Node, events: &Receiver<Event>) -> Result<()> {
         }
         system::retry_pending_spawns();
         node.failed_logins.tick();
-        node.guard.tokens.iter().for_each(|tokens| tokens.reload());
+        if let Some(tokens) = &node.guard.tokens {
+            let before = tokens.get();
+            tokens.reload();
+            if !Arc::ptr_eq(&before, &tokens.get()) {
+                admission.demote_revoked(|token| node.guard.grant(token).is_some());
+            }
+        }
         // A new certificate cannot be checked before the node knows its own address.
         if !node.address().is_empty() {
             node.tls.iter().for_each(|tls| tls.reload(host_of(node.address())));
@@ -212,7 +222,7 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     let threads = options.threads.or_else(|| thread::available_parallelism().ok().map(Into::into));
     let threads = threads.unwrap_or(2).max(1);
     let auth_timeout = node.guard.tokens.is_some().then(|| limits.auth_timeout());
-    let admission = Arc::new(Admission::new(most_connections(open_files()), auth_timeout));
+    let admission = Arc::new(Admission::new(client_slots(), auth_timeout));
     let mut server = Server::build()
         .workers(threads)
         .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
@@ -225,15 +235,16 @@ pub fn serve(options: &NodeOptions, node: &Arc<Node>, limits: Limits) -> Result<
     }
     let (server, node) = (server.run(), Arc::clone(node));
     let handle = server.handle();
+    let enforce = Arc::clone(&admission).enforce();
     let thread = spawn("http", move || {
         let system = System::new();
-        system.runtime().spawn(admission.enforce());
+        system.runtime().spawn(enforce);
         if let Err(error) = system.block_on(server) {
             log::error!("HTTP server error: {error}");
         }
         let _ = node.events.send(Event::ServerEnded);
     })?;
-    Ok(Serving { handle, port, thread, listeners })
+    Ok(Serving { handle, port, thread, listeners, admission })
 }
 
 /// Binds every address that `host` stands for, as far as they can be bound.
@@ -269,8 +280,20 @@ fn listen_for_signals(node: &Node) -> Result<()> {
     spawn("signals", listen).map(drop)
 }
 
-/// The number of client slots for a limit of open files: a third of it. Reserved slots take another sixth. The
-/// other half is for the store and for outgoing connections.
+/// The number of client slots that this process has the files and the memory for.
+fn client_slots() -> usize {
+    raise_open_files();
+    most_connections(open_files()).min(system::memory_limit() / MEMORY_PER_SLOT)
+}
+
+/// The number of requests that this node forwards concurrently. Together with the shares that tenants are guaranteed
+/// beyond it, this stays below the forwarder slots of a node with the same limits.
+pub fn max_pending_forwards() -> usize {
+    (forwarder_slots(client_slots()) * 3 / 4).min(MAX_PENDING_FORWARDS)
+}
+
+/// The number of client slots for a limit of open files: a third of it. Reserved slots take another 27%. The
+/// rest is for the store and for outgoing connections.
 fn most_connections(files: Option<u64>) -> usize {
     let third = files.and_then(|files| usize::try_from(files / 3).ok());
     third.map_or(CONNECTIONS, |third| third.min(CONNECTIONS))

@@ -6,16 +6,16 @@ use crate::reload::Reloadable;
 use crate::tls::{CaBundle, crypto_provider, handshake_error};
 use actix_web::rt::net::TcpStream;
 use rustls::ServerConfig;
-use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io;
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 /// How long a new certificate must remain valid to replace a good one.
@@ -43,8 +43,26 @@ impl NodeTls {
     }
 
     /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is about
-    /// to expire and the current one is not.
+    /// to expire and the current one is not. Switches to changed authorities if they verify the node's certificate.
     pub(super) fn reload(&self, host: &str) {
+        self.reload_certificate(host);
+        self.authorities.reload_checked(|new| {
+            // When all files are replaced together, the new certificate is still waiting for its authority.
+            let verifies_next = self.certificate.has_rejected(|(chain, _)| {
+                [Duration::ZERO, MIN_REMAINING_VALIDITY]
+                    .iter()
+                    .all(|delay| Self::verify_with(new, chain, host, *delay).is_ok())
+            });
+            if verifies_next {
+                return Ok(());
+            }
+            Self::verify_with(new, &self.certificate.get().0, host, Duration::ZERO)
+                .map_err(|error| error.context("the new authorities would reject this node"))
+        });
+        self.reload_certificate(host);
+    }
+
+    fn reload_certificate(&self, host: &str) {
         let lasts = |chain: &[CertificateDer<'_>]| self.verify(chain, host, MIN_REMAINING_VALIDITY).is_ok();
         self.certificate.reload_checked(|(chain, _)| {
             self.verify(chain, host, Duration::ZERO)?;
@@ -58,12 +76,21 @@ impl NodeTls {
 
     /// Verifies `chain` as another node would after `delay`.
     fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
+        Self::verify_with(&*self.authorities, chain, host, delay)
+    }
+
+    fn verify_with(
+        authorities: &dyn ServerCertVerifier,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+        delay: Duration,
+    ) -> Result<()> {
         let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
         let name = host
             .try_into()
             .map_err(|_| Error::new(ErrorCode::Usage, "the host is not a valid name for a certificate"))?;
         // rustls took the chain, so it is not empty.
-        let verified = self.authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
+        let verified = authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
         verified.map(drop).map_err(|error| handshake_error(&error))
     }
 
@@ -137,7 +164,15 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = to.filled().len();
-        match self.stream.as_mut().poll_read(cx, to) {
+        let read = if self.backpressure {
+            let allowance = ready!(self.connection.read_ahead.poll_allowance(cx));
+            let read = pin!(self.stream.as_mut().take(allowance as u64)).poll_read(cx, to);
+            self.connection.read_ahead.consume(to.filled().len() - before);
+            read
+        } else {
+            self.stream.as_mut().poll_read(cx, to)
+        };
+        match read {
             // An end without TLS' close_notify must not break off the answers that are under way. Both
             // protocols notice by themselves when a request was cut.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),

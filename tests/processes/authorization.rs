@@ -9,7 +9,9 @@ use crate::common::{Cluster, Node, Reply, TestEnv, listed_keys, wait_until};
 /// Each token, the rank of its role (read, write, admin), and whether it covers all keys.
 const TOKENS: [(&str, usize, bool); 5] =
     [("r-app", 0, false), ("r", 0, true), ("w-app", 1, false), ("w", 1, true), ("a", 2, true)];
-const TOKEN_FILE: &str = "read r-app app/\nread r\nwrite w-app app/\nwrite w\nadmin a\n";
+/// The tokens are padded to the minimum length.
+const TOKEN_FILE: &str = "read r-app----------- app/\nread r---------------\nwrite w-app----------- app/\n\
+    write w---------------\nadmin a---------------\n";
 
 fn start_cluster() -> Cluster {
     let env = TestEnv::new();
@@ -20,12 +22,12 @@ fn start_cluster() -> Cluster {
 }
 
 fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &str) -> Reply {
-    node.request(method, path, &[("Authorization", &format!("Bearer {token}"))], Some(body.as_bytes()))
+    node.request(method, path, &[("Authorization", &format!("Bearer {token:-<16}"))], Some(body.as_bytes()))
 }
 
 fn log_in(node: &Node, token: &str) -> Redis {
     let mut redis = Redis::connect(node.port).unwrap();
-    redis.query(&format!("AUTH {token}")).unwrap();
+    redis.query(&format!("AUTH {token:-<16}")).unwrap();
     redis
 }
 
@@ -76,7 +78,7 @@ fn every_http_endpoint_enforces_its_role() {
         }
     }
     // Both nodes are closed by now. Only an admin may reopen one, even if the request is relayed.
-    let relayed = [("Authorization", "Bearer w"), ("Catstore-Node", &worker.address())];
+    let relayed = [("Authorization", "Bearer w---------------"), ("Catstore-Node", &worker.address())];
     assert_eq!(master.request("GET", "/worker", &relayed, None).json()["state"], "closed");
     assert_eq!(request_as(worker, "a", "GET", "/worker", "").json()["state"], "open");
 }
@@ -152,7 +154,7 @@ fn prefix_token_is_confined_to_its_keys_until_revoked() {
     );
     // Switching tokens inside a transaction must not combine one token's role with the other's keys.
     let mut switched = log_in(worker, token);
-    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r"].iter().for_each(|line| drop(switched.query(line)));
+    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"].iter().for_each(|line| drop(switched.query(line)));
     assert!(fails_with(&mut switched, "EXEC", "NOPERM"));
     assert_eq!(connection.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("new/1".into())]));
 

@@ -94,6 +94,7 @@ fn invalid_certificate_is_rejected_with_the_reason() {
 
 #[test]
 fn tokens_certificates_and_ca_rotate_under_load() {
+    const NEW: &str = "new-token-0123456789";
     let env = TestEnv::new();
     let mut nodes = start_cluster(&env, 3);
     let read = |name: &str| fs::read_to_string(env.path("here").join(name)).expect("read the file");
@@ -122,13 +123,13 @@ fn tokens_certificates_and_ca_rotate_under_load() {
         });
         let wait_for_full_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
         for (step, text) in
-            [format!("{old_token}\nadmin new"), format!("admin new\n{old_token}"), "admin new".into()]
+            [format!("{old_token}\nadmin {NEW}"), format!("admin {NEW}\n{old_token}"), format!("admin {NEW}")]
                 .iter()
                 .enumerate()
         {
             replace("catstore-token", text);
             wait_for_reload("catstore-token", step + 1);
-            *token.lock().expect("token lock poisoned") = "new".into();
+            *token.lock().expect("token lock poisoned") = NEW.into();
             wait_for_full_round();
         }
         env.run(&["token", "--tls", "cat"]).assert_exit(0);
@@ -151,12 +152,12 @@ fn tokens_certificates_and_ca_rotate_under_load() {
     let connect = |token: &str, ca: &str| {
         Client::builder(&nodes[0].address()).token(Some(token.into())).ca_file(Some(env.path(ca))).connect()
     };
-    let client = connect("new", "here/catstore-ca.pem").expect("connect");
+    let client = connect(NEW, "here/catstore-ca.pem").expect("connect");
     let version = client.put("A", "happy").expect("the write succeeds").version;
     wait_until("the restarted worker has caught up", || {
         client.worker_report(0).ok().filter(|report| report.version >= version)
     });
     assert!(
-        connect(&old_token, "here/catstore-ca.pem").is_err() && connect("new", "here/old-ca.pem").is_err()
+        connect(&old_token, "here/catstore-ca.pem").is_err() && connect(NEW, "here/old-ca.pem").is_err()
     );
 }
