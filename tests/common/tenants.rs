@@ -30,7 +30,7 @@ impl Token {
 
     /// Sends one request with this token.
     #[track_caller]
-    pub fn ask(
+    pub fn request(
         &self,
         session: &mut Session,
         method: &str,
@@ -45,13 +45,13 @@ impl Token {
     /// `GET path` on a new connection.
     #[track_caller]
     pub fn get(&self, node: &Node, path: &str) -> Reply {
-        self.ask(&mut Session::new(node.port), "GET", path, &[], None)
+        self.request(&mut Session::new(node.port), "GET", path, &[], None)
     }
 
     /// `PUT path` on a new connection.
     #[track_caller]
     pub fn put(&self, node: &Node, path: &str, body: &[u8]) -> Reply {
-        self.ask(&mut Session::new(node.port), "PUT", path, &[], Some(body))
+        self.request(&mut Session::new(node.port), "PUT", path, &[], Some(body))
     }
 }
 
@@ -60,7 +60,7 @@ pub struct TenantCluster {
     // Field order matters: the processes must be dropped before their directories.
     pub workers: Vec<Node>,
     pub master: Node,
-    pub home: TestEnv,
+    pub env: TestEnv,
 }
 
 impl TenantCluster {
@@ -81,7 +81,7 @@ impl TenantCluster {
             let args = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
             adjust(index, env.node_spec("worker", free_port(), &args)).spawn()
         };
-        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, home: env };
+        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, env };
         wait_until("all workers vote and follow one leader", || {
             let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
             let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);

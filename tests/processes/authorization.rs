@@ -154,7 +154,9 @@ fn prefix_token_is_confined_to_its_keys_until_revoked() {
     );
     // Switching tokens inside a transaction must not combine one token's role with the other's keys.
     let mut switched = log_in(worker, token);
-    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"].iter().for_each(|line| drop(switched.query(line)));
+    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"]
+        .iter()
+        .for_each(|line| drop(switched.query(line)));
     assert!(fails_with(&mut switched, "EXEC", "NOPERM"));
     assert_eq!(connection.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("new/1".into())]));
 

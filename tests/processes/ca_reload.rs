@@ -7,20 +7,20 @@ const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca",
 
 #[test]
 fn a_wrong_ca_file_is_ignored_until_the_certificate_follows() {
-    let home = TestEnv::new();
-    let path = |name: &str| home.path("here").join(name);
+    let env = TestEnv::new();
+    let path = |name: &str| env.path("here").join(name);
     for directory in ["old", "new"] {
         fs::create_dir(path(directory)).unwrap();
-        home.run(&["token", &format!("{directory}/token"), "--tls", "cat"]).assert_exit(0);
+        env.run(&["token", &format!("{directory}/token"), "--tls", "cat"]).assert_exit(0);
     }
     let install = |directory: &str, name: &str| fs::copy(path(directory).join(name), path(name)).unwrap();
     for name in ["catstore-ca.pem", "cat.pem", "cat.key"] {
         install("old", name);
     }
-    let master = home.start("master", &TLS);
-    let worker = home.worker_with(&master, &TLS);
+    let master = env.start("master", &TLS);
+    let worker = env.worker_with(&master, &TLS);
     let put = |ca: &str| {
-        let mut curl = home.command("curl");
+        let mut curl = env.command("curl");
         curl.args(["-fsS", "-XPUT", "-dx", "--cacert", ca, &format!("https://{}/kv/a", master.address())]);
         curl.output().unwrap().status.success().then_some(())
     };

@@ -129,7 +129,9 @@ fn a_client_cannot_pose_as_a_forwarding_node() {
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
     let forged = [("Catstore-Forwarded", "1"), ("Catstore-Protocol", "2")];
-    BYSTANDER.ask(&mut Session::new(worker.port), "PUT", "/kv/b/1", &forged, Some(b"x")).assert_status(201);
+    BYSTANDER
+        .request(&mut Session::new(worker.port), "PUT", "/kv/b/1", &forged, Some(b"x"))
+        .assert_status(201);
     assert_eq!(client_puts(), 1);
     BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
@@ -147,7 +149,9 @@ fn a_node_without_a_free_client_slot_is_not_ready() {
     ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
     worker.get("/livez").assert_status(200);
     let as_node = [("Catstore-Protocol", "2")];
-    ADMIN.ask(&mut Session::new(worker.port), "GET", "/internal/ready", &as_node, None).assert_status(200);
+    ADMIN
+        .request(&mut Session::new(worker.port), "GET", "/internal/ready", &as_node, None)
+        .assert_status(200);
     ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
     held.pop();
     wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));
@@ -185,7 +189,7 @@ fn a_revoked_token_loses_its_slots_and_connections() {
     let mut valid = log_in(worker, BYSTANDER).unwrap();
     let revoked = take_all_slots(worker, READER);
     let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
-    std::fs::write(cluster.home.path("here/tokens"), tokens).unwrap();
+    std::fs::write(cluster.env.path("here/tokens"), tokens).unwrap();
     wait_until("the slots are free", || (take_all_slots(worker, ADMIN).len() > 60).then_some(()));
     for mut redis in revoked {
         redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();

@@ -41,11 +41,11 @@ fn computed_values_bypass_the_index_survive_a_crash_and_are_collected() {
 
 #[test]
 fn computed_values_count_against_the_disk_reserve() {
-    let home = TestEnv::new();
-    let Some(disk) = Tmpfs::mount(home.path("disk"), "size=192m") else { return };
-    let master = home.master();
+    let env = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(env.path("disk"), "size=192m") else { return };
+    let master = env.master();
     let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
-    let worker = home.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
     worker.put("first", "1");
     let commands: Vec<String> = (0..400).map(|key| format!("SETRANGE k{key} {} x", MIB - 1)).collect();
     let replies = Redis::connect(worker.port).unwrap().pipeline(&commands);

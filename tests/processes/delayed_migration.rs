@@ -9,9 +9,9 @@ use std::time::Instant;
 #[test]
 fn a_paused_target_does_not_shorten_ttls() {
     const TTL_MS: i64 = 600_000;
-    let home = TestEnv::new();
-    let master = home.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
-    let (source, target) = (home.worker(&master), home.worker(&master));
+    let env = TestEnv::new();
+    let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
+    let (source, target) = (env.worker(&master), env.worker(&master));
     let mut redis = Redis::connect(source.port).unwrap();
     // Keys are copied in order, so the fillers come last. Exactly one of the tags moves.
     let (tags, filler) = (["{a}", "{b}"], "v".repeat(512 << 10));
@@ -23,9 +23,9 @@ fn a_paused_target_does_not_shorten_ttls() {
         }
     }
     wait_until("the second group can take slots", || {
-        home.run_at(&master, &["rebalance", "--dry-run"]).text().contains("8192 slots").then_some(())
+        env.run_at(&master, &["rebalance", "--dry-run"]).text().contains("8192 slots").then_some(())
     });
-    home.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
     wait_until("the copy has begun", || (worker_status(&target)["keys"].as_u64()? > 0).then_some(()));
     target.signal(Signal::STOP);
     sleep_ms(4500);

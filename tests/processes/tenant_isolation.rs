@@ -31,14 +31,14 @@ fn flood(node: &Node, count: usize, send: impl Fn(&mut Session, usize) -> Reply 
 
 fn put_once(token: Token, node: &Node, key: &str, id: &str) -> Reply {
     let headers = [("Catstore-Request-Id", id)];
-    token.ask(&mut Session::new(node.port), "PUT", &format!("/kv/{key}"), &headers, Some(b"x"))
+    token.request(&mut Session::new(node.port), "PUT", &format!("/kv/{key}"), &headers, Some(b"x"))
 }
 
 fn start_uploads(token: Token, node: &Node, count: usize) -> usize {
     flood(node, count, |session, number| {
         // Only admin tokens may name another tenant.
         let headers = [("Catstore-Tenant", &number.to_string()[..])];
-        token.ask(session, "PUT", &format!("/kv/t/{number}?upload=u&part=0"), &headers, Some(b"x"))
+        token.request(session, "PUT", &format!("/kv/t/{number}?upload=u&part=0"), &headers, Some(b"x"))
     })
 }
 
@@ -69,13 +69,15 @@ fn upload_is_invisible_to_other_tenants() {
     for node in cluster.nodes() {
         let mut session = Session::new(node.port);
         for (method, query) in [("GET", ""), ("POST", "&size=5"), ("DELETE", "")] {
-            PREFIX_WRITER.ask(&mut session, method, &format!("{path}{query}"), &[], None).assert_status(404);
+            PREFIX_WRITER
+                .request(&mut session, method, &format!("{path}{query}"), &[], None)
+                .assert_status(404);
         }
         assert_eq!(WRITER.get(node, path).assert_status(200).text(), "1\n");
     }
     PREFIX_WRITER.put(&cluster.master, &format!("{path}&part=1"), b"evil").assert_status(204);
     let mut session = Session::new(cluster.master.port);
-    WRITER.ask(&mut session, "POST", &format!("{path}&size=5"), &[], None).assert_status(201);
+    WRITER.request(&mut session, "POST", &format!("{path}&size=5"), &[], None).assert_status(201);
     assert_eq!(WRITER.get(&cluster.master, "/kv/t/file").text(), "happy");
 }
 
@@ -102,7 +104,7 @@ fn request_ids_and_upload_quotas_stay_apart_across_a_migration() {
     let versions = write_all(master);
     assert_eq!(start_uploads(PREFIX_WRITER, master, 1024), 1024);
 
-    let _second = cluster.home.worker_with(master, &["--token-file", "tokens"]);
+    let _second = cluster.env.worker_with(master, &["--token-file", "tokens"]);
     wait_until("half of the slots have moved", || {
         let view = ADMIN.get(master, "/cluster").json();
         let has_slots = view["slots"].as_array()?.iter().any(|range| range["group"] == 1);
@@ -113,7 +115,7 @@ fn request_ids_and_upload_quotas_stay_apart_across_a_migration() {
     wait_until("both groups are at their quota", || {
         start_uploads(PREFIX_WRITER, master, 2400);
         let open = flood(master, 2400, |session, number| {
-            PREFIX_WRITER.ask(session, "GET", &format!("/kv/t/{number}?upload=u"), &[], None)
+            PREFIX_WRITER.request(session, "GET", &format!("/kv/t/{number}?upload=u"), &[], None)
         });
         assert!(open <= 2048, "{open}");
         (open == 2048).then_some(())
@@ -128,7 +130,7 @@ fn request_ids_count_only_against_their_tenant() {
     let first = put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version();
     let accepted = flood(worker, LIMIT + 100, |session, number| {
         let headers = [("Catstore-Request-Id", &number.to_string()[..])];
-        PREFIX_WRITER.ask(session, "PUT", "/kv/t/key", &headers, Some(b"x"))
+        PREFIX_WRITER.request(session, "PUT", "/kv/t/key", &headers, Some(b"x"))
     });
     assert_eq!(accepted, LIMIT);
     put_once(PREFIX_WRITER, &cluster.master, "t/key", "more").assert_problem(503, "overloaded");
@@ -144,7 +146,7 @@ fn list_backlog_does_not_delay_other_tenants() {
     let put = |number| serde_json::json!({"op": "put", "key": format!("t/{{t}}{number}"), "value": ""});
     let batch = serde_json::json!({"ops": (0..10_000).map(put).collect::<Vec<_>>()}).to_string();
     PREFIX_WRITER
-        .ask(&mut Session::new(worker.port), "POST", "/batch", &[], Some(batch.as_bytes()))
+        .request(&mut Session::new(worker.port), "POST", "/batch", &[], Some(batch.as_bytes()))
         .assert_status(200);
 
     let headers = [("Authorization", &PREFIX_READER.bearer()[..])];

@@ -157,7 +157,5 @@ fn tokens_certificates_and_ca_rotate_under_load() {
     wait_until("the restarted worker has caught up", || {
         client.worker_report(0).ok().filter(|report| report.version >= version)
     });
-    assert!(
-        connect(&old_token, "here/catstore-ca.pem").is_err() && connect(NEW, "here/old-ca.pem").is_err()
-    );
+    assert!(connect(&old_token, "here/catstore-ca.pem").is_err() && connect(NEW, "here/old-ca.pem").is_err());
 }

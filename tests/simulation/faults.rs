@@ -18,8 +18,8 @@ const PHASES: [MigrationPhase; 7] = [
     MigrationPhase::Copy,
     MigrationPhase::CatchUp,
     MigrationPhase::Frozen,
-    MigrationPhase::Cleanup,
-    MigrationPhase::Cleanup,
+    MigrationPhase::Release,
+    MigrationPhase::Release,
     MigrationPhase::Abort,
     MigrationPhase::Abort,
 ];

@@ -68,13 +68,15 @@ fn run_bystander(mut rng: Rng, ports: &[u16], end: Instant) -> usize {
         let size = pick(&mut rng, &[10, 10, 10, 1000, 200_000, 1_500_000]);
         let (path, value) = (format!("/kv/{key}"), rng.bytes(size));
         let writer = &mut sessions[round % ports.len()];
-        BYSTANDER.ask(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value)).assert_status(201);
+        BYSTANDER
+            .request(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value))
+            .assert_status(201);
         let reader = &mut sessions[rng.below(ports.len() as u64) as usize];
         assert!(
-            BYSTANDER.ask(reader, "GET", &path, &[], None).assert_status(200).body == value,
+            BYSTANDER.request(reader, "GET", &path, &[], None).assert_status(200).body == value,
             "{key} has the wrong value"
         );
-        let page = BYSTANDER.ask(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
+        let page = BYSTANDER.request(reader, "GET", &format!("/kv?prefix={key}&limit=1"), &[], None);
         assert_eq!(listed_keys(&page.assert_status(200).json()), [key]);
         let client = &mut clients[rng.below(ports.len() as u64) as usize];
         let replies = client.pipeline(&["INCR b/rounds", "GET b/rounds"]);
