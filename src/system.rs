@@ -38,7 +38,7 @@ pub fn default_row_cache_size() -> usize {
 
 /// Returns the memory that this process may use, in bytes.
 pub fn memory_limit() -> usize {
-    usize::try_from(*MEMORY).unwrap_or(usize::MAX)
+    usize::try_from(*MEMORY_LIMIT).unwrap_or(usize::MAX)
 }
 
 /// Scales a memory budget of `full` bytes down proportionally if less than 2 GiB of memory is available.

@@ -39,7 +39,9 @@ impl Client {
         parallel_map(addresses, |address| match self.query_node(address, Method::GET, "/health") {
             // `GET /master` would reopen a closed master, so `/health` is checked first. A master without a
             // leader can still report its status.
-            Err(error) if !error.code().is_unavailable() && error.code() != ErrorCode::Overloaded => Err(error),
+            Err(error) if !error.code().is_unavailable() && error.code() != ErrorCode::Overloaded => {
+                Err(error)
+            }
             _ => parse_json(self.query_node(address, Method::GET, "/master")?),
         })
     }

@@ -115,8 +115,14 @@ impl Client {
         let is_short = matches!(request.method, Method::GET | Method::HEAD) || target == Target::Masters;
         let timeout = if is_short { self.timeout / 3 } else { self.timeout };
         let start = Instant::now();
-        let attempts =
-            Attempts { start, deadline: start + timeout, tried: Vec::new(), backoff_count: 0, unknown: None, cause: None };
+        let attempts = Attempts {
+            start,
+            deadline: start + timeout,
+            tried: Vec::new(),
+            backoff_count: 0,
+            unknown: None,
+            cause: None,
+        };
         let result = self.run_attempts(attempts, target, request, parse);
         if let Some(callback) = self.on_retry.as_ref().filter(|_| start.elapsed() > RETRY_REPORT_DELAY) {
             callback(None);

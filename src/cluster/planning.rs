@@ -268,7 +268,7 @@ pub(super) fn migration_update(
             task.slots.difference(&source.slots).is_empty()
         }
         _ => {
-            let released = progress.is_some_and(|progress| progress.phase == MigrationPhase::Cleanup);
+            let released = progress.is_some_and(|progress| progress.phase == MigrationPhase::Release);
             let newly_switched = (received || released) && !task.switched;
             return newly_switched.then_some(TopologyCommand::MigrationSwitched { id });
         }

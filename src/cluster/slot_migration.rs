@@ -124,7 +124,7 @@ pub enum MigrationPhase {
     /// Requests for the slots are blocked while ownership is transferred.
     Frozen,
     /// The target owns the slots, and the source deletes its copy of their data.
-    Cleanup,
+    Release,
     /// The target rejected the migration. The source keeps the slots, and data written for the migration is
     /// deleted.
     Abort,

@@ -45,7 +45,7 @@ pub fn format_migration(status: &MigrationStatus) -> String {
                 format!("catching up, {} pending", text::pluralize(progress.pending_changes, "change"))
             }
             MigrationPhase::Frozen => "transferring ownership".to_owned(),
-            MigrationPhase::Cleanup => "ownership transferred; cleaning up the source".to_owned(),
+            MigrationPhase::Release => "ownership transferred; cleaning up the source".to_owned(),
             MigrationPhase::Abort => "aborting; removing the copied data".to_owned(),
             MigrationPhase::Done => "done".to_owned(),
         },

@@ -190,7 +190,7 @@ impl Migrator {
             OutPhase::Following => MigrationPhase::Copy,
             OutPhase::Frozen => MigrationPhase::Frozen,
             _ if !migrations.has_leftovers() => MigrationPhase::Done,
-            OutPhase::Given => MigrationPhase::Cleanup,
+            OutPhase::Given => MigrationPhase::Release,
             OutPhase::Cancelled => MigrationPhase::Abort,
         };
         let (keys, bytes, rate) = if is_own { (self.keys, self.bytes, self.measured.2) } else { (0, 0, 0) };

@@ -250,7 +250,7 @@ impl<M: Machine> Shared<M> {
     /// Stops serving because of `error`; the first one counts.
     pub(super) fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
-            log::error!("this node has stopped serving: {error}");
+            log::error!("fatal error, so this node stops serving: {error}");
             error
         });
         self.closing.store(true, Ordering::Release);

@@ -90,7 +90,8 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
     Err(match view.worker(index) {
         _ if view.groups.is_empty() => node.no_worker(),
         Some((GroupView { group, .. }, _)) => {
-            let detail = format!("worker {index} is a replica in group {group}, and there is no group {index}");
+            let detail =
+                format!("worker {index} is a replica in group {group}, and there is no group {index}");
             Error::new(ErrorCode::Conflict, detail)
                 .hint(format!("to clear all replicas of that group, run catstore clear {group}"))
         }

@@ -189,7 +189,7 @@ impl<'a> MigrationDriver<'a> {
             (phase(&facts), std::mem::replace(&mut *self.worker.migration.facts.lock(), facts));
         if let Some((id, step)) = now.filter(|_| now != phase(&before)) {
             log::info!("migration {id}: {step:?}");
-            if matches!(step, MigrationPhase::Cleanup | MigrationPhase::Done) {
+            if matches!(step, MigrationPhase::Release | MigrationPhase::Done) {
                 self.worker.heartbeat.wake();
             }
         }

@@ -137,7 +137,9 @@ impl Tokens {
             let is_short = |line| parse_line(line, false).is_ok_and(|(token, _)| token.len() < MIN_TOKEN_LEN);
             if let Some((number, _)) = entries(text).find(|(_, line)| is_short(line)) {
                 let detail = format!("line {number}: a token must have at least {MIN_TOKEN_LEN} characters");
-                return Err(Error::new(ErrorCode::Usage, detail).hint("create one with `catstore token --role ROLE`"));
+                return Err(
+                    Error::new(ErrorCode::Usage, detail).hint("create one with `catstore token --role ROLE`")
+                );
             }
             if tokens.has_admin() {
                 Ok(tokens)

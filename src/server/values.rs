@@ -263,13 +263,15 @@ pub fn judge(reply: Reply) -> Result<Reply> {
         ),
         Reply::TooManyUploads => (
             ErrorCode::Overloaded,
-            "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)".to_owned(),
+            "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)"
+                .to_owned(),
             "complete or delete some of them; an idle upload expires after an hour",
         ),
         Reply::TooManyRequestIds => (
             ErrorCode::Overloaded,
             "this token used too many request IDs in the last ten minutes (65536 with a prefix, otherwise \
-             1048576)".to_owned(),
+             1048576)"
+                .to_owned(),
             "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session",
         ),
         Reply::RequestIdReused => (

@@ -199,7 +199,9 @@ fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<B
     let (mut live_bytes, mut seen) = (BTreeMap::new(), BTreeSet::new());
     let (from, to) = keys::VALUES;
     state.scan(from, to, &mut |_, value| {
-        if let Some((pointer, _, length)) = record::decode_pointer(value) && !seen.contains(&pointer) {
+        if let Some((pointer, _, length)) = record::decode_pointer(value)
+            && !seen.contains(&pointer)
+        {
             *live_bytes.entry(pointer.file).or_default() += length as u64;
             if length >= MIN_SHARED_SIZE && seen.len() < MAX_TRACKED_VALUES {
                 seen.insert(pointer);

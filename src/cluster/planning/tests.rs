@@ -137,7 +137,7 @@ fn migration_is_started_switched_and_finished() {
     cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = Some(1);
     assert_eq!(cluster.commands(), [TopologyCommand::MigrationSwitched { id: 1 }]);
     cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = None;
-    cluster.report_phase(0, 1, MigrationPhase::Cleanup, false);
+    cluster.report_phase(0, 1, MigrationPhase::Release, false);
     assert_eq!(cluster.commands(), [TopologyCommand::MigrationSwitched { id: 1 }]);
     cluster.round();
     assert_eq!(cluster.topology.slots.count(1), 8192);

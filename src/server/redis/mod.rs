@@ -157,7 +157,7 @@ pub(crate) async fn converse(handler: Rc<Handler>, socket: Socket) {
         session.memory.input_bytes = parser.bytes();
         let held = session.held_bytes();
         if !session.charge(0) {
-            session.fail("TRYAGAIN too many bytes are under way to or from this node");
+            session.fail("TRYAGAIN this node has too much request and reply data in flight");
             // The budget does not cover these buffers, so they cannot wait for the client to read.
             let _ = output.write_all(&session.out[sent..]).now_or_never();
             let _ = output.shutdown().now_or_never();

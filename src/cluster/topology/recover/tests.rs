@@ -135,7 +135,7 @@ fn recovery_preserves_migration_progress() {
     assert_eq!(owner(&[target.clone()]), (Some(3), Some(true)));
     // The source has released the slots, and the target does not respond.
     source.report.slots = source.report.slots.difference(&slots);
-    let (phase, aborted) = (MigrationPhase::Cleanup, false);
+    let (phase, aborted) = (MigrationPhase::Release, false);
     source.report.migration = Some(MigrationProgress {
         id: 4,
         phase,
