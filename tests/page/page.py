@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""The page in a headless Chromium, on a cluster of two groups under load: `make page`.
+"""Tests the web UI in headless Chromium against a two-group cluster under load.
 
-Takes the binary to test; with a second argument, a folder, it leaves screenshots there.
+Usage: page.py CATSTORE_BINARY [SCREENSHOT_DIR]
+
+Run it with `make test-web-ui`. If SCREENSHOT_DIR is given, a screenshot is saved there as page.png.
 """
 import json
 import os
@@ -18,44 +20,44 @@ import urllib.request
 
 from playwright.sync_api import sync_playwright
 
-PROGRAM = sys.argv[1]
-PICTURES = pathlib.Path(sys.argv[2]) if len(sys.argv) > 2 else None
-CAT = pathlib.Path(__file__).parents[2] / "examples/cat.jpg"
-TOKEN = "a-token-of-this-test"
+CATSTORE_BIN = sys.argv[1]
+SCREENSHOT_DIR = pathlib.Path(sys.argv[2]) if len(sys.argv) > 2 else None
+CAT_IMAGE = pathlib.Path(__file__).parents[2] / "examples/cat.jpg"
+ADMIN_TOKEN = "test-admin-token"
 
 
 def free_port():
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return one.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return sock.getsockname()[1]
 
 
 class Cluster:
-    """A master, and two groups of three workers."""
+    """One master and two groups of three workers. `node_args` are passed to every node."""
 
-    def __init__(self, folder, *words):
-        self.folder, self.words, self.nodes = folder, words, []
+    def __init__(self, directory, *node_args):
+        self.directory, self.node_args, self.nodes = directory, node_args, []
         self.master = self.start("master", free_port())
         for clone in [None, None, 0, 0, 1, 1]:
-            more = [] if clone is None else ["--clone", str(clone)]
-            self.start("worker", free_port(), "--master", str(self.master), *more)
+            clone_args = [] if clone is None else ["--clone", str(clone)]
+            self.start("worker", free_port(), "--master", str(self.master), *clone_args)
 
-    def start(self, role, port, *words):
-        data = f"{self.folder}/{role}-{port}"
-        line = [PROGRAM, role, str(port), "--data", data, *words, *self.words]
+    def start(self, role, port, *args):
+        data = f"{self.directory}/{role}-{port}"
+        command = [CATSTORE_BIN, role, str(port), "--data", data, *args, *self.node_args]
         log = open(f"{data}.log", "w")
-        node = subprocess.Popen(line, stdout=subprocess.PIPE, stderr=log, text=True)
+        node = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
         assert node.stdout.readline().startswith("ready "), open(f"{data}.log").read()
         self.nodes.append(node)
         return port
 
     def request(self, method, path, body=None, **headers):
         url = f"http://127.0.0.1:{self.master}{path}"
-        if self.words:
-            headers["Authorization"] = f"Bearer {TOKEN}"
+        if self.node_args:
+            headers["Authorization"] = f"Bearer {ADMIN_TOKEN}"
         request = urllib.request.Request(url, data=body, method=method, headers=headers)
-        with urllib.request.urlopen(request, timeout=30) as answer:
-            return answer.read()
+        with urllib.request.urlopen(request, timeout=30) as response:
+            return response.read()
 
     def status(self):
         return json.loads(self.request("GET", "/master"))
@@ -67,8 +69,8 @@ class Cluster:
             node.wait()
 
 
-def load(cluster, stop):
-    """Writes and reads until `stop`; what fails while a leader dies is tried again by the next round."""
+def generate_load(cluster, stop):
+    """Writes and reads keys until `stop` is set. Ignores errors, which are expected during a failover."""
     number = 0
     while not stop.is_set():
         number += 1
@@ -79,41 +81,58 @@ def load(cluster, stop):
             time.sleep(0.1)
 
 
-def until(page, expression):
-    """Waits until this is true in the page, whose policy lets no library do that there."""
+def wait_until(page, expression):
+    """Polls until a JavaScript expression is true.
+
+    Playwright's `wait_for_function` uses `eval`, which the page's Content Security Policy blocks.
+    """
     deadline = time.monotonic() + 30
     while not page.evaluate(expression):
-        assert time.monotonic() < deadline, f"in vain: {expression}"
+        assert time.monotonic() < deadline, f"timed out waiting for: {expression}"
         time.sleep(0.05)
 
 
-def check(cluster, browser):
-    cluster.request("PUT", "/kv/cat.jpg", CAT.read_bytes(), **{"Content-Type": "image/jpeg"})
+def brightness(color):
+    """Returns the sum of the channels of a CSS color in the form `rgb(r, g, b)`."""
+    return sum(int(channel) for channel in color[4:-1].split(","))
+
+
+def test_web_ui(cluster, browser):
+    cluster.request("PUT", "/kv/cat.jpg", CAT_IMAGE.read_bytes(), **{"Content-Type": "image/jpeg"})
     origin = f"http://127.0.0.1:{cluster.master}"
-    credentials = {"username": "", "password": TOKEN} if cluster.words else None
+    credentials = {"username": "", "password": ADMIN_TOKEN} if cluster.node_args else None
     context = browser.new_context(viewport={"width": 1280, "height": 900}, http_credentials=credentials)
     page = context.new_page()
-    elsewhere, dialogs, errors = [], [], []
-    page.on("request", lambda it: it.url.startswith((origin, "data:", "blob:")) or elsewhere.append(it.url))
-    page.on("dialog", lambda it: (dialogs.append(it.message), it.accept()))
-    page.on("pageerror", lambda it: errors.append(str(it)))
-    began = time.monotonic()
-    page.goto(origin)
-    until(page, "document.body.innerText.includes('Group 0')")
-    print(f"loaded and drawn after {1000 * (time.monotonic() - began):.0f} ms")
+    external_requests, dialogs, errors = [], [], []
 
-    # It shows what `status` shows.
+    def record_if_external(request):
+        if not request.url.startswith((origin, "data:", "blob:")):
+            external_requests.append(request.url)
+
+    def accept_dialog(dialog):
+        dialogs.append(dialog.message)
+        dialog.accept()
+
+    page.on("request", record_if_external)
+    page.on("dialog", accept_dialog)
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    started = time.monotonic()
+    page.goto(origin)
+    wait_until(page, "document.body.innerText.includes('Group 0')")
+    print(f"page rendered in {1000 * (time.monotonic() - started):.0f} ms")
+
+    # The page shows the same groups and workers as `GET /master`.
     for group in cluster.status()["groups"]:
         card = page.locator("article", has_text=f"Group {group['group']}")
-        card.get_by_text(group["may_lose"]).wait_for()
+        card.get_by_text(group["fault_tolerance"]).wait_for()
         for worker in group["members"]:
             assert card.get_by_text(f"worker {worker}", exact=True).is_visible()
-    until(page, "Number(document.getElementById('rate').textContent.replace(',', '')) > 0")
+    wait_until(page, "Number(document.getElementById('rate').textContent.replace(',', '')) > 0")
 
-    # A key is put, found, edited and deleted, by keyboard alone.
+    # Search for, create, edit and delete a key with the keyboard.
     page.keyboard.press("/")
     page.keyboard.type("note")
-    page.get_by_text("No key begins like that.").wait_for()
+    page.get_by_text("No matching keys.").wait_for()
     page.get_by_role("button", name="New key").focus()
     page.keyboard.press("Enter")
     page.keyboard.type("s/1")
@@ -121,115 +140,119 @@ def check(cluster, browser):
     page.keyboard.type("first")
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    page.get_by_text("notes/1 is stored.").wait_for()
+    page.get_by_text("Created notes/1.").wait_for()
     assert cluster.request("GET", "/kv/notes/1") == b"first"
     page.get_by_label("Value").focus()
     page.keyboard.press("End")
     page.keyboard.type(" and second")
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    page.get_by_text("notes/1 is saved.").wait_for()
+    page.get_by_text("Saved notes/1.").wait_for()
     assert cluster.request("GET", "/kv/notes/1") == b"first and second"
-    # Somebody else was faster.
-    cluster.request("PUT", "/kv/notes/1", b"theirs")
+    # Saving must not overwrite a concurrent write.
+    cluster.request("PUT", "/kv/notes/1", b"concurrent write")
     page.get_by_role("button", name="Save").click()
-    page.get_by_text("Somebody changed this key meanwhile").wait_for()
+    page.get_by_text("This key was modified by another client").wait_for()
     page.get_by_role("button", name="notes/1").click()
-    until(page, "document.querySelector('#value textarea')?.value === 'theirs'")
+    wait_until(page, "document.querySelector('#value textarea')?.value === 'concurrent write'")
     page.get_by_role("button", name="Delete").focus()
     page.keyboard.press("Enter")
-    page.get_by_text("notes/1 is gone.").wait_for()
+    page.get_by_text("Deleted notes/1.").wait_for()
     assert dialogs == ["Delete notes/1?"], dialogs
 
-    # A file that is dropped is stored, and a picture is seen.
-    page.get_by_label("Keys that begin with").fill("")
+    # A dropped image is uploaded and previewed.
+    page.get_by_label("Filter by prefix").fill("")
     page.evaluate("""async () => {
         const bytes = await (await fetch('/kv/cat.jpg')).blob(), data = new DataTransfer();
         data.items.add(new File([bytes], 'dropped.jpg', {type: 'image/jpeg'}));
-        document.getElementById('keys').dispatchEvent(new DragEvent('drop', {dataTransfer: data, bubbles: true, cancelable: true}));
+        const drop = new DragEvent('drop', {dataTransfer: data, bubbles: true, cancelable: true});
+        document.getElementById('keys').dispatchEvent(drop);
     }""")
-    page.get_by_text("dropped.jpg is stored.").wait_for()
-    until(page, "document.querySelector('#value img')?.naturalWidth > 100")
-    assert cluster.request("GET", "/kv/dropped.jpg") == CAT.read_bytes()
-    if PICTURES and not cluster.words:
+    page.get_by_text("Uploaded dropped.jpg.").wait_for()
+    wait_until(page, "document.querySelector('#value img')?.naturalWidth > 100")
+    assert cluster.request("GET", "/kv/dropped.jpg") == CAT_IMAGE.read_bytes()
+    if SCREENSHOT_DIR and not cluster.node_args:
         page.get_by_role("button", name="cat.jpg").click()
-        time.sleep(100)  # The curves get something to show.
-        page.screenshot(path=PICTURES / "page.png", full_page=True)
+        time.sleep(100)  # Let the charts fill with samples.
+        page.screenshot(path=SCREENSHOT_DIR / "page.png", full_page=True)
 
-    # What is stored is shown and does nothing, here and by itself.
-    evil = b"<script>document.title='taken'; fetch('http://example.com/')</script><img src=x onerror=alert(1)>"
-    cluster.request("PUT", "/kv/evil", evil, **{"Content-Type": "text/html"})
-    cluster.request("PUT", "/kv/%3Cimg%20src=x%20onerror=alert(2)%3E", evil)
+    # HTML in keys and values never executes, either in the UI or when a value is opened directly.
+    # Large JSON numbers are not rounded. These keys sort before load/, so they are on the first page.
+    xss = b"<script>document.title='pwned'; fetch('http://example.com/')</script><img src=x onerror=alert(1)>"
+    cluster.request("PUT", "/kv/html", xss, **{"Content-Type": "text/html"})
+    cluster.request("PUT", "/kv/%3Cimg%20src=x%20onerror=alert(2)%3E", xss)
     cluster.request("PUT", "/kv/id", b'{"id":9007199254740993}', **{"Content-Type": "application/json"})
     page.reload()
     page.get_by_role("button", name="id ").click()
-    until(page, "document.querySelector('#value textarea')?.value.includes('9007199254740993')")
-    page.get_by_role("button", name="evil").click()
-    until(page, "document.querySelector('#value textarea')?.value.startsWith('<script>')")
-    alone = context.new_page()
-    alone.on("request", lambda it: it.url.startswith(origin) or elsewhere.append(it.url))
-    alone.goto(f"{origin}/kv/evil")
-    assert alone.title() != "taken"
-    alone.close()
+    wait_until(page, "document.querySelector('#value textarea')?.value.includes('9007199254740993')")
+    page.get_by_role("button", name="html").click()
+    wait_until(page, "document.querySelector('#value textarea')?.value.startsWith('<script>')")
+    value_page = context.new_page()
+    value_page.on("request", record_if_external)
+    value_page.goto(f"{origin}/kv/html")
+    assert value_page.title() != "pwned"
+    value_page.close()
 
-    # A leader dies: the page says so, and goes on.
+    # After a leader is killed, the page reports the failure and keeps working.
     leader = cluster.status()["groups"][0]["leader"]
     address = next(worker["address"] for worker in cluster.status()["workers"] if worker["index"] == leader)
     node = next(node for node in cluster.nodes if address.rsplit(":")[-1] in node.args)
     node.kill()
     page.get_by_text("1 worker down").wait_for()
-    page.get_by_text("no further loss", exact=False).wait_for()
-    cluster.request("PUT", "/kv/after", b"it")
-    page.get_by_label("Keys that begin with").fill("after")
+    page.get_by_text("one more failure makes group", exact=False).wait_for()
+    cluster.request("PUT", "/kv/after", b"failover")
+    page.get_by_label("Filter by prefix").fill("after")
     page.get_by_role("button", name="after").click()
-    until(page, "document.querySelector('#value textarea')?.value === 'it'")
+    wait_until(page, "document.querySelector('#value textarea')?.value === 'failover'")
 
-    # On a phone, in the dark.
+    # The layout fits a phone screen, and dark mode has enough contrast.
     page.emulate_media(color_scheme="dark")
     page.set_viewport_size({"width": 380, "height": 800})
-    assert page.evaluate("document.documentElement.scrollWidth") <= 380, "it scrolls sideways"
-    ink, paper = page.evaluate("(style => [style.color, style.backgroundColor])(getComputedStyle(document.body))")
-    light = lambda colour: sum(int(part) for part in colour[4:-1].split(","))
-    assert light(ink) > light(paper) + 300, (ink, paper)
-    assert not elsewhere and not errors, (elsewhere, errors)
+    assert page.evaluate("document.documentElement.scrollWidth") <= 380, "the page overflows horizontally"
+    text_color = page.evaluate("getComputedStyle(document.body).color")
+    background_color = page.evaluate("getComputedStyle(document.body).backgroundColor")
+    assert brightness(text_color) > brightness(background_color) + 300, (text_color, background_color)
+    assert not external_requests and not errors, (external_requests, errors)
     context.close()
 
 
-def check_token(cluster, browser):
-    """A browser asks for a name and a password, which is the token."""
+def test_web_ui_with_tokens(cluster, browser):
+    """Browsers authenticate with HTTP Basic authentication, using the token as the password."""
     origin = f"http://127.0.0.1:{cluster.master}"
     context = browser.new_context()
     assert context.request.get(origin).status == 401
     context.close()
-    context = browser.new_context(http_credentials={"username": "", "password": "reader-0123456789"})
+    context = browser.new_context(http_credentials={"username": "", "password": "reader"})
     page = context.new_page()
     page.goto(origin)
     page.get_by_role("heading", name="Group 0").wait_for()
     page.get_by_text("All workers are up").wait_for()
-    # A token that may only read sees its own keys, and is told why it cannot change them.
+    # A read-only token sees only keys with its prefix, and a write shows the authorization error.
     page.get_by_role("button", name="load/1").first.click()
     assert page.get_by_role("button", name="load/2").count() == 0
     page.get_by_role("button", name="Save").click()
-    page.get_by_text("this needs the role write").wait_for()
+    page.get_by_text("this request requires the write role").wait_for()
     context.close()
-    check(cluster, browser)
+    test_web_ui(cluster, browser)
 
 
 def main():
-    with sync_playwright() as playwright, tempfile.TemporaryDirectory() as folder:
-        browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")))
-        token = pathlib.Path(folder, "token")
-        token.write_text(f"admin {TOKEN}\nread reader-0123456789 load/1\n")
-        token.chmod(0o600)
-        for words, story in [((), check), (("--token-file", str(token)), check_token)]:
-            home = tempfile.mkdtemp(dir=folder)
-            cluster, stop = Cluster(home, *words), threading.Event()
-            writers = [threading.Thread(target=load, args=(cluster, stop)) for _ in range(4)]
+    with sync_playwright() as playwright, tempfile.TemporaryDirectory() as temp_dir:
+        chromium = os.environ.get("CHROMIUM", shutil.which("chromium"))
+        browser = playwright.chromium.launch(executable_path=chromium)
+        token_file = pathlib.Path(temp_dir, "token")
+        token_file.write_text(f"admin {ADMIN_TOKEN}\nread reader load/1\n")
+        token_file.chmod(0o600)
+        cases = [(test_web_ui, ()), (test_web_ui_with_tokens, ("--token-file", str(token_file)))]
+        for test, node_args in cases:
+            directory = tempfile.mkdtemp(dir=temp_dir)
+            cluster, stop = Cluster(directory, *node_args), threading.Event()
+            writers = [threading.Thread(target=generate_load, args=(cluster, stop)) for _ in range(4)]
             for writer in writers:
                 writer.start()
             try:
-                story(cluster, browser)
-                print(f"{story.__name__}: ok")
+                test(cluster, browser)
+                print(f"{test.__name__}: ok")
             finally:
                 stop.set()
                 for writer in writers:
@@ -238,4 +261,5 @@ def main():
         browser.close()
 
 
-main()
+if __name__ == "__main__":
+    main()
