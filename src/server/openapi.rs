@@ -71,6 +71,10 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
         };
         let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
         operation["responses"][status.to_string()] = json!({ "description": reason, "content": content });
+        if endpoint.label == "get" && matches!(status, 200 | 206 | 304) {
+            operation["responses"][status.to_string()]["headers"] =
+                json!({ "Catstore-TTL-Ms": component("headers", "Catstore-TTL-Ms") });
+        }
     }
     operation
 }
