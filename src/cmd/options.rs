@@ -49,7 +49,7 @@ pub struct NodeArgs {
     /// Address to listen on
     #[arg(long, value_name = "HOST", env = "CATSTORE_HOST", default_value = "127.0.0.1")]
     pub host: String,
-    /// Data directory [default: ${XDG_DATA_HOME:-~/.local/share}/catstore/ROLE-PORT]
+    /// Data directory [default: catstore/ROLE-PORT in $XDG_DATA_HOME or ~/.local/share]
     #[arg(long, value_name = "DIR", env = "CATSTORE_DATA")]
     pub data: Option<PathBuf>,
     /// Address at which other nodes and clients reach this node
@@ -71,7 +71,7 @@ pub struct NodeArgs {
     #[arg(long, conflicts_with = "token_file", env = "CATSTORE_INSECURE")]
     #[arg(value_parser = BoolishValueParser::new())]
     pub insecure: bool,
-    /// Number of HTTP threads [default: one per CPU]
+    /// Number of threads that handle requests [default: one per CPU]
     #[arg(long, value_name = "N", env = "CATSTORE_THREADS")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     pub threads: Option<u16>,

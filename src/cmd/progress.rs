@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_is_one_line() {
+    fn formats_migration_as_one_line() {
         assert_eq!(
             format_migration(&status(MigrationPhase::Copy)),
             "migration 3: group 0 to 1, 8192 slots: 512 bytes of 1.00 KiB, 256 bytes/s, 2 seconds left"

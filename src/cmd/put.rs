@@ -39,7 +39,7 @@ pub struct FileArgs {
     /// File or pipe to upload
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Accepted for symmetry with `get`; an upload interrupted within the last hour always resumes
+    /// Has no effect: an upload interrupted within the last hour always resumes
     #[arg(long = "resume")]
     _resume: bool,
     #[command(flatten)]

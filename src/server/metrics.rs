@@ -258,7 +258,7 @@ pub fn resident() -> Option<u64> {
 }
 
 /// The highest resident memory of this process in bytes, if the system reports it.
-pub fn peak_resident() -> Option<u64> {
+pub fn peak_rss_bytes() -> Option<u64> {
     memory_status("VmHWM:")
 }
 

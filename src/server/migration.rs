@@ -188,7 +188,7 @@ impl<'a> MigrationDriver<'a> {
         let (now, before) =
             (phase(&facts), std::mem::replace(&mut *self.worker.migration.facts.lock(), facts));
         if let Some((id, step)) = now.filter(|_| now != phase(&before)) {
-            log::info!("migration {id}: {step:?}");
+            log::info!("migration {id} entered the {step:?} phase");
             if matches!(step, MigrationPhase::Release | MigrationPhase::Done) {
                 self.worker.heartbeat.wake();
             }

@@ -397,8 +397,12 @@ impl<M: Machine> Store<M> {
             return Ok(());
         }
         let replica = self.replica()?;
-        self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role))
-            .hint("reopen it with catstore open IDX or catstore open --master ADDR")));
+        self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role)).hint(
+            match self.role {
+                "master" => "reopen it with `catstore open --master ADDR`",
+                _ => "reopen it with `catstore open IDX`; `catstore status` shows its index",
+            },
+        )));
         *folder = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
         Ok(())
     }

@@ -362,7 +362,11 @@ pub async fn other_methods(it: Call<'_>) -> Result<HttpResponse> {
         HttpResponse::NoContent().finish()
     } else {
         let error = Error::new(ErrorCode::MethodNotAllowed, "this path does not support the method");
-        error::respond(&error.hint(format!("use one of: {allow}")))
+        let is_plain_post = *it.context.request.method() == Method::POST && path.starts_with("/kv/");
+        error::respond(&match is_plain_post {
+            true => error.hint("use PUT to store a value; POST only completes an upload"),
+            false => error.hint(format!("use one of: {allow}")),
+        })
     };
     if let Ok(allow) = HeaderValue::try_from(allow) {
         response.headers_mut().insert(ALLOW, allow);

@@ -50,7 +50,9 @@ async fn open(Context { node, grant, .. }: &Context<'_>) -> Result<()> {
             }
         }
         Ok(false) => {}
-        Err(error) if error.code() == ErrorCode::Closed => return Err(error),
+        Err(error) if matches!(error.code(), ErrorCode::Closed | ErrorCode::DataDirInUse) => {
+            return Err(error);
+        }
         Err(error) => log::debug!("cannot reopen the store: {error}"),
     }
     Ok(())

@@ -195,7 +195,7 @@ fn condition_failed(key: &[u8], current: Option<u64>) -> HttpResponse {
         Some(version) => format!("{} has version {version}", respond::shown(key)),
         None => format!("key {} not found", respond::shown(key)),
     };
-    let hint = "nothing was written; read the key again before retrying";
+    let hint = "the condition failed, so nothing was written";
     let mut response = error::respond(&Error::new(ErrorCode::ConditionFailed, detail).hint(hint));
     if let Some(version) = current {
         respond::tag(&mut response, version);

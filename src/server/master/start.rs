@@ -429,7 +429,7 @@ impl Watch {
                 TopologyReply::Rejected { detail, .. } => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                _ => log::info!("{command:?}"),
+                _ => log::info!("{}", describe(&command)),
             }
         }
         Ok(())
@@ -467,7 +467,7 @@ impl Watch {
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         for command in workers.chain(masters) {
-            log::warn!("a node exceeded --dead-after or came back: {command:?}");
+            log::warn!("{}", describe(&command));
             self.submit(master, replica, command)?;
         }
         Ok(())
@@ -503,4 +503,22 @@ fn changed(
         }
     }
     changed
+}
+
+/// Describes a topology change that the leader made on its own, for the log.
+fn describe(command: &TopologyCommand) -> String {
+    let liveness = |dead| if dead { "has been down for longer than --dead-after" } else { "is back" };
+    match command {
+        TopologyCommand::StartMigration { from, to, slots } => {
+            format!("migrating {} slots from group {from} to group {to}", slots.count())
+        }
+        TopologyCommand::MigrationSwitched { id } => format!("migration {id}: the target now owns the slots"),
+        TopologyCommand::MigrationDone { id, aborted: false } => format!("migration {id} finished"),
+        TopologyCommand::MigrationDone { id, aborted: true } => format!("migration {id} was aborted"),
+        TopologyCommand::DrainMember { index } => format!("removing worker {index} from its drained group"),
+        TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
+        TopologyCommand::SetWorkerDead { index, dead } => format!("worker {index} {}", liveness(*dead)),
+        TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),
+        other => format!("topology changed: {other:?}"),
+    }
 }

@@ -12,7 +12,7 @@ use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::replica::wall_clock_ms;
 use crate::server::admission::Caller;
 use crate::server::health;
-use crate::server::metrics::{peak_resident, resident};
+use crate::server::metrics::{peak_rss_bytes, resident};
 use crate::server::node::Node;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -314,7 +314,7 @@ async fn info_section(session: &RespSession, title: &str) -> Option<String> {
         "Clients" => format!("connected_clients:{} blocked_clients:0", load(&node.metrics.redis_connections)),
         "Memory" => {
             let used = resident().map(|bytes| format!("used_memory:{bytes} used_memory_rss:{bytes}"));
-            let peak = peak_resident().map(|bytes| format!("used_memory_peak:{bytes}"));
+            let peak = peak_rss_bytes().map(|bytes| format!("used_memory_peak:{bytes}"));
             let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
             format!("{used} {peak} maxmemory:0 maxmemory_policy:noeviction")
         }
