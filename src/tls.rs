@@ -24,8 +24,8 @@ use ureq::unversioned::transport::{
 #[derive(Debug)]
 pub struct CaBundle {
     verifier: Reloadable<Arc<WebPkiServerVerifier>>,
-    /// Whether only [`CaBundle::reload_checked`] reads the file.
-    checked: AtomicBool,
+    /// Set by [`CaBundle::reload_checked`] to disable the automatic reload on each new connection.
+    manual_reload: AtomicBool,
 }
 
 impl CaBundle {
@@ -43,12 +43,13 @@ impl CaBundle {
             verifier.map_err(|_| Error::new(ErrorCode::Usage, "no PEM certificate found"))
         };
         let verifier = Reloadable::open(vec![path.to_owned()], parse)?;
-        Ok(Arc::new(CaBundle { verifier, checked: AtomicBool::new(false) }))
+        Ok(Arc::new(CaBundle { verifier, manual_reload: AtomicBool::new(false) }))
     }
 
-    /// Switches to changed authorities if they pass `check`. After the first call, new connections no longer read the file.
+    /// Reloads the file and uses the new CAs if they pass `check`. The first call disables the automatic
+    /// reload on each new connection.
     pub fn reload_checked(&self, check: impl Fn(&dyn ServerCertVerifier) -> Result<()>) {
-        self.checked.store(true, Ordering::Relaxed);
+        self.manual_reload.store(true, Ordering::Relaxed);
         self.verifier.reload_checked(|verifier| check(&**verifier));
     }
 
@@ -84,7 +85,7 @@ impl ServerCertVerifier for CaBundle {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if !self.checked.load(Ordering::Relaxed) {
+        if !self.manual_reload.load(Ordering::Relaxed) {
             self.verifier.reload();
         }
         self.verifier.get().verify_server_cert(end_entity, intermediates, name, ocsp, now)

@@ -205,7 +205,7 @@ pub fn rss_bytes(pid: u32) -> u64 {
 }
 
 /// Peak resident memory of the process `pid` in bytes.
-pub fn peak_resident(pid: u32) -> u64 {
+pub fn peak_rss_bytes(pid: u32) -> u64 {
     read_memory_field(pid, "VmHWM:")
 }
 

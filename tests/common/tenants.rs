@@ -74,7 +74,7 @@ impl TenantCluster {
         let env = TestEnv::new();
         let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
         let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
-        std::fs::write(env.path("here/tokens"), lines.concat()).expect("write the token file");
+        std::fs::write(env.path("cwd/tokens"), lines.concat()).expect("write the token file");
         let master = env.start("master", &["--token-file", "tokens"]);
         let port = master.port.to_string();
         let start = |index| {

@@ -88,7 +88,7 @@ impl TestEnv {
             .tempdir()
             .expect("create a temporary directory");
         let env = TestEnv { dir };
-        for name in ["home", "data", "cache", "config", "tmp", "here"] {
+        for name in ["home", "data", "cache", "config", "tmp", "cwd"] {
             std::fs::create_dir(env.path(name)).expect("create a subdirectory");
         }
         env
@@ -114,7 +114,7 @@ impl TestEnv {
             .env("XDG_CACHE_HOME", self.path("cache"))
             .env("XDG_CONFIG_HOME", self.path("config"))
             .env("TMPDIR", self.path("tmp"))
-            .current_dir(self.path("here"))
+            .current_dir(self.path("cwd"))
             .stdin(Stdio::null());
         command
     }
@@ -164,7 +164,7 @@ impl TestEnv {
             data,
             args: all_args,
             env_vars,
-            cwd: self.path("here"),
+            cwd: self.path("cwd"),
             startup_timeout: WAIT_TIMEOUT,
             cgroup_procs: None,
         }

@@ -80,7 +80,7 @@ fn requests_without_a_valid_token_are_rejected() {
 #[test]
 fn cross_origin_and_prefetch_writes_are_forbidden() {
     let cluster = Cluster::start();
-    fs::write(cluster.env.path("here/cat.jpg"), "a picture").unwrap();
+    fs::write(cluster.env.path("cwd/cat.jpg"), "a picture").unwrap();
     cluster.worker.put("A", "happy");
     for node in [&cluster.worker, &cluster.master] {
         let foreign_host = format!("evil.example:{}", node.port);

@@ -7,9 +7,9 @@ use std::fs;
 const ADMIN: &str = "0123456789abcdef0123456789abcdef";
 
 #[test]
-fn a_stray_word_in_the_token_file_is_not_a_token() {
+fn stray_word_in_the_token_file_is_not_a_token() {
     let env = TestEnv::new();
-    let path = env.path("here/tokens");
+    let path = env.path("cwd/tokens");
     let args = ["--token-file", "tokens"];
     for stray in [
         "oops",
@@ -44,7 +44,7 @@ fn a_stray_word_in_the_token_file_is_not_a_token() {
 #[test]
 fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
     let env = TestEnv::new();
-    fs::write(env.path("here/tokens"), ADMIN).unwrap();
+    fs::write(env.path("cwd/tokens"), ADMIN).unwrap();
     let master = env.start("master", &["--token-file", "tokens"]);
     for command in ["AUTH hunter2", "HELLO 3 AUTH hunter2 hunter2"] {
         let mut redis = Redis::connect(master.port).unwrap();

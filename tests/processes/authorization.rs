@@ -15,8 +15,8 @@ const TOKEN_FILE: &str = "read r-app----------- app/\nread r---------------\nwri
 
 fn start_cluster() -> Cluster {
     let env = TestEnv::new();
-    std::fs::write(env.path("here/tokens"), TOKEN_FILE).unwrap();
-    std::fs::write(env.path("here/x"), "x").unwrap();
+    std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
+    std::fs::write(env.path("cwd/x"), "x").unwrap();
     let master = env.start("master", &["--token-file", "tokens"]);
     Cluster { worker: env.worker_with(&master, &["--token-file", "tokens"]), master, env }
 }
@@ -160,11 +160,11 @@ fn prefix_token_is_confined_to_its_keys_until_revoked() {
     assert!(fails_with(&mut switched, "EXEC", "NOPERM"));
     assert_eq!(connection.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("new/1".into())]));
 
-    std::fs::write(env.path("here/tokens"), "raed oops").unwrap();
+    std::fs::write(env.path("cwd/tokens"), "raed oops").unwrap();
     worker.wait_for_log("invalid token on line 1");
     request_as(worker, token, "GET", "/kv/new/1", "").assert_status(200);
     worker.get("/kv/new/1").assert_status(401);
-    std::fs::write(env.path("here/tokens"), TOKEN_FILE).unwrap();
+    std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
     wait_until("the revoked token's connection is rejected", || {
         fails_with(&mut connection, "GET new/1", "NOAUTH").then_some(())
     });

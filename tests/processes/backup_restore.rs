@@ -86,8 +86,8 @@ fn backup_during_migration_restores_into_a_new_cluster() {
     let mut tar = env.command("tar");
     tar.args(["--extract", "--file", &archive]);
     assert_eq!(run_command(tar, b"").assert_exit(0).stderr, "");
-    assert!(std::fs::read(env.path("here/film")).unwrap() == large_value);
-    assert_eq!(std::fs::read(env.path("here/a%2Fb %25%0A")).unwrap(), b"awkward key");
+    assert!(std::fs::read(env.path("cwd/film")).unwrap() == large_value);
+    assert_eq!(std::fs::read(env.path("cwd/a%2Fb %25%0A")).unwrap(), b"awkward key");
 }
 
 #[test]

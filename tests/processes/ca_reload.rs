@@ -6,9 +6,9 @@ use std::fs;
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
 #[test]
-fn a_wrong_ca_file_is_ignored_until_the_certificate_follows() {
+fn new_ca_file_is_ignored_until_the_certificate_matches() {
     let env = TestEnv::new();
-    let path = |name: &str| env.path("here").join(name);
+    let path = |name: &str| env.path("cwd").join(name);
     for directory in ["old", "new"] {
         fs::create_dir(path(directory)).unwrap();
         env.run(&["token", &format!("{directory}/token"), "--tls", "cat"]).assert_exit(0);

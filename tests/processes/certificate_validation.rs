@@ -21,20 +21,20 @@ fn sign(name: &str) -> String {
 fn env_with_certificate() -> TestEnv {
     let env = TestEnv::new();
     let script =
-        "$CATSTORE_BINtoken --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
+        "$CATSTORE_BIN token --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
         echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
     shell(&env, script).assert_exit(0);
     env
 }
 
 #[test]
-fn a_bad_certificate_does_not_replace_a_good_one() {
+fn invalid_certificate_does_not_replace_a_valid_one() {
     let env = env_with_certificate();
     let master = env.start("master", &TLS);
     let connects = |ca: &str| {
         shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", master.address())).code == 0
     };
-    let other_authority = "mkdir new; $CATSTORE_BINtoken new/token --tls cat; cp new/cat.pem new/cat.key .";
+    let other_authority = "mkdir new; $CATSTORE_BIN token new/token --tls cat; cp new/cat.pem new/cat.key .";
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),
@@ -55,7 +55,7 @@ fn a_bad_certificate_does_not_replace_a_good_one() {
 }
 
 #[test]
-fn an_unusable_certificate_is_explained() {
+fn unusable_certificate_is_reported_with_the_reason() {
     let env = env_with_certificate();
     let self_signed = |key: &str, options: &str| {
         format!(

@@ -50,7 +50,7 @@ fn node_options_are_read_from_the_environment() {
     ])
     .spawn();
     first.put("A", [0; 1024]).assert_status(201);
-    first.put("B", [0; 1025]).assert_problem(413, "value_too_large");
+    first.request("PUT", "/kv/B", &[], Some(&[0; 1025])).assert_problem(413, "value_too_large");
     let request = b"GET /kv/A HTTP/1.1\r\nHost: b.example\r\nConnection: close\r\n\r\n";
     first.send_raw(request).unwrap().assert_status(200);
 
@@ -124,12 +124,13 @@ fn clearing_a_replica_suggests_the_command_for_its_group() {
 
 #[test]
 fn demo_prints_commands_that_work_in_any_directory() {
+    let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
-    symlink(BINARY, env.path("here/catstore")).unwrap();
+    symlink(BINARY, env.path("cwd/catstore")).unwrap();
     let mut command = env.command("./catstore");
     command.args(["demo", "--exit"]);
     let text = run_command(command, &[]).assert_exit(0).text();
-    let program = env.path("here").canonicalize().unwrap().join("catstore");
+    let program = env.path("cwd").canonicalize().unwrap().join("catstore");
     assert!(text.contains(&format!("$ {} master", program.display())), "{text}");
 }
 
@@ -178,10 +179,10 @@ fn client_token_files_are_private() {
     assert_eq!(write_token().assert_exit(0).text(), "");
     write_token().assert_exit(4);
 
-    let tokens = fs::read_to_string(env.path("here/catstore-token")).unwrap();
+    let tokens = fs::read_to_string(env.path("cwd/catstore-token")).unwrap();
     assert_eq!(tokens.lines().count(), 3, "the rejected command must not add a token");
     for name in ["redirected.token", "written.token"] {
-        let path = env.path("here").join(name);
+        let path = env.path("cwd").join(name);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
         let line = fs::read_to_string(&path).unwrap();
         assert!(tokens.lines().any(|token| token == line.trim_end()), "{name}");

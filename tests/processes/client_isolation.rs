@@ -1,9 +1,9 @@
-//! Whatever a client holds on a node is accounted for, and leaves room for other clients.
+//! Per-client resource limits: one client cannot exhaust a node's memory or connection slots.
 
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
-use crate::common::{Cluster, Node, NodeSpec, Session, anon_rss_bytes, counter, peak_resident, wait_until};
+use crate::common::{Cluster, Node, NodeSpec, Session, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn log_in(node: &Node, token: Token) -> Option<Redis> {
 }
 
 #[test]
-fn replies_are_counted_while_later_commands_wait() {
+fn pipelined_replies_count_toward_the_memory_limit() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 15 * MIB]).assert_status(201);
@@ -30,7 +30,7 @@ fn replies_are_counted_while_later_commands_wait() {
             // Replies have started to arrive, or the connection was closed.
             let _ = client.0.get_ref().peek(&mut [0]);
         }
-        let peak = peak_resident(worker.pid()) >> 20;
+        let peak = peak_rss_bytes(worker.pid()) >> 20;
         assert!(peak < 700, "{separator:?}: {peak} MiB");
     }
 }
@@ -44,9 +44,10 @@ fn metric(node: &Node, name: &str) -> f64 {
 }
 
 #[test]
-fn requests_that_are_not_handled_yet_take_little_memory() {
+fn queued_pipelined_requests_use_little_memory() {
     const CLIENTS: u64 = 100;
-    let cluster = TenantCluster::start(1);
+    // Return freed memory to the system, as the allocator of a release build does.
+    let cluster = TenantCluster::start_with(1, |_, spec| spec.env("MALLOC_MMAP_THRESHOLD_", "131072"));
     let worker = &cluster.workers[0];
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
     let download = get_request(worker, READER, "/kv/big", &[]);
@@ -63,11 +64,12 @@ fn requests_that_are_not_handled_yet_take_little_memory() {
         }
         anon_rss_bytes(worker.pid()).saturating_sub(before) / CLIENTS
     };
-    // The first downloads fill the budget for replies.
+    // Exhaust the reply memory budget before measuring.
     growth_with(b"");
     growth_with(b"");
     for pipelined in [large_head.repeat(17), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(5000)] {
         let growth = growth_with(&pipelined);
+        println!("{growth} bytes per connection");
         assert!(growth < 900 << 10, "{growth} bytes per connection");
     }
 
@@ -80,10 +82,10 @@ fn requests_that_are_not_handled_yet_take_little_memory() {
 
 /// Starts a worker that may open 240 files, which gives it 80 client slots and 40 forwarder slots.
 fn start_with_few_slots() -> TenantCluster {
-    TenantCluster::start_with(1, |_, mut launch: NodeSpec| {
-        let program = std::mem::replace(&mut launch.program, "prlimit".into());
-        launch.args.splice(..0, ["--nofile=240".to_owned(), program]);
-        launch
+    TenantCluster::start_with(1, |_, mut spec: NodeSpec| {
+        let program = std::mem::replace(&mut spec.program, "prlimit".into());
+        spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
+        spec
     })
 }
 
@@ -107,7 +109,7 @@ fn forwarded_requests_leave_slots_for_other_clients() {
     for node in [worker, master] {
         BYSTANDER.get(node, "/kv/b/absent").assert_status(404);
     }
-    assert!(metric(master, "catstore_forwards_in_flight") >= 30.0);
+    assert!(metric(master, "catstore_forwarded_requests_in_flight") >= 30.0);
     drop((direct, downloads));
 
     let mut pooled = connect(worker.port).unwrap();
@@ -117,10 +119,10 @@ fn forwarded_requests_leave_slots_for_other_clients() {
 }
 
 #[test]
-fn a_client_cannot_pose_as_a_forwarding_node() {
+fn client_cannot_impersonate_a_forwarding_node() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];
-    // The write window and this label depend on the same check.
+    // This metric counts only client requests. The per-tenant write limit uses the same check.
     let client_puts = || {
         let page = ADMIN.get(worker, "/metrics").text();
         let lines = page
@@ -138,7 +140,7 @@ fn a_client_cannot_pose_as_a_forwarding_node() {
 }
 
 #[test]
-fn a_node_without_a_free_client_slot_is_not_ready() {
+fn node_without_a_free_client_slot_is_not_ready() {
     let cluster = start_with_few_slots();
     let worker = &cluster.workers[0];
     let mut held = Vec::new();
@@ -183,13 +185,13 @@ fn idle_transactions_leave_memory_for_requests() {
 }
 
 #[test]
-fn a_revoked_token_loses_its_slots_and_connections() {
+fn revoked_token_loses_its_slots_and_connections() {
     let cluster = start_with_few_slots();
     let worker = &cluster.workers[0];
     let mut valid = log_in(worker, BYSTANDER).unwrap();
     let revoked = take_all_slots(worker, READER);
     let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
-    std::fs::write(cluster.env.path("here/tokens"), tokens).unwrap();
+    std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
     wait_until("the slots are free", || (take_all_slots(worker, ADMIN).len() > 60).then_some(()));
     for mut redis in revoked {
         redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();

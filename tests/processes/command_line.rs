@@ -26,7 +26,7 @@ fn client_commands_have_stable_output_and_exit_codes() {
     check_file_commands(&cluster);
     check_list_and_clear(&cluster);
     check_terminal_output(&cluster);
-    assert_eq!(fs::read_dir(cluster.env.path("here")).unwrap().count(), 0, "files were left behind");
+    assert_eq!(fs::read_dir(cluster.env.path("cwd")).unwrap().count(), 0, "files were left behind");
     for node in [&cluster.worker, &cluster.master] {
         assert!(!node.log().contains("a secret"), "the log leaks a value");
     }
@@ -58,7 +58,7 @@ fn check_key_commands(cluster: &Cluster) {
 }
 
 fn check_file_commands(cluster: &Cluster) {
-    let cwd = cluster.env.path("here");
+    let cwd = cluster.env.path("cwd");
     let (source, copy, part) = (cwd.join("film"), cwd.join("copy"), cwd.join(".copy.catstore-part"));
     let bytes: Vec<u8> = (0..3_000_000u32).flat_map(u32::to_le_bytes).collect();
     fs::write(&source, &bytes).unwrap();
@@ -160,6 +160,7 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
 
 #[test]
 fn demo_prints_working_commands_and_cleans_up() {
+    let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
     let mut command = env.command(BINARY);
     command.args(["demo", "--workers", "3"]).stdout(Stdio::piped());
@@ -180,7 +181,7 @@ fn demo_prints_working_commands_and_cleans_up() {
     }
     kill_process(Pid::from_child(&demo.0), Signal::INT).unwrap();
     assert!(demo.0.wait().unwrap().success());
-    for dir in ["tmp", "here", "data"] {
+    for dir in ["tmp", "cwd", "data"] {
         assert_eq!(fs::read_dir(env.path(dir)).unwrap().count(), 0, "files were left in {dir}");
     }
 }

@@ -17,8 +17,8 @@ const CLIENT_SLOTS: usize = 80;
 /// Starts a master, and a worker that may open 240 files.
 fn start(args: &[&str]) -> Cluster {
     let env = TestEnv::new();
-    std::fs::write(env.path("here/tokens"), TOKENS).unwrap();
-    std::fs::set_permissions(env.path("here/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    std::fs::write(env.path("cwd/tokens"), TOKENS).unwrap();
+    std::fs::set_permissions(env.path("cwd/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
     let master = env.start("master", args);
     let mut spec = env.node_spec("worker", free_port(), &[&["--master", &master.address()], args].concat());
     let program = std::mem::replace(&mut spec.program, "prlimit".into());

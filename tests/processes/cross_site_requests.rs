@@ -48,7 +48,7 @@ const REQUESTS: [(&str, &str); 14] = [
 fn forged_requests_are_rejected_with_and_without_a_token() {
     for args in [&[][..], &["--token-file", "tokens"]] {
         let env = TestEnv::new();
-        fs::write(env.path("here/tokens"), "admin secret-0123456789").unwrap();
+        fs::write(env.path("cwd/tokens"), "admin secret-0123456789").unwrap();
         let master = env.start("master", args);
         let worker = env.worker_with(&master, args);
         worker.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);
@@ -87,7 +87,7 @@ fn other_clients_and_the_nodes_own_page_can_write() {
 }
 
 #[test]
-fn a_rebound_name_cannot_read_internal_endpoints() {
+fn dns_rebinding_cannot_read_internal_endpoints() {
     let cluster = Cluster::start();
     for path in ["/internal/facts", "/internal/snapshot/1/1", "/verify/0"] {
         cluster.worker.request("GET", path, &[("Host", "evil.example")], None).assert_status(403);

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use std::time::Instant;
 
 #[test]
-fn a_paused_target_does_not_shorten_ttls() {
+fn paused_target_does_not_shorten_ttls() {
     const TTL_MS: i64 = 600_000;
     let env = TestEnv::new();
     let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);

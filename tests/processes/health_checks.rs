@@ -156,7 +156,7 @@ fn probes_need_no_token_and_reveal_nothing() {
         assert_eq!((reply.text().trim(), reply.header("catstore-cluster")), ("ok", None));
     }
     master.get("/health").assert_status(401);
-    let token = std::fs::read_to_string(env.path("here/tokens")).unwrap();
+    let token = std::fs::read_to_string(env.path("cwd/tokens")).unwrap();
     let bearer = format!("Bearer {}", token.split_whitespace().last().unwrap());
     master.request("POST", "/close", &[("Authorization", &bearer)], None).assert_status(200);
     master.get("/livez").assert_status(200);

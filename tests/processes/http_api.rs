@@ -352,7 +352,7 @@ fn check_stale_reads(mixed: &MixedCluster) {
 #[test]
 fn max_value_applies_to_every_write_path() {
     let mixed = MixedCluster::start(&["--max-value", "1000"]);
-    let files = mixed.cluster.env.path("here");
+    let files = mixed.cluster.env.path("cwd");
     let (fits, too_large) = ("v".repeat(1000), "v".repeat(1001));
     std::fs::write(files.join("fits 🐈"), &fits).unwrap();
     std::fs::write(files.join("over"), &too_large).unwrap();

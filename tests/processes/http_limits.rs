@@ -1,7 +1,7 @@
-//! No HTTP request takes unbounded memory, bypasses `--max-value`, or misreports a partial write.
+//! HTTP request limits: memory use, `--max-value` enforcement and reporting of partial writes.
 
 use crate::common::group::worker_status;
-use crate::common::{Cluster, Group, Session, TestEnv, peak_resident, slot_counts, wait_until};
+use crate::common::{Cluster, Group, Session, TestEnv, peak_rss_bytes, slot_counts, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -9,14 +9,14 @@ const MIB: usize = 1 << 20;
 #[test]
 fn malformed_batch_uses_little_memory_and_gets_a_short_error() {
     let cluster = Cluster::start();
-    let before = peak_resident(cluster.worker.pid());
+    let before = peak_rss_bytes(cluster.worker.pid());
     let nested = format!(r#"{{"ops":[{{"op":"put","key":[{}0]}}]}}"#, "[0],".repeat(2_000_000));
     let long_field = format!(r#"{{"ops":[{{"op":"put","{}":0}}]}}"#, "x".repeat(8_000_000));
     for body in [nested, long_field] {
         let reply = cluster.worker.request("POST", "/batch", &[], Some(body.as_bytes()));
         assert!(reply.body.len() < 2000, "the error has {} bytes", reply.body.len());
         reply.assert_problem(400, "bad_request");
-        let growth = peak_resident(cluster.worker.pid()) - before;
+        let growth = peak_rss_bytes(cluster.worker.pid()) - before;
         assert!(growth < 100 * MIB as u64, "{growth} bytes");
     }
 }

@@ -84,3 +84,6 @@ mod upload_atomicity;
 mod verify_and_repair;
 mod wall_clock_jumps;
 mod wrong_data_dir;
+
+/// `catstore demo` prefers the ports from 3000 on, so only one test may run it at a time.
+static DEMO_PORTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());

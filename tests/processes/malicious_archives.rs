@@ -34,7 +34,7 @@ fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
         (archive("k", EntryType::Regular, 1 << 60), "the maximum value size is"),
         (archive(&"k".repeat(1 << 20), EntryType::Regular, 0), "headers of an entry exceed"),
     ] {
-        fs::write(cluster.env.path("here/evil.tar"), archive).unwrap();
+        fs::write(cluster.env.path("cwd/evil.tar"), archive).unwrap();
         for command in [&["restore", "evil.tar"][..], &["restore", "evil.tar", "--dry-run"]] {
             let error = cluster.run(command).assert_exit(5).stderr;
             assert!(error.contains(reason), "{reason}: {error}");

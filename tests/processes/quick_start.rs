@@ -25,7 +25,7 @@ fn start_nodes(env: &TestEnv, master_port: u16, worker_port: u16, cwd: &Path) ->
 fn quick_start_works_and_data_survives_a_restart() {
     let env = TestEnv::new();
     let (master_port, worker_port) = (free_port(), free_port());
-    let (mut worker, mut master) = start_nodes(&env, master_port, worker_port, &env.path("here"));
+    let (mut worker, mut master) = start_nodes(&env, master_port, worker_port, &env.path("cwd"));
 
     let data_dir = |role: &str, port: u16| env.path("data").join(format!("catstore/{role}-{port}"));
     let worker_dir = data_dir("worker", worker_port);
@@ -54,7 +54,7 @@ fn quick_start_works_and_data_survives_a_restart() {
 
     worker.stop();
     master.stop();
-    assert_eq!(std::fs::read_dir(env.path("here")).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(env.path("cwd")).unwrap().count(), 0);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn shell(env: &TestEnv, cwd: &Path, line: &str) -> (bool, String) {
 fn legacy_commands_work_as_typed() {
     let env = TestEnv::new();
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let cwd = env.path("here");
+    let cwd = env.path("cwd");
     std::fs::copy(project.join("examples/cat.jpg"), cwd.join("cat.jpg")).expect("examples/cat.jpg");
 
     let (master_port, worker_port, clone_port) = (free_port(), free_port(), free_port());

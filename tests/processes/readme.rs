@@ -53,8 +53,8 @@ struct Shell {
 impl Shell {
     fn new() -> Shell {
         let env = TestEnv::new();
-        fs::create_dir(env.path("here/examples")).unwrap();
-        fs::write(env.path("here/examples/cat.jpg"), IMAGE).unwrap();
+        fs::create_dir(env.path("cwd/examples")).unwrap();
+        fs::write(env.path("cwd/examples/cat.jpg"), IMAGE).unwrap();
         Shell { nodes: BTreeMap::new(), ports: PORTS.map(|port| (port, free_port())).collect(), env }
     }
 

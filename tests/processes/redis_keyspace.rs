@@ -212,7 +212,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
     let env = TestEnv::new();
     let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
-    std::fs::write(env.path("here/tokens"), tokens).unwrap();
+    std::fs::write(env.path("cwd/tokens"), tokens).unwrap();
     let master = env.start("master", &["--token-file", "tokens"]);
     let worker = env.worker_with(&master, &["--token-file", "tokens"]);
     let login = |node, token| {

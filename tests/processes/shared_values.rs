@@ -6,7 +6,7 @@ use crate::common::{Cluster, list_files, wait_until};
 const MIB: usize = 1 << 20;
 
 #[test]
-fn a_shared_value_is_counted_and_relocated_once() {
+fn shared_value_is_counted_and_relocated_once() {
     let cluster = Cluster::start();
     let worker = &cluster.worker;
     let mut redis = Redis::connect(worker.port).unwrap();

@@ -30,7 +30,7 @@ fn start_cluster(env: &TestEnv, workers: usize) -> Vec<Node> {
 
 fn shell(env: &TestEnv, node: &Node, line: &str) -> CmdOutput {
     let mut command = env.command("sh");
-    command.args(["-ec", line]).env("CAT", BINARY).env("PORT", node.port.to_string());
+    command.args(["-ec", line]).env("BIN", BINARY).env("PORT", node.port.to_string());
     command.env("CATSTORE_MASTER", node.address()).env("CATSTORE_TOKEN_FILE", "catstore-token");
     run_command(command, &[])
 }
@@ -41,16 +41,16 @@ fn http_and_redis_require_tls() {
     let nodes = start_cluster(&env, 1);
     // Larger than the socket buffers, so that the TLS layer has to buffer output.
     let value = Rng::from_env().bytes(9 << 20);
-    fs::write(env.path("here/film"), &value).expect("write the file");
+    fs::write(env.path("cwd/film"), &value).expect("write the file");
     for node in &nodes {
         let run = |line: &str| shell(&env, node, line);
-        run("$CAT put-file film film --ca catstore-ca.pem --master https://localhost:$PORT").assert_exit(0);
+        run("$BIN put-file film film --ca catstore-ca.pem --master https://localhost:$PORT").assert_exit(0);
         let curl =
             "curl -f --cacert catstore-ca.pem -u :$(cat catstore-token) https://localhost:$PORT/kv/film";
         assert!(run(curl).assert_exit(0).stdout == value);
         let redis = "redis-cli --tls --cacert catstore-ca.pem -a $(cat catstore-token) -p $PORT get film";
         assert!(run(redis).assert_exit(0).stdout.starts_with(&value));
-        assert!(run("$CAT get film").assert_exit(4).stderr.contains("requires TLS"));
+        assert!(run("$BIN get film").assert_exit(4).stderr.contains("requires TLS"));
         let plain = Redis::connect(node.port).and_then(|mut redis| redis.query("PING"));
         assert!(matches!(plain, Ok(Value::Error(text)) if text.contains("requires TLS")));
         for (version, code) in [("1", 1), ("1_1", 1), ("1_2", 0), ("1_3", 0)] {
@@ -75,15 +75,15 @@ fn invalid_certificate_is_rejected_with_the_reason() {
         let stderr = shell(&env, node, line).assert_exit(3).stderr;
         assert!(stderr.contains(reason), "{stderr}");
     };
-    let other = "mkdir other; $CAT token other/token --tls cat; $CAT put A x --ca other/catstore-ca.pem";
+    let other = "mkdir other; $BIN token other/token --tls cat; $BIN put A x --ca other/catstore-ca.pem";
     assert_rejected(master, other, "another authority");
-    assert_rejected(master, "faketime -f +900d $CAT put A x --ca catstore-ca.pem", "has expired");
+    assert_rejected(master, "faketime -f +900d $BIN put A x --ca catstore-ca.pem", "has expired");
     assert_rejected(
         master,
-        "$CAT put A x --ca catstore-ca.pem --master [::ffff:127.0.0.1]:$PORT",
+        "$BIN put A x --ca catstore-ca.pem --master [::ffff:127.0.0.1]:$PORT",
         "wrong name",
     );
-    assert_rejected(&env.master(), "$CAT put A x --ca catstore-ca.pem", "does not speak TLS");
+    assert_rejected(&env.master(), "$BIN put A x --ca catstore-ca.pem", "does not speak TLS");
     let start = |args: &[&str]| env.node_spec("master", free_port(), args).expect_failure().stderr;
     assert!(start(&[&TLS_ARGS[..], &["--advertise", "dog"]].concat()).contains("wrong name"));
     assert!(start(&TLS_ARGS[..4]).contains("--ca"));
@@ -97,22 +97,22 @@ fn tokens_certificates_and_ca_rotate_under_load() {
     const NEW: &str = "new-token-0123456789";
     let env = TestEnv::new();
     let mut nodes = start_cluster(&env, 3);
-    let read = |name: &str| fs::read_to_string(env.path("here").join(name)).expect("read the file");
+    let read = |name: &str| fs::read_to_string(env.path("cwd").join(name)).expect("read the file");
     let (old_token, old_ca) = (read("catstore-token").trim().to_owned(), read("catstore-ca.pem"));
     let replace = |name: &str, text: &str| {
         fs::write(env.path("next"), text).expect("write the file");
-        fs::rename(env.path("next"), env.path("here").join(name)).expect("rename the file");
+        fs::rename(env.path("next"), env.path("cwd").join(name)).expect("rename the file");
     };
     let wait_for_reload = |name: &str, times: usize| {
         let has_reloaded = |node: &Node| node.log().matches(&format!("reloaded {name}")).count() >= times;
         wait_until("all nodes have reloaded the file", || nodes.iter().all(has_reloaded).then_some(()));
     };
     // curl does not retry. Each round opens new connections to all nodes, most of which forward the requests.
-    let (token, stop) = (Mutex::new(old_token.clone()), std::sync::mpsc::sync_channel(0));
+    let (token, channel) = (Mutex::new(old_token.clone()), std::sync::mpsc::sync_channel(0));
     std::thread::scope(|scope| {
-        let ((round, rounds), token, nodes, env) = (stop, &token, &nodes, &env);
+        let ((round_tx, round_rx), token, nodes, env) = (channel, &token, &nodes, &env);
         scope.spawn(move || {
-            while round.try_send(()) != Err(std::sync::mpsc::TrySendError::Disconnected(())) {
+            while round_tx.try_send(()) != Err(std::sync::mpsc::TrySendError::Disconnected(())) {
                 let urls: String =
                     nodes.iter().map(|node| format!(" 'https://{}/kv/[1-20]'", node.address())).collect();
                 let token = token.lock().expect("token lock poisoned").clone();
@@ -121,7 +121,7 @@ fn tokens_certificates_and_ca_rotate_under_load() {
                 shell(env, &nodes[0], &format!("{curl} -u :{token} -X PUT -d x{urls}")).assert_exit(0);
             }
         });
-        let wait_for_full_round = || (0..2).for_each(|_| rounds.recv().expect("no request failed"));
+        let wait_for_full_round = || (0..2).for_each(|_| round_rx.recv().expect("no request failed"));
         for (step, text) in
             [format!("{old_token}\nadmin {NEW}"), format!("admin {NEW}\n{old_token}"), format!("admin {NEW}")]
                 .iter()
@@ -134,7 +134,7 @@ fn tokens_certificates_and_ca_rotate_under_load() {
         }
         env.run(&["token", "--tls", "cat"]).assert_exit(0);
         wait_for_reload("cat.pem", 1);
-        shell(env, &nodes[0], "mkdir new; $CAT token new/token --tls cat").assert_exit(0);
+        shell(env, &nodes[0], "mkdir new; $BIN token new/token --tls cat").assert_exit(0);
         replace("catstore-ca.pem", &(old_ca.clone() + &read("new/catstore-ca.pem")));
         wait_for_full_round();
         // The key and the certificate temporarily do not match.
@@ -152,10 +152,10 @@ fn tokens_certificates_and_ca_rotate_under_load() {
     let connect = |token: &str, ca: &str| {
         Client::builder(&nodes[0].address()).token(Some(token.into())).ca_file(Some(env.path(ca))).connect()
     };
-    let client = connect(NEW, "here/catstore-ca.pem").expect("connect");
+    let client = connect(NEW, "cwd/catstore-ca.pem").expect("connect");
     let version = client.put("A", "happy").expect("the write succeeds").version;
     wait_until("the restarted worker has caught up", || {
         client.worker_report(0).ok().filter(|report| report.version >= version)
     });
-    assert!(connect(&old_token, "here/catstore-ca.pem").is_err() && connect(NEW, "here/old-ca.pem").is_err());
+    assert!(connect(&old_token, "cwd/catstore-ca.pem").is_err() && connect(NEW, "cwd/old-ca.pem").is_err());
 }

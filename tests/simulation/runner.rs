@@ -59,11 +59,11 @@ thread_local! {
 pub fn run_seed(seed: u64, bug: Bug) -> System {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let print = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let captured = PANIC
                 .with_borrow_mut(|captured| captured.as_mut().map(|captured| *captured = info.to_string()));
-            captured.unwrap_or_else(|| print(info));
+            captured.unwrap_or_else(|| default_hook(info));
         }));
     });
     PANIC.set(Some(String::new()));
@@ -123,7 +123,7 @@ fn invariants_hold_under_random_faults() {
         );
     }
     let missing: Vec<&str> =
-        REQUIRED_EVENTS.iter().copied().filter(|kind| !counts.contains_key(kind)).collect();
+        REQUIRED_EVENTS.iter().copied().filter(|event| !counts.contains_key(event)).collect();
     assert!(seeds < 1000 || missing.is_empty(), "events that never occurred in {seeds} seeds: {missing:?}");
 }
 

@@ -394,7 +394,7 @@ impl Group {
         self.script = vec![format!("# {what}")];
         happen(self);
         for (ticket, reply) in self.replies.drain(..) {
-            self.script.push(format!("client {ticket} hears {:?}", reply.map_err(|error| error.code())));
+            self.script.push(format!("client {ticket} receives {:?}", reply.map_err(|error| error.code())));
         }
         for (id, member) in &self.members {
             let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());
@@ -409,24 +409,26 @@ impl Group {
 #[test]
 fn golden_election_and_recovery() {
     let mut group = Group::grown(3);
-    let mut text = group
-        .tell("A put is answered when a majority has synced it. An entry is INDEX@TERM.", |it| it.put(1, 1));
+    let mut text = group.tell(
+        "A put is acknowledged once a majority has fsynced it. Entries are shown as INDEX@TERM.",
+        |it| it.put(1, 1),
+    );
     group.cut.insert(1);
-    text +=
-        &group.tell("The leader is cut off. It logs another put, and cannot answer it.", |it| it.put(1, 2));
+    text += &group
+        .tell("The leader is partitioned. It appends another put but cannot commit it.", |it| it.put(1, 2));
     text += &group.tell(
-        "Followers campaign, anew after a split vote. The winner commits an empty entry.",
+        "The followers campaign, and retry after a split vote. The winner commits an empty entry.",
         |it| {
             it.ticks_until(|it| it.leads(2) || it.leads(3));
         },
     );
     golden("election", &text);
     let leader = if group.leads(2) { 2 } else { 3 };
-    let mut text =
-        group.tell("After election.txt: the group goes on without member 1.", |it| it.put(leader, 3));
+    let mut text = group
+        .tell("Continues election.txt: the group accepts writes without member 1.", |it| it.put(leader, 3));
     group.cut.clear();
     text += &group.tell(
-        "Member 1 is back. Its last entry is replaced; that client hears that nothing was written.",
+        "Member 1 reconnects. Its last entry is overwritten, and that client is told that nothing was written.",
         |it| {
             it.ticks_until(|it| {
                 it.members[&1].machine().position() == it.members[&leader].machine().position()

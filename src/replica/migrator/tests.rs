@@ -593,7 +593,7 @@ fn golden_migration() {
     (0..8).for_each(|_| pair.write());
     pair.order(1, SlotSet::all());
     let mut text = String::from(
-        "# All slots move while a client writes. Each line is an entry in the log of one group. Never do both serve.\n",
+        "# All slots migrate during writes. Each line is a log entry of one group. At most one group serves at a time.\n",
     );
     while pair.source.published().migrations.done() != 1 || pair.source.published().migrations.has_leftovers()
     {
@@ -609,7 +609,7 @@ fn golden_migration() {
             };
             let [source, target] = [&pair.source, &pair.target]
                 .map(|it| it.published().serves(0).map_or_else(|error| error.code().as_str(), |()| "serves"));
-            text += &format!("{group}: {step:<38} source {source:<7} target {target}\n");
+            text += &format!("{group}: {step:<38} source {source:<9} target {target}\n");
             pair.write();
         }
     }

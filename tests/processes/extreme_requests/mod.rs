@@ -12,7 +12,7 @@ use crate::common::redis_client::{Redis, Value};
 use crate::common::tenants::{
     BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status,
 };
-use crate::common::{NodeSpec, Rng, Session, listed_keys, peak_resident, sleep_ms};
+use crate::common::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
 use std::collections::VecDeque;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -118,7 +118,7 @@ fn extreme_requests_do_not_disturb_the_group() {
 
     for node in cluster.workers.iter_mut().chain([&mut cluster.master]) {
         assert_eq!(node.exit_code(), None, "a node stopped:\n{}", node.log());
-        let peak = peak_resident(node.pid());
+        let peak = peak_rss_bytes(node.pid());
         println!("port {}: peak memory {} MiB", node.port, peak >> 20);
         assert!(peak < MEMORY_LIMIT);
         // A replica can fail while its process keeps running.
