@@ -59,7 +59,7 @@ pub fn format_migration(status: &MigrationStatus) -> String {
 
 /// Calls `poll` until it returns `None`, and displays the lines that it returns in the meantime.
 ///
-/// Transient errors are retried for [`RETRY_TIMEOUT`]. Ctrl-C stops the command but not the operation.
+/// Transient errors are retried for `RETRY_TIMEOUT`. Ctrl-C stops the command but not the operation.
 pub fn poll_until_done(mut poll: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
     let lines = styled_bar("{msg}");
     let mut last_reply = Instant::now();

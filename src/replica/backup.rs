@@ -58,7 +58,7 @@ pub enum BackupRow {
     Part((u16, u64), Bytes),
 }
 
-/// Reads a chunk. Errors: `Damaged` if anything in it is not what was written.
+/// Reads a chunk. Errors: `Corrupt` if anything in it is not what was written.
 pub fn read_chunk(chunk: &[u8]) -> Result<BackupChunk> {
     let chunk = snapshot::decode(chunk)?;
     let mut rows = Vec::with_capacity(chunk.rows.changes.len());

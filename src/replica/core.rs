@@ -124,7 +124,7 @@ pub struct Core<L: RaftLog> {
 impl<L: RaftLog> Core<L> {
     /// Starts member `id` (worker index + 1) whose machine has applied up to `applied`, at `now`.
     ///
-    /// Errors: `Failed` if the stored membership or configuration is not usable.
+    /// Errors: `StorageFailure` if the stored membership or configuration is not usable.
     pub fn new(id: u64, incarnation: u64, applied: u64, seed: u64, now: u64, log: L) -> Result<Core<L>> {
         let config = Config {
             id,
@@ -236,7 +236,7 @@ impl<L: RaftLog> Core<L> {
         self.fault.as_ref()
     }
 
-    /// Proposes one entry. Returns its (index, term). Errors: `Moved` if this member does not lead, `NoMajority` if it
+    /// Proposes one entry. Returns its (index, term). Errors: `Moved` if this member does not lead, `NoQuorum` if it
     /// hands over or too much waits for a majority: certainly not written.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
         if self.node.raft.state != StateRole::Leader {

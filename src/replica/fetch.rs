@@ -22,7 +22,7 @@ const AHEAD: usize = 2;
 
 /// Pulls `fetch` and returns the finished generation. `cancelled` ends it early.
 ///
-/// Errors: `NotFound` if the leader no longer holds the snapshot, `Unreachable`, `Damaged`, and those of the disk.
+/// Errors: `NotFound` if the leader no longer holds the snapshot, `Unreachable`, `Corrupt`, and those of the disk.
 pub fn pull<B: GenerationBuilder>(
     fetch: Fetch<B>,
     wire: &dyn Wire,

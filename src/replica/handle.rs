@@ -64,7 +64,7 @@ pub struct Replica<M: Machine> {
     pub(super) shared: Arc<Shared<M>>,
     gate: Gate,
     incarnation: u64,
-    /// [`crate::store::identity::Identity::adopts`], or 0.
+    /// [`crate::store::identity::Identity::promoted_incarnation`], or 0.
     began: u64,
     /// True once the group is known to have adopted its slots.
     adopted: AtomicBool,
@@ -117,7 +117,7 @@ impl<M: Machine> Replica<M> {
     /// Blocks until the log is replayed and, for a lone voter, until it serves: nobody else can make it wait for long. One that
     /// just takes the vote from another member needs that one, whose messages it gets only once it is open.
     ///
-    /// Errors: why it stopped; `NoMajority` if the deadline passes.
+    /// Errors: why it stopped; `NoQuorum` if the deadline passes.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
         loop {
             // Who starts it is told why, and not only that it stopped.
@@ -173,7 +173,7 @@ impl<M: Machine> Replica<M> {
         self.shared.applied_here().map(Some)
     }
 
-    /// What is applied here, for whoever moves slots. Errors: `Closed`, `Failed`.
+    /// What is applied here, for whoever moves slots. Errors: `Closed`, `StorageFailure`.
     pub fn applied(&self) -> Result<Live<M>> {
         self.shared.applied_here()
     }
@@ -185,7 +185,7 @@ impl<M: Machine> Replica<M> {
     }
 
     /// A chunk of the snapshot `id` that this member holds for member `peer`, behind the row `after`; none only
-    /// says that the snapshot is still needed. Blocks. Errors: `NotFound`, `Damaged`, `Closed`.
+    /// says that the snapshot is still needed. Blocks. Errors: `NotFound`, `Corrupt`, `Closed`.
     pub fn chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
         self.shared.check_open()?;
         self.inbox.post(Job::SnapshotUsed { id, peer });
@@ -225,7 +225,7 @@ impl<M: Machine> Replica<M> {
         self.folder.lock().as_ref().map_or(0, |folder| folder.identity().start_count)
     }
 
-    /// Why the replica stopped by itself, if it did. `Damaged` asks for exit code 5.
+    /// Why the replica stopped by itself, if it did. `Corrupt` asks for exit code 5.
     pub fn failure(&self) -> Option<Error> {
         self.shared.failure()
     }
@@ -259,12 +259,12 @@ impl<M: Machine> Replica<M> {
         self.path.clone()
     }
 
-    /// Counts a start again that is confirmed late: [`Folder::count_again`]. Blocks for a sync.
+    /// Counts a start again that is confirmed late: [`DataDir::bump_start_count`]. Blocks for a sync.
     pub fn count_again(&self) -> Result<Option<u64>> {
         self.folder.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
     }
 
-    /// Notes that a master has confirmed this start: [`Folder::confirm_start`]. Blocks for a sync.
+    /// Notes that a master has confirmed this start: [`DataDir::confirm_start`]. Blocks for a sync.
     pub fn confirm_start(&self) -> Result<()> {
         self.folder.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
     }
@@ -340,8 +340,8 @@ impl Replica<Keyspace> {
 
     /// Hands a command to the replica and waits for its reply.
     ///
-    /// Errors: `Overloaded` (inbox full), `DiskFull`, `NoMajority`, `Moved` (this member does not lead), `Closed`,
-    /// `Failed`, `Frozen` (a promoted group does not know its slots yet): certainly not written. `UnknownOutcome`: it may
+    /// Errors: `Overloaded` (inbox full), `DiskFull`, `NoQuorum`, `Moved` (this member does not lead), `Closed`,
+    /// `StorageFailure`, `Frozen` (a promoted group does not know its slots yet): certainly not written. `UnknownOutcome`: it may
     /// have been written; also when the deadline passes first.
     pub async fn submit(&self, request: Request, deadline: Instant) -> Result<Reply> {
         if request.command.is_of_client() && self.awaits()? {
@@ -351,7 +351,7 @@ impl Replica<Keyspace> {
     }
 
     /// True if the incarnation that began with this member has not adopted its slots: it serves nobody until it has, and from
-    /// then on this does not change. Errors: `Closed`, `Failed`.
+    /// then on this does not change. Errors: `Closed`, `StorageFailure`.
     pub fn awaits(&self) -> Result<bool> {
         if self.began == 0 || self.adopted.load(Ordering::Acquire) {
             return Ok(false);
@@ -372,7 +372,7 @@ impl Replica<Keyspace> {
         self.shared.may_read()
     }
 
-    /// The group's clock now, on the member that leads, in milliseconds. Errors: `Closed`, `Failed`.
+    /// The group's clock now, on the member that leads, in milliseconds. Errors: `Closed`, `StorageFailure`.
     pub fn clock(&self) -> Result<u64> {
         let ahead = self.shared.ahead.load(Ordering::Acquire);
         Ok(now_ms().saturating_add_signed(ahead).max(self.applied()?.published.counters.clock))
@@ -383,13 +383,13 @@ impl Replica<Keyspace> {
         self.shared.status().term
     }
 
-    /// A right to read linearizably, now; none if a majority must be asked first. Errors: `Closed`, `Failed`.
+    /// A right to read linearizably, now; none if a majority must be asked first. Errors: `Closed`, `StorageFailure`.
     pub fn reader(&self) -> Result<Option<Reader>> {
         Ok(self.live_now()?.map(|live| self.read(live)))
     }
 
     /// A right to read linearizably once a majority has confirmed that this member leads. Errors: `Moved`,
-    /// `NoMajority`, `Overloaded`, `Closed`, `Failed`.
+    /// `NoQuorum`, `Overloaded`, `Closed`, `StorageFailure`.
     pub async fn reader_confirmed(&self, deadline: Instant) -> Result<Reader> {
         let receiver = self.inbox.confirm_read()?;
         let late = |_| {
@@ -457,20 +457,20 @@ impl Replica<TopologyMachine> {
     }
 
     /// The topology as it is now, if this master may say so without asking; none if it must ask. Errors: `Closed`,
-    /// `Failed`.
+    /// `StorageFailure`.
     pub fn topology(&self) -> Result<Option<Arc<Topology>>> {
         Ok(self.live_now()?.map(|live| live.published))
     }
 
     /// The topology with everything that this master has committed, if it leads: it may show that to others before it is applied
-    /// here. Blocks until it is. Errors: `Moved`, `Overloaded`, `Closed`, `Failed`.
+    /// here. Blocks until it is. Errors: `Moved`, `Overloaded`, `Closed`, `StorageFailure`.
     pub fn topology_settled(&self) -> Result<Option<Arc<Topology>>> {
         let confirmed = self.inbox.confirm_read()?.blocking_recv();
         confirmed.map_err(|_| self.shared.closed_error())??;
         self.topology()
     }
 
-    /// The topology as last applied here, however old that is. Errors: `Closed`, `Failed`.
+    /// The topology as last applied here, however old that is. Errors: `Closed`, `StorageFailure`.
     pub fn topology_here(&self) -> Result<Arc<Topology>> {
         Ok(self.applied()?.published)
     }

@@ -88,7 +88,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     /// Puts a command into the inbox; its reply arrives at the receiver, which is dropped without one only if the
     /// thread died: an unknown outcome.
     ///
-    /// Errors: `Overloaded`, `Closed`, `Failed`: certainly not written.
+    /// Errors: `Overloaded`, `Closed`, `StorageFailure`: certainly not written.
     pub fn send(
         &self,
         command: M::Command,
@@ -113,7 +113,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     }
 
     /// Asks for the right to one read: `Ok` once every write that was acknowledged before is applied here.
-    /// Errors: `Overloaded`, `Closed`, `Failed`; at the receiver also `Moved`.
+    /// Errors: `Overloaded`, `Closed`, `StorageFailure`; at the receiver also `Moved`.
     pub fn confirm_read(&self) -> Result<oneshot::Receiver<Result<()>>> {
         self.shared.check_open()?;
         reserve(&self.shared.waiting, 1, INBOX, "reads are waiting for a quorum")?;
@@ -147,7 +147,7 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     }
 
     /// Lets the thread finish what was accepted before this call and end; waits for what it gives back. None if it had ended by
-    /// itself. Errors: `Failed` if it still runs after `patience`.
+    /// itself. Errors: `StorageFailure` if it still runs after `patience`.
     pub fn close(&self, patience: Duration) -> Result<Option<S>> {
         let (sender, receiver) = channel();
         self.post(Job::Close(sender));

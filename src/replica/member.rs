@@ -97,7 +97,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Opens a member. Log and state must fit together: the state may lag behind the log, which is then replayed, but
     /// never be ahead of it or behind its first entry.
     ///
-    /// Errors: `Damaged` if they do not fit.
+    /// Errors: `Corrupt` if they do not fit.
     pub fn open(setup: Setup, log: L, generations: G) -> Result<Member<M, L, G>> {
         let state = setup.before(generations.live());
         let machine = M::load(&*state)?;
@@ -217,7 +217,7 @@ impl<M: Machine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Does what Raft asks for until it asks for nothing. Errors: the disk's, an entry that cannot be applied, or
-    /// `Damaged` if this member has forgotten what it had acknowledged; the member must not be used again.
+    /// `Corrupt` if this member has forgotten what it had acknowledged; the member must not be used again.
     pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Reply, G::Builder>> {
         if let Some(fault) = self.core.fault() {
             return Err(fault.clone());

@@ -244,7 +244,7 @@ impl Migrations {
         })
     }
 
-    /// Errors: `Damaged`; `Foreign` for a layout of another version.
+    /// Errors: `Corrupt`; `IncompatibleDataDir` for a layout of another version.
     pub fn decode(row: &[u8]) -> Result<Migrations> {
         let damaged = || Error::new(ErrorCode::Corrupt, "cannot decode the migration state");
         let (layout, rest) = row.split_first().ok_or_else(damaged)?;
@@ -311,7 +311,7 @@ impl Migrations {
         self.incoming.as_ref().map_or(time, |incoming| time.saturating_add_signed(incoming.ahead).max(1))
     }
 
-    /// True if the incarnation that began with this member ([`crate::store::identity::Identity::adopts`]; 0: none did) has
+    /// True if the incarnation that began with this member ([`crate::store::identity::Identity::promoted_incarnation`]; 0: none did) has
     /// not adopted what the masters say of its slots: it serves nothing until then, and takes no other members.
     pub fn awaits(&self, began: u64) -> bool {
         self.adopted < began

@@ -77,8 +77,8 @@ impl ValueParts {
 
     /// Reads a part. Blocks, also until another member has given one that is damaged here.
     ///
-    /// Errors: `ValueHurt` if nobody gives it; `Conflict` if it is gone, because the value was replaced where this member does not lead;
-    /// `Closed`, `Failed`.
+    /// Errors: `ValueUnrecoverable` if nobody gives it; `Conflict` if it is gone, because the value was replaced where this member does not lead;
+    /// `Closed`, `StorageFailure`.
     pub fn read(&self, number: u32) -> Result<Bytes> {
         let (row, began) = (keys::chunk(self.slot, self.parts.upload, number), Instant::now());
         loop {
@@ -137,7 +137,7 @@ impl Reader {
     /// The record of `key`, unless it is absent or expired.
     ///
     /// Errors: `Moved` if the group does not own the key's slot, `Frozen` while that is about to change or has changed
-    /// since this reader was taken, `Damaged`, `Failed`.
+    /// since this reader was taken, `Corrupt`, `StorageFailure`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Record>> {
         self.check_adopted()?;
         let slot = slot(key);

@@ -77,7 +77,7 @@ impl LastRequest {
             .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a reply").cause(error))
     }
 
-    /// Errors: `Damaged`.
+    /// Errors: `Corrupt`.
     pub fn decode(row: &[u8]) -> Result<LastRequest> {
         postcard::from_bytes(row)
             .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a session record").cause(error))

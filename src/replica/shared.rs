@@ -160,7 +160,7 @@ impl<M: Machine> Shared<M> {
         if self.closing.load(Ordering::Acquire) { Err(self.closed_error()) } else { Ok(()) }
     }
 
-    /// What is applied here, however old that is. Errors: `Closed`, `Failed`.
+    /// What is applied here, however old that is. Errors: `Closed`, `StorageFailure`.
     pub(super) fn applied_here(&self) -> Result<Live<M>> {
         let live = self.live.read().clone();
         // After a failure the replica thread may publish once more what it had begun.

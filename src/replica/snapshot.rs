@@ -146,7 +146,7 @@ pub struct Chunk {
 
 /// Reads the chunk behind the row `after`, of about `size` bytes, or one larger row. Rows that belong to one folder only stay there.
 ///
-/// Errors: those of the state, `Damaged` if a stored value does not match its checksum: a rotten value is not copied.
+/// Errors: those of the state, `Corrupt` if a stored value does not match its checksum: a rotten value is not copied.
 pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     let (mut rows, mut bytes, mut last): (Vec<(ByteBuf, ByteBuf)>, _, _) = (Vec::new(), 0, true);
     let from = if after.is_empty() { Vec::new() } else { [after, &[0]].concat() };
@@ -178,7 +178,7 @@ fn mended(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>>
     record::is_same_record(value, &now).then_some(Cow::Owned(now))
 }
 
-/// Decodes a chunk. Errors: `Damaged` if it was changed on its way, or has another form.
+/// Decodes a chunk. Errors: `Corrupt` if it was changed on its way, or has another form.
 pub fn decode(chunk: &[u8]) -> Result<Chunk> {
     let damaged = |what: &str| Error::new(ErrorCode::Corrupt, format!("a snapshot chunk {what}"));
     let body = unseal(chunk).ok_or_else(|| damaged("failed its checksum"))?;

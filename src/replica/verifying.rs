@@ -18,8 +18,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(50);
 
 impl Replica<Keyspace> {
-    /// Reads everything. Blocks, for as long as it takes, at a low priority. Errors: `Damaged` for an index that is not as it was
-    /// written; `Closed`, `Failed`.
+    /// Reads everything. Blocks, for as long as it takes, at a low priority. Errors: `Corrupt` for an index that is not as it was
+    /// written; `Closed`, `StorageFailure`.
     pub fn verify(&self, findings: &Mutex<VerificationStats>) -> Result<()> {
         lower_thread_priority();
         self.applied()?.state.value_log().clear_unrecoverable();

@@ -322,7 +322,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// [`Kind::Overloaded`] if no slot is left for `caller`.
+    /// [`ErrorCode::Overloaded`] if no slot is left for `caller`.
     pub fn admit(&self, caller: Caller) -> Result<()> {
         if self.is_admitted() {
             return Ok(());

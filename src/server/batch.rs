@@ -21,7 +21,7 @@ pub const BYTES: usize = 8 << 20;
 /// Approximate memory of a parsed operation, in addition to its key and value.
 const OPERATION_BYTES: usize = 256;
 
-/// The request id of a request on which no condition is looked at. Errors with [`Kind::BadRequest`] if there is one.
+/// The request id of a request on which no condition is looked at. Errors with [`ErrorCode::BadRequest`] if there is one.
 fn unconditional(it: &Call<'_>, hint: &str) -> Result<Option<String>> {
     match values::conditions(it.context)? {
         (Condition::Any, id) => Ok(id),
@@ -102,7 +102,7 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
 
 /// The commands of a batch's body.
 ///
-/// Errors: [`Kind::BadRequest`], [`Kind::TooLarge`], [`Kind::ValueTooLarge`], [`Kind::KeyEmpty`], [`Kind::KeyTooLong`], [`Kind::CrossSlot`].
+/// Errors: [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`], [`ErrorCode::KeyTooLong`], [`ErrorCode::CrossSlot`].
 pub fn parse(body: &[u8]) -> Result<Vec<BatchCommand>> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.

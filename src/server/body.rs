@@ -111,7 +111,7 @@ impl Budget {
 
 impl BudgetShare {
     /// Takes `more` bytes for a part, as soon as there is room. Half of the budget is for requests that cannot wait. Errors with
-    /// [`Kind::Overloaded`] after a while.
+    /// [`ErrorCode::Overloaded`] after a while.
     pub async fn grow_later(&mut self, more: usize) -> Result<()> {
         let began = Instant::now();
         while !self.budget.has_room(more, 1) && began.elapsed() < SILENCE {
@@ -120,12 +120,12 @@ impl BudgetShare {
         self.grow(more)
     }
 
-    /// Holds `bytes` in all, or more if it did before. Errors with [`Kind::Overloaded`].
+    /// Holds `bytes` in all, or more if it did before. Errors with [`ErrorCode::Overloaded`].
     pub fn grow_to(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes.saturating_sub(self.bytes))
     }
 
-    /// Takes `more` bytes, or none at all. Errors with [`Kind::Overloaded`].
+    /// Takes `more` bytes, or none at all. Errors with [`ErrorCode::Overloaded`].
     pub fn grow(&mut self, more: usize) -> Result<()> {
         // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
         self.grow_unchecked(more);
@@ -262,8 +262,8 @@ impl<'a> Intake<'a> {
 
 /// Reads the whole body, of at most `limit` bytes; no more.
 ///
-/// Errors: [`Kind::TooLarge`], [`Kind::TooSlow`], [`Kind::BadRequest`] (it ended early), [`Kind::Overloaded`],
-/// [`Kind::Closed`] (the node stops).
+/// Errors: [`ErrorCode::RequestTooLarge`], [`ErrorCode::RequestTimeout`], [`ErrorCode::BadRequest`] (it ended early), [`ErrorCode::Overloaded`],
+/// [`ErrorCode::Closed`] (the node stops).
 pub async fn read(context: &Context<'_>, limit: usize) -> Result<Body> {
     read_within(context, limit, &context.body_budget()).await
 }

@@ -44,7 +44,7 @@ impl Guard {
         self.tokens.as_ref().map_or(Some(Grant::all()), |tokens| tokens.get().grant(token))
     }
 
-    /// What a request with this `Authorization` may do, and its token. Errors with [`Kind::Unauthorized`].
+    /// What a request with this `Authorization` may do, and its token. Errors with [`ErrorCode::Unauthorized`].
     pub fn check_token(&self, authorization: Option<&[u8]>) -> Result<(Grant, Vec<u8>)> {
         if self.tokens.is_none() {
             return Ok((Grant::all(), Vec::new()));
@@ -68,7 +68,7 @@ impl Guard {
     }
 
     /// Refuses to show values under a name that is not this node's: a page whose name was rebound to this address could read
-    /// them. Who asks for a token needs no name. Errors with [`Kind::Forbidden`].
+    /// them. Who asks for a token needs no name. Errors with [`ErrorCode::Forbidden`].
     pub fn check_reader(&self, host: Option<&[u8]>) -> Result<()> {
         if self.tokens.is_some() { Ok(()) } else { self.check_host(host).map(drop) }
     }
@@ -91,7 +91,7 @@ impl Guard {
 
     /// Rejects a request whose headers show that it is a prefetch or comes from another site; [`check_browser`] handles
     /// those that show nothing. `host` is the `Host`, or the authority of an absolute request target. Errors with
-    /// [`Kind::Forbidden`].
+    /// [`ErrorCode::Forbidden`].
     pub fn check_site(&self, headers: &HeaderMap, host: Option<&[u8]>) -> Result<()> {
         let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let purpose = PURPOSES.into_iter().find_map(header).unwrap_or_default().to_ascii_lowercase();
@@ -127,7 +127,7 @@ impl Guard {
 ///
 /// # Errors
 ///
-/// [`Kind::Forbidden`].
+/// [`ErrorCode::Forbidden`].
 pub fn check_browser(method: &Method, headers: &HeaderMap, host: Option<&[u8]>) -> Result<()> {
     let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
     let host = host.and_then(|host| std::str::from_utf8(host).ok());

@@ -294,7 +294,7 @@ fn is_forwarded_by_node(request: &HttpRequest, grant: &Grant) -> bool {
 ///
 /// # Errors
 ///
-/// [`Kind::Overloaded`] if no slot is left, unless the request must be served without one.
+/// [`ErrorCode::Overloaded`] if no slot is left, unless the request must be served without one.
 fn take_slot(request: &HttpRequest, grant: &Grant) -> Result<()> {
     let connection = request.conn_data::<Arc<Connection>>();
     let Some(connection) = connection.filter(|connection| !connection.is_admitted()) else { return Ok(()) };

@@ -32,7 +32,7 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 ///
-/// The obstacle: [`Kind::Closed`], the error that stopped the store, or else [`Kind::NoMajority`].
+/// The obstacle: [`ErrorCode::Closed`], the error that stopped the store, or else [`ErrorCode::NoQuorum`].
 pub fn check(node: &Node) -> Result<()> {
     if *node.stopping.borrow() {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));

@@ -83,7 +83,7 @@ const MASTERS_RESERVE: u64 = 192 << 20;
 
 /// Runs a master until SIGINT or SIGTERM; prints its ready line on standard output.
 ///
-/// Errors: `Usage`, `System` (the port), `Foreign`, `Damaged`.
+/// Errors: `Usage`, `System` (the port), `IncompatibleDataDir`, `Corrupt`.
 pub fn run_master(options: MasterOptions) -> Result<()> {
     options.node.check()?;
     let (events, ear) = channel();

@@ -264,7 +264,7 @@ impl Node {
         }
     }
 
-    /// This worker. Errors: `NoWorker` on a master.
+    /// This worker. Errors: `NoWorkers` on a master.
     pub fn worker(&self) -> Result<&Worker> {
         self.as_worker().ok_or_else(|| self.no_worker())
     }
@@ -307,7 +307,7 @@ pub struct Store<M: Machine> {
     role: &'static str,
     /// How it is opened.
     pub options: Options,
-    /// The replica, or why there is none: `NoMajority` before it has started, `Closed`, or what it failed of.
+    /// The replica, or why there is none: `NoQuorum` before it has started, `Closed`, or what it failed of.
     replica: RwLock<Result<Handle<M>>>,
     /// The folder while no replica holds it and one can be opened. Locked while the replica is opened or closed.
     folder: Mutex<Option<DataDir>>,
@@ -354,7 +354,7 @@ impl<M: Machine> Store<M> {
         }
     }
 
-    /// The replica. Errors with why there is none: `NoMajority` (it starts), `Closed`, or what it failed of.
+    /// The replica. Errors with why there is none: `NoQuorum` (it starts), `Closed`, or what it failed of.
     pub fn replica(&self) -> Result<Handle<M>> {
         self.replica.read().clone()
     }

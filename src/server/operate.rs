@@ -154,7 +154,7 @@ struct Share {
 ///
 /// # Errors
 ///
-/// `TooLarge` or `ValueTooLarge`, naming the limit.
+/// `RequestTooLarge` or `ValueTooLarge`, naming the limit.
 pub fn check_transaction(node: &Node, watched: usize, operations: &[Operation], bytes: usize) -> Result<()> {
     // The leader checks again, with its own setting.
     let max_value = node.as_worker().map_or(u64::MAX, |worker| worker.max_value);

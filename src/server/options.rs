@@ -83,7 +83,7 @@ pub struct WorkerOptions {
 }
 
 impl NodeOptions {
-    /// Refuses to listen beyond loopback without a token. Errors with [`Kind::Usage`].
+    /// Refuses to listen beyond loopback without a token. Errors with [`ErrorCode::Usage`].
     pub fn check(&self) -> Result<()> {
         if self.tokens.is_some() || self.insecure || is_loopback(&self.host) {
             return Ok(());
@@ -148,7 +148,7 @@ pub fn advertised(options: &NodeOptions, port: u16, towards: Option<&str>) -> St
 }
 
 /// Refuses a worker and a master of which only one can be reached from other machines. `advertised` is the
-/// worker's own address. Errors with [`Kind::Conflict`].
+/// worker's own address. Errors with [`ErrorCode::Conflict`].
 pub fn check_pair(advertised: &str, master: &str) -> Result<()> {
     let Some(master_is_local) = resolves_to_loopback(master) else { return Ok(()) };
     let worker_is_local = is_loopback(split(advertised).0);

@@ -29,7 +29,7 @@ fn shown(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(60)]).escape_debug().to_string()
 }
 
-/// Checks a content type that a client gave: it comes back as a header. Errors with [`Kind::BadRequest`].
+/// Checks a content type that a client gave: it comes back as a header. Errors with [`ErrorCode::BadRequest`].
 pub fn check_content_type(text: &str) -> Result<String> {
     let text = text.trim();
     if text.len() > LONGEST_TYPE || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
@@ -53,7 +53,7 @@ pub fn content_type_of_path(path: &Path) -> String {
 }
 
 /// Milliseconds of a time to live as people write it: `60s`, `5m`, `2h`, `1d`, `500ms`, or a plain number of seconds. Errors with
-/// [`Kind::BadRequest`].
+/// [`ErrorCode::BadRequest`].
 pub fn parse_ttl(text: &str) -> Result<u64> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
@@ -72,7 +72,7 @@ pub fn parse_ttl(text: &str) -> Result<u64> {
     })
 }
 
-/// Decodes `%XX` escapes (RFC 3986, section 2.1); every other byte stands for itself. Errors: [`Kind::BadRequest`] for `%` without
+/// Decodes `%XX` escapes (RFC 3986, section 2.1); every other byte stands for itself. Errors: [`ErrorCode::BadRequest`] for `%` without
 /// two hexadecimal digits behind it.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>> {
     // `percent_decode` passes malformed escapes through unchanged, so they have to be rejected first.
@@ -93,7 +93,7 @@ pub fn encode(bytes: &[u8]) -> String {
 }
 
 /// The condition of a write, from its `If-Match` and `If-None-Match` headers (RFC 9110, section 13.1): one strong tag, as a command
-/// carries one condition. Errors with [`Kind::BadRequest`].
+/// carries one condition. Errors with [`ErrorCode::BadRequest`].
 pub fn condition_of_write(if_match: Option<&[u8]>, if_none_match: Option<&[u8]>) -> Result<Condition> {
     match (if_match.map(<[u8]>::trim_ascii), if_none_match.map(<[u8]>::trim_ascii)) {
         (None, None) => Ok(Condition::Any),
@@ -131,7 +131,7 @@ pub fn version(tag: &[u8]) -> Option<u64> {
 pub struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
-    /// Splits and decodes `raw`. Errors with [`Kind::BadRequest`] for a parameter that is not `allowed`, that stands
+    /// Splits and decodes `raw`. Errors with [`ErrorCode::BadRequest`] for a parameter that is not `allowed`, that stands
     /// twice, or that has no value.
     pub fn parse(raw: Option<&str>, allowed: &[&str]) -> Result<Query> {
         let mut pairs: Vec<(String, Vec<u8>)> = Vec::new();
@@ -161,13 +161,13 @@ impl Query {
         Some(self.0.swap_remove(position).1)
     }
 
-    /// The text of a parameter. Errors with [`Kind::BadRequest`] if it is not UTF-8.
+    /// The text of a parameter. Errors with [`ErrorCode::BadRequest`] if it is not UTF-8.
     pub fn text(&mut self, name: &str) -> Result<Option<String>> {
         let text = self.bytes(name).map(String::from_utf8).transpose();
         text.map_err(|_| bad(format!("the parameter `{name}` is not valid UTF-8")))
     }
 
-    /// The number of a parameter. Errors with [`Kind::BadRequest`] if it is none.
+    /// The number of a parameter. Errors with [`ErrorCode::BadRequest`] if it is none.
     pub fn number<T: std::str::FromStr>(&mut self, name: &str) -> Result<Option<T>> {
         self.text(name)?.as_deref().map(number).transpose()
     }
@@ -177,7 +177,7 @@ impl Query {
         self.is_second("consistency", ["linearizable", "stale"])
     }
 
-    /// True if a parameter is the second of `words`. Errors with [`Kind::BadRequest`] if it is none of them.
+    /// True if a parameter is the second of `words`. Errors with [`ErrorCode::BadRequest`] if it is none of them.
     pub fn is_second(&mut self, name: &str, words: [&str; 2]) -> Result<bool> {
         match self.text(name)? {
             Some(text) if text == words[1] => Ok(true),
@@ -188,7 +188,7 @@ impl Query {
     }
 }
 
-/// A number in a path or parameter. Errors with [`Kind::BadRequest`].
+/// A number in a path or parameter. Errors with [`ErrorCode::BadRequest`].
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T> {
     text.parse().map_err(|_| bad(format!("`{}` is not a number in the valid range", shown(text.as_bytes()))))
 }

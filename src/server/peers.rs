@@ -108,7 +108,7 @@ impl HttpWire {
 
     /// Sends a document and reads the answer's.
     ///
-    /// Errors: [`Kind::Unreachable`] if nothing answered, or something that is not catstore; the kind of the problem
+    /// Errors: [`ErrorCode::Unreachable`] if nothing answered, or something that is not catstore; the kind of the problem
     /// document otherwise.
     pub fn post<T: Serialize, R: DeserializeOwned>(
         &self,

@@ -221,7 +221,7 @@ impl<'a> Proxy<'a> {
 
     /// Has the request answered; `here` does it at this member while it leads, and a stale read also where it does not.
     ///
-    /// Errors: `NoMajority` (nobody led in time), `Frozen` (a migration did not come to its end in time), `Moved`,
+    /// Errors: `NoQuorum` (nobody led in time), `Frozen` (a migration did not come to its end in time), `Moved`,
     /// `UnknownOutcome`, `Overloaded`, and those of `here`.
     pub async fn run<T>(
         &self,

@@ -260,7 +260,7 @@ struct ValueStream {
     next_part: Option<PartRead>,
 }
 
-/// Answers a read of a value in parts. Errors: `ValueHurt` if no member has the first part of the answer whole.
+/// Answers a read of a value in parts. Errors: `ValueUnrecoverable` if no member has the first part of the answer whole.
 pub async fn in_parts(
     context: &Context<'_>,
     parts: ValueParts,

@@ -453,7 +453,7 @@ pub fn key(text: &str, style: Style) -> Result<Vec<u8>> {
     Ok(key)
 }
 
-/// Checks the length of a key. Errors: [`Kind::KeyEmpty`], [`Kind::KeyTooLong`].
+/// Checks the length of a key. Errors: [`ErrorCode::KeyEmpty`], [`ErrorCode::KeyTooLong`].
 pub fn check_key(key: &[u8]) -> Result<()> {
     let kind = match key.len() {
         0 => ErrorCode::KeyEmpty,

@@ -80,7 +80,7 @@ impl Node {
         self.as_worker()?.group()
     }
 
-    /// The group of this worker. Errors: `NoWorker` if no slot has an owner, `Moved` on a node that is in no group.
+    /// The group of this worker. Errors: `NoWorkers` if no slot has an owner, `Moved` on a node that is in no group.
     pub fn own_group(&self) -> Result<u32> {
         match (self.group(), &self.member) {
             (Some(group), _) => Ok(group),

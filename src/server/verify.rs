@@ -34,7 +34,7 @@ const LAST_WORD: Duration = Duration::from_secs(2);
 
 /// Waits until this worker's first copy of its group's data has caught up, then compares it with the leader's. Blocks.
 ///
-/// Errors: `Damaged` if the copy differs; `Closed` if the node stops meanwhile.
+/// Errors: `Corrupt` if the copy differs; `Closed` if the node stops meanwhile.
 pub fn wait_for_copy(node: &Node) -> Result<()> {
     let group = node.group().unwrap_or_default();
     let (began, mut said) = (Instant::now(), Instant::now());
@@ -81,7 +81,7 @@ fn running(node: &Node) -> Result<KeyspaceHandle> {
 }
 
 /// Compares all rows with those of the leader, at one entry. Returns who that is, and the digest that both have; none if this
-/// one leads, or if it cannot be had, which is only said. Errors: `Damaged` if they differ, `Closed`.
+/// one leads, or if it cannot be had, which is only said. Errors: `Corrupt` if they differ, `Closed`.
 fn compare(node: &Node, replica: &KeyspaceHandle) -> Result<Option<(u32, Digest)>> {
     for _ in 0..ORDERS {
         let leader = match replica.lead() {

@@ -51,21 +51,22 @@ impl Redis {
 
     /// Sends one command and returns its reply.
     pub fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Value {
-        self.send(&encode_command(args)).unwrap();
-        self.read().unwrap()
+        self.send(&encode_command(args)).expect("the connection works");
+        self.read().expect("the connection works")
     }
 
     /// Sends commands with space-separated arguments in one write, and returns their replies.
     pub fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<Value> {
         let encode = |command: &str| encode_command(&command.split(' ').collect::<Vec<_>>());
-        self.send(&commands.iter().flat_map(|command| encode(command.as_ref())).collect::<Vec<_>>()).unwrap();
-        commands.iter().map(|_| self.read().unwrap()).collect()
+        self.send(&commands.iter().flat_map(|command| encode(command.as_ref())).collect::<Vec<_>>())
+            .expect("the connection works");
+        commands.iter().map(|_| self.read().expect("the connection works")).collect()
     }
 
     /// Runs commands between `MULTI` and `EXEC`, and returns the reply to `EXEC`.
     pub fn transaction(&mut self, commands: &[impl AsRef<str>]) -> Value {
         let commands = ["MULTI"].into_iter().chain(commands.iter().map(AsRef::as_ref)).chain(["EXEC"]);
-        self.pipeline(&commands.collect::<Vec<_>>()).pop().unwrap()
+        self.pipeline(&commands.collect::<Vec<_>>()).pop().expect("EXEC has a reply")
     }
 
     /// Sends raw bytes.

@@ -50,6 +50,6 @@ fn computed_values_count_against_the_disk_reserve() {
     let commands: Vec<String> = (0..400).map(|key| format!("SETRANGE k{key} {} x", MIB - 1)).collect();
     let replies = Redis::connect(worker.port).unwrap().pipeline(&commands);
     replies[399].assert_error("of disk space is free");
-    assert!(free_bytes(&disk.path) as usize > 110 * MIB);
+    assert!(free_bytes(&disk.path) > 110 * MIB);
     worker.assert_value("first", "1");
 }

@@ -33,7 +33,7 @@ impl Counters {
         self.clone().numbers().into_iter().flat_map(|number| number.to_le_bytes()).collect()
     }
 
-    /// Errors: `Damaged` if the row has another length.
+    /// Errors: `Corrupt` if the row has another length.
     pub fn decode(row: &[u8]) -> Result<Counters> {
         let mut counters = Counters::default();
         let (numbers, []) = row.as_chunks::<8>() else { return Err(damaged()) };

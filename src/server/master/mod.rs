@@ -145,7 +145,7 @@ impl Master {
         *self.listening.lock() = Instant::now();
     }
 
-    /// Refuses to decide who is lost before everybody had the time to say a word. Errors: `NoMajority`.
+    /// Refuses to decide who is lost before everybody had the time to say a word. Errors: `NoQuorum`.
     fn check_listened(&self) -> Result<()> {
         let since = self.listening.lock().elapsed();
         if since >= LISTEN {
@@ -185,7 +185,7 @@ impl Master {
         self.counts_on(index, group, Some(own)).unwrap_or_else(|| own.belongs_to(group, incarnation))
     }
 
-    /// Errors: `NoMajority` if who asks was drained and its group may count on it still: then it serves without being
+    /// Errors: `NoQuorum` if who asks was drained and its group may count on it still: then it serves without being
     /// registered, until the answer to a heartbeat lets it go.
     fn check_leaver(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();

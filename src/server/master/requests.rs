@@ -36,7 +36,7 @@ struct Leader<'a> {
 }
 
 impl<'a> Leader<'a> {
-    /// Errors: `Moved` with the master that leads, `NoMajority`.
+    /// Errors: `Moved` with the master that leads, `NoQuorum`.
     fn new(context: &'a Context<'_>) -> Result<Leader<'a>> {
         let (node, master) = (&**context.node, this_master(context.node)?);
         let replica = master.store.replica()?;

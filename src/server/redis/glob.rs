@@ -19,7 +19,7 @@ impl Matcher {
     ///
     /// # Errors
     ///
-    /// `TooLarge` if the budget is exhausted.
+    /// `RequestTooLarge` if the budget is exhausted.
     pub(super) fn matches(&mut self, mut pattern: &[u8], mut text: &[u8]) -> Result<bool> {
         // The pattern after the last star, and the text that it was tried on.
         let mut star: Option<(&[u8], &[u8])> = None;
