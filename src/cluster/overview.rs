@@ -169,12 +169,12 @@ impl GroupStatus {
             (None, [only]) => vec![only.index],
             (None, _) => Vec::new(),
         };
-        let size = reports(false).max_by_key(|report| (Some(report.index) == leader, report.applied));
+        let size_report = reports(false).max_by_key(|report| (Some(report.index) == leader, report.applied));
         GroupStatus {
             group: group.group,
             slots,
-            keys: size.map(|report| report.keys),
-            bytes: size.map(|report| report.bytes),
+            keys: size_report.map(|report| report.keys),
+            bytes: size_report.map(|report| report.bytes),
             leader,
             learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
             incarnation: group.incarnation,

@@ -58,10 +58,10 @@ pub struct ArchiveIndex {
 
 impl ArchiveEntry {
     /// Returns the checksum of the key, content type and expiry time, combined with the value's CRC-32.
-    fn checksum(&self, value: u32) -> String {
+    fn checksum(&self, value_crc: u32) -> String {
         let mut crc = crc32fast::Hasher::new();
         let expires = self.expires_at_ms.unwrap_or_default().to_le_bytes();
-        [&self.key, self.content_type.as_bytes(), &expires, &value.to_le_bytes()]
+        [&self.key, self.content_type.as_bytes(), &expires, &value_crc.to_le_bytes()]
             .iter()
             .for_each(|part| crc.update(part));
         format!("{:08x}", crc.finalize())
@@ -87,7 +87,7 @@ impl<W: Write> Write for ArchiveWriter<W> {
     }
 }
 
-/// Computes the CRC-32 of all that was read, and fails instead of reading more than `allowance` bytes.
+/// Computes the CRC-32 of the bytes read, and fails instead of reading more than `allowance` bytes.
 struct ChecksumReader<'a, R> {
     reader: R,
     crc: &'a Cell<u32>,

@@ -126,11 +126,11 @@ fn issue_certificate(file: &Path, name: &str) -> Result<()> {
     }
     let signer =
         KeyPair::from_pem(&fs::read_to_string(&ca_key).unwrap_or_default()).map_err(certificate_error)?;
-    let names = CertificateParams::new([name, "localhost", "127.0.0.1"].map(str::to_owned))
+    let params = CertificateParams::new([name, "localhost", "127.0.0.1"].map(str::to_owned))
         .map_err(certificate_error)?;
     // Apple platforms reject server certificates that are valid for more than 825 days.
     let (mut params, node_key) =
-        (with_validity(names, name, 800), KeyPair::generate().map_err(certificate_error)?);
+        (with_validity(params, name, 800), KeyPair::generate().map_err(certificate_error)?);
     params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     let certificate =

@@ -1,4 +1,4 @@
-//! Errors as HTTP: the only place that knows which status a [`ErrorCode`] has. Every error is a problem document
+//! Errors as HTTP: the only place that knows which status an [`ErrorCode`] has. Every error is a problem document
 //! (RFC 9457) with a stable word. 4xx, 503 and 507 say that nothing was written; only 504 leaves it open.
 
 use crate::cluster::view::Problem;

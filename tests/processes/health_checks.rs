@@ -71,7 +71,7 @@ fn leader_with_a_hung_disk_stops_leading_and_forwards() {
     let first = env.node_spec("worker", free_port(), &["--master", &master.address()]);
     let first = first.data(&disk.0.join("worker")).spawn();
     let clones = [(); 2].map(|()| env.worker_with(&master, &["--clone", "0"]));
-    wait_until("all three vote", || {
+    wait_until("the group has three voters", || {
         let tolerance = env.status(&master)["groups"][0]["fault_tolerance"].clone();
         (tolerance == "tolerates 1 failure among 3 voters").then_some(())
     });
@@ -84,7 +84,7 @@ fn leader_with_a_hung_disk_stops_leading_and_forwards() {
     wait_until("exactly one member leads", || {
         (clones.iter().filter(|node| claims_to_lead(node)).count() == 1).then_some(())
     });
-    wait_until("status shows it", || {
+    wait_until("status reports the stalled node", || {
         env.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
     });
     first.assert_value("a", "new");
@@ -94,7 +94,7 @@ fn leader_with_a_hung_disk_stops_leading_and_forwards() {
 }
 
 #[test]
-fn idle_nodes_notice_a_hung_disk() {
+fn idle_nodes_detect_a_hung_disk() {
     let env = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&env) else { return };
     let master = env.node_spec("master", free_port(), &[]).data(&disk.0.join("master")).spawn();
@@ -104,7 +104,7 @@ fn idle_nodes_notice_a_hung_disk() {
     let frozen = disk.freeze();
     wait_for_health(&worker, false);
     wait_for_health(&master, false);
-    wait_until("status shows both", || {
+    wait_until("status reports both stalled nodes", || {
         let status = env.run_at(&master, &["status"]).text();
         (status.contains("master 0 is stalled") && status.contains("worker 0 is stalled")).then_some(())
     });
@@ -145,7 +145,7 @@ fn member_that_cannot_send_to_its_group_is_unhealthy() {
 }
 
 #[test]
-fn probes_need_no_token_and_reveal_nothing() {
+fn probes_are_unauthenticated_and_omit_cluster_details() {
     let env = TestEnv::new();
     env.run(&["token", "tokens"]).assert_exit(0);
     let master = env.start("master", &["--token-file", "tokens"]);

@@ -21,13 +21,13 @@ struct MemoryMonitor {
 
 impl MemoryMonitor {
     fn start(nodes: &[&Node]) -> MemoryMonitor {
-        let nodes: Vec<u32> = nodes.iter().map(|node| node.pid()).collect();
+        let pids: Vec<u32> = nodes.iter().map(|node| node.pid()).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut peak = 0;
             while !stopped.load(Ordering::Relaxed) {
-                peak = nodes.iter().map(|node| anon_rss_bytes(*node)).fold(peak, u64::max);
+                peak = pids.iter().map(|pid| anon_rss_bytes(*pid)).fold(peak, u64::max);
                 sleep_ms(5);
             }
             peak

@@ -1,4 +1,5 @@
-//! `COPY` shares a value between keys. That must not keep garbage on the disk or multiply the value.
+//! `COPY` shares a value between keys. Garbage collection must still reclaim space, and must not duplicate
+//! the shared value.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{Cluster, list_files, wait_until};
@@ -16,7 +17,7 @@ fn shared_value_is_counted_and_relocated_once() {
     redis.transaction(&copies).assert_error("at most 32 MiB");
     assert_eq!(redis.pipeline(&copies), vec![Value::Integer(1); 500]);
 
-    // The small values keep every file alive, so space only comes back through relocation.
+    // The small values keep every file in use, so space can only be reclaimed by relocation.
     for number in 0..200 {
         assert_eq!(redis.call(&["SET", &format!("garbage{number}"), &garbage]), Value::ok());
         assert_eq!(redis.call(&["SET", &format!("kept{number}"), &shared[..20_000]]), Value::ok());

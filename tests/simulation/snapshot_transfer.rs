@@ -16,24 +16,25 @@ pub struct SnapshotTransfer {
     id: u64,
     /// The member that offers the snapshot.
     pub from: u64,
-    building: MemoryBuilder,
+    builder: MemoryBuilder,
+    /// The last row received. The next chunk starts after it.
     after: Vec<u8>,
     /// Number of chunks received.
-    number: u64,
+    received: u64,
 }
 
 impl<M: SimMachine> Node<M> {
     /// Starts fetching a snapshot.
     pub fn start_transfer(&mut self, sys: &mut System, fetch: Fetch<MemoryBuilder>) {
         let Some(process) = &mut self.process else { return };
-        let Fetch { from, name, building } = fetch;
+        let Fetch { from, name, building: builder } = fetch;
         process.transfer =
-            Some(SnapshotTransfer { id: name.id, from, building, after: Vec::new(), number: 0 });
+            Some(SnapshotTransfer { id: name.id, from, builder, after: Vec::new(), received: 0 });
         self.request_chunk(sys, (name.id, 0), MAX_ATTEMPTS);
     }
 
     fn transfer_awaiting(&mut self, chunk: (u64, u64)) -> Option<&mut SnapshotTransfer> {
-        self.process.as_mut()?.transfer.as_mut().filter(|transfer| (transfer.id, transfer.number) == chunk)
+        self.process.as_mut()?.transfer.as_mut().filter(|transfer| (transfer.id, transfer.received) == chunk)
     }
 
     /// Requests a chunk, identified by snapshot ID and chunk number, and retries until it arrives.
@@ -53,21 +54,21 @@ impl<M: SimMachine> Node<M> {
 
     /// Serves a chunk request.
     fn serve_chunk(&mut self, sys: &mut System, to: u64, chunk: (u64, u64), after: &[u8]) {
-        let bytes = sys.between(100, 3000) as usize;
+        let max_bytes = sys.between(100, 3000) as usize;
         let Some(process) = &self.process else { return };
         let offer = process.offers.get(&chunk.0);
-        let rows = match offer.map(|offer| snapshot::encode(offer, after, bytes)).transpose() {
-            Ok(rows) => rows,
+        let data = match offer.map(|offer| snapshot::encode(offer, after, max_bytes)).transpose() {
+            Ok(data) => data,
             Err(error) => return self.handle_error(sys, "read a snapshot", &error),
         };
         for delay in sys.send(self.endpoint(), M::endpoint(to)) {
-            let mut rows = rows.clone();
-            if let Some(bytes) = rows.as_mut().filter(|_| sys.faults_enabled && sys.one_in(50)) {
+            let mut data = data.clone();
+            if let Some(bytes) = data.as_mut().filter(|_| sys.faults_enabled && sys.one_in(50)) {
                 sys.count("snapshot chunk corrupted");
                 let position = sys.random.up_to(bytes.len() - 1);
                 bytes[position] ^= 1;
             }
-            at::<M>(sys, to, delay, move |node, sys| node.on_chunk(sys, chunk, rows));
+            at::<M>(sys, to, delay, move |node, sys| node.on_chunk(sys, chunk, data));
         }
         self.job(sys, move |process, now| {
             process.member.snapshot_used(now, chunk.0, to);
@@ -76,24 +77,24 @@ impl<M: SimMachine> Node<M> {
     }
 
     /// Handles a chunk. `None` means that the snapshot is no longer offered.
-    fn on_chunk(&mut self, sys: &mut System, chunk: (u64, u64), rows: Option<Vec<u8>>) {
+    fn on_chunk(&mut self, sys: &mut System, chunk: (u64, u64), data: Option<Vec<u8>>) {
         let Some(transfer) = self.transfer_awaiting(chunk) else { return };
-        let Some(rows) = rows else { return self.end_transfer(sys, false) };
+        let Some(data) = data else { return self.end_transfer(sys, false) };
         // A corrupt chunk is requested again after the timeout.
-        let Ok(mut rows) = snapshot::decode(&rows) else { return };
+        let Ok(mut decoded) = snapshot::decode(&data) else { return };
         if sys.bug == Bug::RequestIdsLost {
             for (from, to) in keys::KEPT_ON_CLEAR {
-                rows.rows.changes.retain(|(row, _)| !(from..to).contains(&&row[..]));
+                decoded.rows.changes.retain(|(row, _)| !(from..to).contains(&&row[..]));
             }
         }
-        let written = transfer.building.write(&rows.rows);
-        let written = written.and_then(|()| if rows.last { transfer.building.finish() } else { Ok(()) });
-        transfer.number += 1;
-        transfer.after = rows.end.unwrap_or_default();
-        let next = (transfer.id, transfer.number);
+        let written = transfer.builder.write(&decoded.rows);
+        let written = written.and_then(|()| if decoded.last { transfer.builder.finish() } else { Ok(()) });
+        transfer.received += 1;
+        transfer.after = decoded.end.unwrap_or_default();
+        let next = (transfer.id, transfer.received);
         match written {
             Err(error) => self.handle_error(sys, "write a snapshot", &error),
-            Ok(()) if rows.last => self.end_transfer(sys, true),
+            Ok(()) if decoded.last => self.end_transfer(sys, true),
             Ok(()) => {
                 let max_delay = if sys.one_in(10) { 400 * MS } else { 5 * MS };
                 let delay = sys.between(100, max_delay);
@@ -108,7 +109,7 @@ impl<M: SimMachine> Node<M> {
             return;
         };
         self.job(sys, move |process, _| {
-            process.member.fetched(transfer.id, is_complete.then_some(transfer.building));
+            process.member.fetched(transfer.id, is_complete.then_some(transfer.builder));
             Ok(())
         });
     }

@@ -42,7 +42,7 @@ impl Upload {
     /// Returns the next request to send on behalf of `request`.
     pub fn next(&self, request: &Request) -> Request {
         match self.chunks.last() {
-            Some(to_chunk) => Request { id: None, command: Command::PutPart(to_chunk.clone()) },
+            Some(chunk) => Request { id: None, command: Command::PutPart(chunk.clone()) },
             None => Request { id: request.id.clone(), command: Command::FinishUpload(self.finish.clone()) },
         }
     }

@@ -71,10 +71,10 @@ fn write_is_retried_until_a_leader_is_elected() {
 
 #[test]
 fn read_fails_over_to_other_members() {
-    let happy = |_: &RecordedRequest| respond("200 OK", "ETag: \"3\"\r\n", "happy");
+    let healthy = |_: &RecordedRequest| respond("200 OK", "ETag: \"3\"\r\n", "happy");
     let no_quorum =
         |_: &RecordedRequest| problem_response("503 Service Unavailable", ErrorCode::NoQuorum, "");
-    let members = start_group([Box::new(|_| MockAction::Hang), Box::new(no_quorum), Box::new(happy)]);
+    let members = start_group([Box::new(|_| MockAction::Hang), Box::new(no_quorum), Box::new(healthy)]);
     let value = client(&members[1].address).get("A").unwrap().unwrap();
     assert_eq!(value.bytes, b"happy");
     assert_eq!(members.each_ref().map(|member| member.requests().len()), [1, 1, 1]);
