@@ -90,7 +90,10 @@ impl Keyspace {
         let size = live.filter(|meta| meta.chunks.is_none()).map_or(0, |meta| meta.size);
         let computed = match action {
             Action::Append(more) => size + more.len() as u64,
-            Action::SetRange(at, more) if !more.is_empty() => size.max(at.saturating_add(more.len() as u64)),
+            // An offset beyond `LONGEST` is rejected later, with the error that Redis clients expect.
+            Action::SetRange(at, more) if !more.is_empty() && *at < LONGEST as u64 => {
+                size.max(at + more.len() as u64)
+            }
             _ => 0,
         };
         let length = computed.max(operation.longest_value());
