@@ -57,8 +57,8 @@ impl<T> Reloadable<T> {
         self.reload_checked(|_| Ok(()));
     }
 
-    /// Like [`Reloadable::reload`], but uses a new value only once it passes `check`. A rejected value is checked again
-    /// on every call, because the result may depend on the time or on other files.
+    /// Like [`Reloadable::reload`], but uses a new value only once it passes `check`. A rejected value is
+    /// checked again on every call, because the result may depend on the time or on other files.
     pub fn reload_checked(&self, check: impl Fn(&T) -> Result<()>) {
         let warn = |error| log::warn!("cannot reload {self:?}, keeping the previous contents: {error}");
         let mut last = self.last_read.lock();

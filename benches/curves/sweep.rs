@@ -52,12 +52,12 @@ impl Sweep {
         self.rows.extend(points.into_iter().map(|point| Row { point, samples: Default::default() }));
         for round in 1..=config.rounds {
             progress(&format!("round {round} of {}", config.rounds));
-            for Row { point, samples: rounds } in &mut self.rows[first..] {
+            for Row { point, samples } in &mut self.rows[first..] {
                 for (op, product) in
                     Op::BOTH.into_iter().flat_map(|op| Product::ALL.map(|product| (op, product)))
                 {
                     match servers.run(product, op, point.connections, config.seconds) {
-                        Ok(sample) => rounds[op as usize][product as usize].extend(sample),
+                        Ok(sample) => samples[op as usize][product as usize].extend(sample),
                         Err(error) if product == Product::Catstore => return Err(error),
                         Err(error) => {
                             let label = format!("{} {} at {}", product.name(), op.name(), point.label);
@@ -88,8 +88,8 @@ impl Sweep {
             let _ = writeln!(text, "| {} | {} |", row.point.label, cells.join(" | "));
         }
         text += &format!("\n{}\n", self.slower_points());
-        for line in &self.notes {
-            let _ = writeln!(text, "{line}");
+        for note in &self.notes {
+            let _ = writeln!(text, "{note}");
         }
         for op in Op::BOTH {
             let title = format!("{} throughput by {}: {subtitle}; {}", op.name(), self.axis, op.durability());

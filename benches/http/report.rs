@@ -96,12 +96,12 @@ impl Report {
         let mut text = "| workload | client | guarantee | median requests/s | rounds | p99 |\n\
              |---|---|---|---|---|---|\n"
             .to_owned();
-        for ((name, client, durability), samples) in WORKLOADS.iter().zip(&self.throughput) {
+        for ((name, client, guarantee), samples) in WORKLOADS.iter().zip(&self.throughput) {
             let rounds: Vec<String> =
                 samples.iter().map(|sample| format!("{:.0}", sample.per_second)).collect();
             let p99 = if p99(samples).is_nan() { String::new() } else { format!("{:.2} ms", p99(samples)) };
             let (median, rounds) = (rate(samples), rounds.join(", "));
-            let _ = writeln!(text, "| {name} | {client} | {durability} | {median:.0} | {rounds} | {p99} |");
+            let _ = writeln!(text, "| {name} | {client} | {guarantee} | {median:.0} | {rounds} | {p99} |");
         }
         text + &format!("\nMean writes per log fsync: {:.1}.\n", self.puts_per_sync)
     }

@@ -78,9 +78,9 @@ impl ExternalServer {
             .stderr(log()?)
             .spawn()
             .map_err(|error| format!("cannot run {program}: {error}; run `scripts/setup bench`"))?;
-        let peer = ExternalServer { child: ChildGuard(child), port };
-        wait_until("the server listens", || TcpStream::connect(peer.address()).ok());
-        Ok(peer)
+        let server = ExternalServer { child: ChildGuard(child), port };
+        wait_until("the server listens", || TcpStream::connect(server.address()).ok());
+        Ok(server)
     }
 
     pub fn address(&self) -> String {

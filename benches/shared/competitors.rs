@@ -176,7 +176,7 @@ fn start_etcd(dir: &Path, port: u16, peer_port: u16) -> Result<ExternalServer> {
     ];
     let server = ExternalServer::start("etcd", port, &options, dir)?;
     let url = format!("http://{}/health", server.address());
-    wait_until("etcd serves", || ureq::get(&url).call().ok());
+    wait_until("etcd is healthy", || ureq::get(&url).call().ok());
     Ok(server)
 }
 

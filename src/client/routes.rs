@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// How long an unresponsive node is tried after the other candidates.
+/// How long an unresponsive node stays at the end of the candidate list.
 const SUSPECT_DURATION: Duration = Duration::from_secs(10);
 /// Minimum interval between topology refreshes triggered by a newer epoch.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
@@ -154,11 +154,11 @@ impl Client {
     pub(super) fn should_refresh_routes(&self, epoch: Option<u64>) -> bool {
         let mut routes = self.routes();
         let is_due = routes.last_refresh.is_none_or(|at| at.elapsed() >= MIN_REFRESH_INTERVAL);
-        let is_outdated = epoch.is_some_and(|epoch| epoch > routes.view.epoch) && is_due;
-        if is_outdated {
+        let should_refresh = epoch.is_some_and(|epoch| epoch > routes.view.epoch) && is_due;
+        if should_refresh {
             routes.last_refresh = Some(Instant::now());
         }
-        is_outdated
+        should_refresh
     }
 
     pub(super) fn candidates(&self, target: Target<'_>) -> Candidates {

@@ -98,7 +98,7 @@ pub struct CurrentMembership {
     pub outgoing_voters: BTreeSet<u64>,
     /// The learners.
     pub learners: BTreeSet<u64>,
-    /// Outgoing voters that become learners when leave joint configuration.
+    /// Outgoing voters that become learners when the group leaves the joint configuration.
     pub learners_next: BTreeSet<u64>,
     /// The state of each member. Members without an entry are treated as inactive.
     pub peers: BTreeMap<u64, PeerProgress>,

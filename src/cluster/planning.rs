@@ -369,7 +369,7 @@ pub fn plan(
         let fraction = f64::from(slots.count()) / f64::from(owned);
         [*keys, *bytes] = report
             .map_or([0; 2], |report| [report.keys, report.bytes])
-            .map(|all| (all as f64 * fraction) as u64);
+            .map(|total| (total as f64 * fraction) as u64);
     }
     plan.running = active_migrations(topology, reports);
     let groups = candidates.iter().map(|candidate| candidate.group);

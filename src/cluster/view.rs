@@ -126,8 +126,8 @@ impl ClusterView {
     /// Returns whether `group` has moved past `incarnation` without worker `index`. The data and
     /// acknowledgements of a fenced worker must be ignored.
     pub fn is_fenced(&self, group: u32, index: u32, incarnation: u64) -> bool {
-        let moved_on = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
-        self.group(group).is_some_and(moved_on)
+        let is_newer = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
+        self.group(group).is_some_and(is_newer)
     }
 
     /// Returns worker `index` and its group.

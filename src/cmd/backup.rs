@@ -187,6 +187,7 @@ impl Args {
         let (backup, now) = (client.begin_backup(group)?, now_ms());
 
         let mut rows = BackupRows { client, backup: &backup, rows: VecDeque::new(), next: None };
+        // The intersection of the missing slots and those in the snapshot.
         let slots = missing.difference(&missing.difference(&backup.slots));
         if slots.is_empty() {
             return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));

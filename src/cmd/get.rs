@@ -88,7 +88,7 @@ impl Args {
         let existing = std::fs::metadata(path).ok();
         // These paths refer to open descriptors. The shell may have opened one for appending, so the file
         // must not be replaced.
-        let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|open| path.starts_with(open));
+        let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|root| path.starts_with(root));
         if !is_descriptor && existing.is_none_or(|existing| existing.is_file()) {
             // Replace the target of a symbolic link rather than the link itself.
             let target = std::fs::canonicalize(path).or_else(|_| std::path::absolute(path));

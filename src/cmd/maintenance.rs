@@ -93,7 +93,7 @@ pub struct CloseArgs {
     #[arg(long, value_name = "ADDR,…", num_args = 0..=1)]
     master: Option<Option<String>>,
     #[command(flatten)]
-    token: AuthArgs,
+    auth: AuthArgs,
 }
 
 impl CloseArgs {
@@ -102,7 +102,7 @@ impl CloseArgs {
         let addresses = self.master.flatten().or_else(|| std::env::var("CATSTORE_MASTER").ok());
         let addresses: Vec<String> =
             addresses.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        let client = connect(&addresses, &self.token)?;
+        let client = connect(&addresses, &self.auth)?;
         let (result, open_args) = match self.index {
             Some(index) if should_close => (client.close_worker(index), index.to_string()),
             Some(index) => (client.open_worker(index), index.to_string()),

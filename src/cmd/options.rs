@@ -118,9 +118,9 @@ impl ClientArgs {
 }
 
 /// Connects to the cluster at `addresses`, as filtered by [`masters_or_default`].
-pub fn connect(addresses: &[String], token: &AuthArgs) -> Result<Client> {
+pub fn connect(addresses: &[String], auth: &AuthArgs) -> Result<Client> {
     let builder = Client::builder(&masters_or_default(addresses).join(","));
-    builder.token(token.read_token()?).ca_file(token.ca.clone()).on_retry(output::set_status_line).connect()
+    builder.token(auth.read_token()?).ca_file(auth.ca.clone()).on_retry(output::set_status_line).connect()
 }
 
 /// Returns the non-empty `addresses`, or [`DEFAULT_MASTER`] if there are none.

@@ -61,14 +61,14 @@ pub fn format_migration(status: &MigrationStatus) -> String {
 ///
 /// Transient errors are retried for `RETRY_TIMEOUT`. Ctrl-C stops the command but not the operation.
 pub fn poll_until_done(mut poll: impl FnMut() -> Result<Option<Vec<String>>>) -> Result<()> {
-    let lines = styled_bar("{msg}");
+    let bar = styled_bar("{msg}");
     let mut last_reply = Instant::now();
     loop {
         match poll() {
             Ok(None) => return Ok(()),
             Ok(Some(current)) => {
                 last_reply = Instant::now();
-                lines.set_message(current.join("\n"));
+                bar.set_message(current.join("\n"));
             }
             Err(error)
                 if error.code().retry_advice() == RetryAdvice::Never
@@ -76,7 +76,7 @@ pub fn poll_until_done(mut poll: impl FnMut() -> Result<Option<Vec<String>>>) ->
             {
                 return Err(error);
             }
-            Err(error) => lines.set_message(error.to_string()),
+            Err(error) => bar.set_message(error.to_string()),
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -142,8 +142,8 @@ pub fn render(status: &MasterStatus) -> String {
         workers.iter().map(|worker| worker_row(status, worker)),
     );
     out.extend(workers.iter().map(|worker| worker_notes(worker)));
-    for WorkerStatus { index, entry: NodeEntry { removal_reason: removed, .. }, .. } in removed {
-        out += &format!("removed: worker {index} ({})\n", or_dash(removed.as_ref()));
+    for WorkerStatus { index, entry: NodeEntry { removal_reason, .. }, .. } in removed {
+        out += &format!("removed: worker {index} ({})\n", or_dash(removal_reason.as_ref()));
     }
     out.push('\n');
     let header = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tFAULT TOLERANCE";

@@ -2,7 +2,7 @@
 //!
 //! The collector scans the index to count the live bytes in each file and deletes files that have none. If
 //! about half of all bytes are still garbage, it *relocates* the live values of the sparsest files to new
-//! files, so that those can be deleted too.
+//! files, so that the sparse files can be deleted too.
 //!
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until
 //! the new copy is synced, and a file is deleted only after the rows that stopped referencing it are flushed.

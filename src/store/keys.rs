@@ -1,4 +1,4 @@
-//! The key space of the state. All LevelDB keys are encoded here.
+//! The key layout of the state store. All LevelDB keys are encoded here.
 //!
 //! Prefixes are in hexadecimal. Integers in keys are big-endian, so that they sort numerically.
 //!
@@ -25,7 +25,8 @@
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. The rows that migrate with a
 //! slot (`02` to `07`) are contiguous as well. All ranges in this module are half-open: `from <= row < to`.
 
-const MACHINE: u8 = 1;
+/// The prefix of the state machine's metadata rows.
+const META: u8 = 1;
 const KEY_COUNT: u8 = b'k';
 const RECORD: u8 = 2;
 const CHUNK: u8 = 3;
@@ -35,19 +36,19 @@ const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
-/// The second byte of a key that starts with [`MACHINE`].
+/// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
 
 /// The row that holds the state machine's counters.
-pub const COUNTERS_ROW: [u8; 2] = [MACHINE, b'c'];
+pub const COUNTERS_ROW: [u8; 2] = [META, b'c'];
 /// The row that holds the slots that the group owns.
-pub const SLOTS_ROW: [u8; 2] = [MACHINE, b's'];
+pub const SLOTS_ROW: [u8; 2] = [META, b's'];
 /// The row that holds the topology.
-pub const TOPOLOGY_ROW: [u8; 2] = [MACHINE, b'd'];
+pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
 /// The row that holds the group's migrations.
-pub const MIGRATIONS_ROW: [u8; 2] = [MACHINE, b'v'];
+pub const MIGRATIONS_ROW: [u8; 2] = [META, b'v'];
 /// A local row, written with fsync after a flush to verify that LevelDB still accepts writes.
-pub const FLUSH_ROW: [u8; 2] = [MACHINE, b'm'];
+pub const FLUSH_ROW: [u8; 2] = [META, b'm'];
 
 /// A half-open range of rows.
 pub type RowRange = (&'static [u8], &'static [u8]);
@@ -57,7 +58,7 @@ pub const END: &[u8] = &[0xff];
 /// All rows.
 pub const ALL: RowRange = (&[], END);
 /// Key counts.
-pub const KEY_COUNTS: RowRange = (&[MACHINE, KEY_COUNT], &[MACHINE, KEY_COUNT + 1]);
+pub const KEY_COUNTS: RowRange = (&[META, KEY_COUNT], &[META, KEY_COUNT + 1]);
 /// Records.
 pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
 /// The rows that can hold a value: records and chunks.
@@ -72,7 +73,7 @@ pub const MIGRATED_ROWS: RowRange = (&[RECORD], &[SESSION + 1]);
 pub const SLOT_DATA: RowRange = (&[RECORD], &[GARBAGE + 1]);
 /// The rows that survive a `clear`: sessions, their counts and their ages.
 pub const KEPT_ON_CLEAR: [RowRange; 3] = [
-    (&[MACHINE, SESSION_COUNT], &[MACHINE, SESSION_COUNT + 1]),
+    (&[META, SESSION_COUNT], &[META, SESSION_COUNT + 1]),
     (&[SESSION], &[SESSION + 1]),
     (&[SESSION_AGE], &[SESSION_AGE + 1]),
 ];
@@ -135,17 +136,17 @@ pub fn upload_name(row: &[u8]) -> Option<&[u8; 16]> {
 
 /// The row that counts the unfinished uploads of `tenant`.
 pub fn upload_count(tenant: u64) -> Vec<u8> {
-    with_prefix(MACHINE, &[b"u", &tenant.to_be_bytes()])
+    with_prefix(META, &[b"u", &tenant.to_be_bytes()])
 }
 
 /// The row that counts the sessions of `tenant`.
 pub fn session_count(tenant: u64) -> Vec<u8> {
-    with_prefix(MACHINE, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
+    with_prefix(META, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
 }
 
 /// The row that stores where the next sweep of `rows` resumes.
 pub fn sweep_cursor(rows: RowRange) -> Vec<u8> {
-    with_prefix(MACHINE, &[b"w", rows.0])
+    with_prefix(META, &[b"w", rows.0])
 }
 
 /// Whether `row` is an upload row.
@@ -188,12 +189,12 @@ pub fn database_of(key: &[u8]) -> u8 {
 
 /// The row that counts the keys of `database` in `slot`.
 pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
-    with_prefix(MACHINE, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
+    with_prefix(META, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
 }
 
 /// Decodes a key count row into (slot, database).
 pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
-    let [MACHINE, KEY_COUNT, high, low, database] = *row else { return None };
+    let [META, KEY_COUNT, high, low, database] = *row else { return None };
     (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
 }
 

@@ -116,11 +116,11 @@ impl db_key::Key for Row {
 ///
 /// `start` must point to `length` readable bytes.
 #[unsafe(export_name = "_ZN7leveldb6crc32c6ExtendEjPKcm")]
-unsafe extern "C" fn extend_checksum(sum: u32, start: *const c_char, length: usize) -> u32 {
+unsafe extern "C" fn extend_checksum(crc: u32, start: *const c_char, length: usize) -> u32 {
     #[cfg(test)]
     tests::CHECKSUM_CALLS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     // SAFETY: guaranteed by the caller.
-    crc32c::crc32c_append(sum, unsafe { slice(start, length) })
+    crc32c::crc32c_append(crc, unsafe { slice(start, length) })
 }
 
 /// Weighs a cached row by its size in bytes plus an estimated overhead.
@@ -638,13 +638,13 @@ fn prepare_for_open(dir: &Path) -> Result<()> {
 /// LevelDB reports it if the table is needed.
 fn has_valid_footer(table: &Path) -> io::Result<bool> {
     let (file, mut footer) = (File::open(table)?, [0; FOOTER_SIZE]);
-    let begin = file.metadata()?.len().saturating_sub(FOOTER_SIZE as u64);
-    file.read_exact_at(&mut footer, begin)?;
+    let footer_offset = file.metadata()?.len().saturating_sub(FOOTER_SIZE as u64);
+    file.read_exact_at(&mut footer, footer_offset)?;
     // The handles are (offset, size) varints, which postcard encodes the same way. Every block is followed by
     // a five-byte trailer.
     let handles = postcard::take_from_bytes::<[u64; 4]>(&footer);
     let end = handles.ok().and_then(|([.., offset, size], _)| offset.checked_add(size)?.checked_add(5));
-    Ok(!footer.ends_with(&TABLE_MAGIC) || end == Some(begin))
+    Ok(!footer.ends_with(&TABLE_MAGIC) || end == Some(footer_offset))
 }
 
 /// Calls into the bindings and returns LevelDB's message on failure. The bindings panic if the message is not
@@ -728,14 +728,14 @@ impl<T> Cursor<'_, T> {
         if unsafe { sys::leveldb_iter_valid(self.iterator) } == 0 {
             return None;
         }
-        let (mut row, mut value) = (0usize, 0usize);
+        let (mut row_len, mut value_len) = (0usize, 0usize);
         // SAFETY: the iterator is valid, so each call returns a pointer and stores the matching length (the
         // binding declares that argument const, but LevelDB writes to it). The bytes stay valid until the
         // iterator moves, which requires `&mut self` and so ends the borrow.
         unsafe {
-            let row_start = sys::leveldb_iter_key(self.iterator, &raw mut row);
-            let value_start = sys::leveldb_iter_value(self.iterator, &raw mut value);
-            Some((slice(row_start, row), slice(value_start, value)))
+            let row_start = sys::leveldb_iter_key(self.iterator, &raw mut row_len);
+            let value_start = sys::leveldb_iter_value(self.iterator, &raw mut value_len);
+            Some((slice(row_start, row_len), slice(value_start, value_len)))
         }
     }
 
@@ -780,13 +780,13 @@ mod tests {
     fn crc32c_override_is_correct_and_used_by_leveldb() {
         // RFC 3720, B.4.
         let ascending: Vec<u8> = (0..32).collect();
-        for (bytes, sum) in
+        for (bytes, crc) in
             [(&[0; 32][..], 0x8a91_36aa), (&[0xff; 32], 0x62a8_ab43), (&ascending, 0x46dd_794e)]
         {
             let (first, second) = bytes.split_at(5);
             // SAFETY: the pointer and length come from a slice.
-            let extend = |sum, part: &[u8]| unsafe { extend_checksum(sum, part.as_ptr().cast(), part.len()) };
-            assert_eq!(extend(extend(0, first), second), sum);
+            let extend = |crc, part: &[u8]| unsafe { extend_checksum(crc, part.as_ptr().cast(), part.len()) };
+            assert_eq!(extend(extend(0, first), second), crc);
         }
         let (dir, before) = (tempfile::tempdir().unwrap(), CHECKSUM_CALLS.load(Relaxed));
         drop(LevelDbState::open(&dir.path().join("new"), true, &leveldb_context()).unwrap());

@@ -39,7 +39,7 @@ impl RowMap {
 /// A [`State`] that buffers recent writes in memory.
 pub struct Memtable {
     state: Arc<dyn State>,
-    rows: RwLock<Tables>,
+    tables: RwLock<Tables>,
     /// Held during a drain, so that batches reach the state in order.
     draining: Mutex<()>,
     /// The buffer size that triggers a drain, in bytes.
@@ -67,7 +67,7 @@ impl Memtable {
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         Arc::new_cyclic(|this| Memtable {
             state,
-            rows: RwLock::default(),
+            tables: RwLock::default(),
             draining: Mutex::default(),
             limit,
             spawn,
@@ -76,28 +76,29 @@ impl Memtable {
     }
 
     fn read_tables(&self) -> RwLockReadGuard<'_, Tables> {
-        self.rows.read()
+        self.tables.read()
     }
 
     fn write_tables(&self) -> RwLockWriteGuard<'_, Tables> {
-        self.rows.write()
+        self.tables.write()
     }
 
     /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
     fn drain(&self) -> Result<()> {
         let _draining: MutexGuard<'_, ()> = self.draining.lock();
         let immutable = {
-            let mut rows = self.write_tables();
-            rows.drain_requested = false;
-            if rows.immutable.ranges.is_empty() {
+            let mut tables = self.write_tables();
+            tables.drain_requested = false;
+            if tables.immutable.ranges.is_empty() {
                 // Expect the next batch to be about the same size.
-                let ranges = HashMap::with_capacity_and_hasher(rows.active.ranges.len(), Default::default());
-                let next = RowMap { ranges, values: Vec::with_capacity(rows.bytes) };
-                rows.immutable = Arc::new(std::mem::replace(&mut rows.active, next));
-                rows.bytes = 0;
-                rows.rotations += 1;
+                let ranges =
+                    HashMap::with_capacity_and_hasher(tables.active.ranges.len(), Default::default());
+                let next = RowMap { ranges, values: Vec::with_capacity(tables.bytes) };
+                tables.immutable = Arc::new(std::mem::replace(&mut tables.active, next));
+                tables.bytes = 0;
+                tables.rotations += 1;
             }
-            rows.immutable.clone()
+            tables.immutable.clone()
         };
         if immutable.ranges.is_empty() {
             return Ok(());
@@ -113,21 +114,21 @@ impl Memtable {
 
     /// Whether any buffered row is in `from..to`.
     fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
-        let rows = self.read_tables();
+        let tables = self.read_tables();
         let within = |row: &InlineKey| (from..to).contains(&&row[..]);
-        rows.active.ranges.keys().any(within) || rows.immutable.ranges.keys().any(within)
+        tables.active.ranges.keys().any(within) || tables.immutable.ranges.keys().any(within)
     }
 }
 
 impl State for Memtable {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        let rows = self.read_tables();
-        for map in [&rows.active, &rows.immutable] {
+        let tables = self.read_tables();
+        for map in [&tables.active, &tables.immutable] {
             if let Some(range) = map.ranges.get(row) {
                 return Ok(map.value(range));
             }
         }
-        drop(rows);
+        drop(tables);
         self.state.get(row)
     }
 
@@ -168,15 +169,15 @@ impl State for Memtable {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
-        let mut rows = self.write_tables();
+        let mut tables = self.write_tables();
         for (row, value) in &batch.changes {
-            rows.bytes += row.len() + value.as_ref().map_or(0, Vec::len);
-            rows.active.insert(row, value.as_deref());
+            tables.bytes += row.len() + value.as_ref().map_or(0, Vec::len);
+            tables.active.insert(row, value.as_deref());
         }
         let (request_drain, must_stall) =
-            (rows.bytes >= self.limit && !rows.drain_requested, rows.bytes >= 4 * self.limit);
-        rows.drain_requested |= request_drain;
-        drop(rows);
+            (tables.bytes >= self.limit && !tables.drain_requested, tables.bytes >= 4 * self.limit);
+        tables.drain_requested |= request_drain;
+        drop(tables);
         if must_stall {
             return self.drain();
         }

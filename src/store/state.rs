@@ -224,7 +224,7 @@ pub trait Generations: Send {
 
     /// Switches to a finished generation that the log already records as live, and returns it. The old one is
     /// deleted in the background once its last reader is gone.
-    fn activate(&mut self, built: Self::Builder) -> Arc<dyn State>;
+    fn activate(&mut self, builder: Self::Builder) -> Arc<dyn State>;
 
     /// Replaces the entire state with `rows` and returns the new live generation.
     ///
@@ -232,10 +232,10 @@ pub trait Generations: Send {
     ///
     /// After an error, either generation may be live at the next startup. Nothing may be written until then.
     fn replace(&mut self, rows: &Batch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
-        let mut built = self.begin()?;
-        built.write(rows)?;
-        built.finish()?;
-        log.write(LogWrite { generation: Some(built.persist()), ..LogWrite::default() })?;
-        Ok(self.activate(built))
+        let mut builder = self.begin()?;
+        builder.write(rows)?;
+        builder.finish()?;
+        log.write(LogWrite { generation: Some(builder.persist()), ..LogWrite::default() })?;
+        Ok(self.activate(builder))
     }
 }

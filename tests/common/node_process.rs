@@ -279,10 +279,10 @@ impl Node {
     /// Asserts that the key has this value.
     #[track_caller]
     pub fn assert_value(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let shown = String::from_utf8_lossy(key.as_ref()).into_owned();
-        let found = self.value(key).unwrap_or_else(|| panic!("{shown} does not exist ({})", self.ready_line));
-        let start = String::from_utf8_lossy(&found[..found.len().min(40)]).into_owned();
-        assert!(found == value.as_ref(), "{shown} is {start:?}, {} bytes ({})", found.len(), self.ready_line);
+        let name = String::from_utf8_lossy(key.as_ref()).into_owned();
+        let found = self.value(key).unwrap_or_else(|| panic!("{name} does not exist ({})", self.ready_line));
+        let prefix = String::from_utf8_lossy(&found[..found.len().min(40)]).into_owned();
+        assert!(found == value.as_ref(), "{name} is {prefix:?}, {} bytes ({})", found.len(), self.ready_line);
     }
 
     /// Sends raw bytes on a new connection and reads one reply.

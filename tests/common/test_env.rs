@@ -99,7 +99,7 @@ impl TestEnv {
         self.dir.path().join(name)
     }
 
-    /// Builds a command that is confined to this environment, with `here` as its working directory.
+    /// Builds a command that is confined to this environment, with `cwd/` as its working directory.
     pub fn command(&self, program: &str) -> Command {
         // Reset SIGINT, which is ignored if the tests run in the background. The absolute path lets the
         // standard library avoid `fork`, whose child would briefly hold the file locks of stores that other

@@ -49,7 +49,7 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
         });
         assert!(connects("catstore-ca.pem"), "{reason}");
     }
-    // The last certificate becomes valid without changing.
+    // Trusting the new CA makes the last certificate valid, although its file has not changed.
     shell(&env, "cat new/catstore-ca.pem >> catstore-ca.pem").assert_exit(0);
     wait_until("the new certificate is in use", || connects("new/catstore-ca.pem").then_some(()));
 }
@@ -77,7 +77,7 @@ fn unusable_certificate_is_reported_with_the_reason() {
         let error = env.node_spec("master", free_port(), &TLS).expect_failure().stderr;
         assert!(error.contains(reason), "{reason}: {error}");
     }
-    // Following the advice works.
+    // A certificate created as the error messages suggest is accepted.
     shell(&env, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).assert_exit(0);
     env.start("master", &TLS);
 }

@@ -193,8 +193,8 @@ fn bench_reports_latencies_and_removes_its_keys() {
     let args = ["bench", "--json", "--seconds", "1", "--keys", "500", "--connections", "8"];
     let report = cluster.run(&args).assert_exit(0).json();
     for part in ["reads", "writes"] {
-        let count = |name: &str| report[part][name].as_f64().unwrap();
-        assert!(count("requests") > 0.0 && count("p50_ms") <= count("p99_ms"), "{report}");
+        let stat = |name: &str| report[part][name].as_f64().unwrap();
+        assert!(stat("requests") > 0.0 && stat("p50_ms") <= stat("p99_ms"), "{report}");
     }
     // Ctrl-C stops the benchmark early.
     let version = || cluster.worker.get("/worker").json()["version"].as_u64();

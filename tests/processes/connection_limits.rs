@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 /// The tokens are padded to the minimum length.
 const TOKENS: &str = "admin admin-token-----\nread greedy-token----\nwrite modest-token----\n";
 const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
-/// A third of the limit of open files in `start`.
+/// One third of the open-file limit that `start` sets.
 const CLIENT_SLOTS: usize = 80;
 
 /// Starts a master, and a worker that may open 240 files.
@@ -70,11 +70,11 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
     let mut reset = log_in(worker, "modest-token").unwrap();
     reset.query("RESET").unwrap();
     let slow_body = "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nha";
-    let openings = ["", "PING\r\n", "*2\r\n$4\r\nAUTH", "GET /kv/a HT", slow_body];
+    let prefixes = ["", "PING\r\n", "*2\r\n$4\r\nAUTH", "GET /kv/a HT", slow_body];
     let mut waiting = vec![reset.0.into_inner()];
-    for opening in openings {
+    for prefix in prefixes {
         let mut stream = connect(worker.port).unwrap();
-        stream.write_all(opening.as_bytes()).unwrap();
+        stream.write_all(prefix.as_bytes()).unwrap();
         waiting.push(stream);
     }
     let http = |path| encode_request(worker.port, "GET", path, &[], None);
@@ -96,16 +96,16 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
     let Cluster { worker, .. } = &start(&WITH_TOKENS);
     let mut idle = log_in(worker, "modest-token").unwrap();
     let (done, evictions) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let attack = |opening: &str| {
+    let attack = |prefix: &str| {
         while let Some(mut stream) = connect(worker.port).ok().filter(|_| !done.load(Relaxed)) {
-            let _ = stream.write_all(opening.as_bytes());
+            let _ = stream.write_all(prefix.as_bytes());
             let _ = stream.read_to_end(&mut Vec::new());
             evictions.fetch_add(1, Relaxed);
         }
     };
     std::thread::scope(|scope| {
-        for opening in ["", "PING\r\n", "GET / HT"].into_iter().cycle().take(ATTACKERS) {
-            scope.spawn(move || attack(opening));
+        for prefix in ["", "PING\r\n", "GET / HT"].into_iter().cycle().take(ATTACKERS) {
+            scope.spawn(move || attack(prefix));
         }
         let client = scope.spawn(|| {
             wait_until("the node is evicting attackers", || {
@@ -126,7 +126,7 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
 }
 
 #[test]
-fn peers_and_health_checks_get_in_when_clients_hold_every_slot() {
+fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
     for args in [&WITH_TOKENS[..], &[]] {
         let Cluster { worker, master, env } = &start(args);
         let mut held = Vec::new();

@@ -80,10 +80,10 @@ fn interrupted_put_file_resumes() {
     let group = Group::start(1, &[]);
     let (env, node) = (&group.env, &group.workers[0]);
     let sent = random_file(env, "long", 64 * CHUNK_SIZE + 3);
-    let text = sent.display().to_string();
+    let sent_path = sent.display().to_string();
     // Kill the upload once a few chunks are stored.
     let mut command = env.command(BINARY);
-    command.args(["put-file", "long", &text]).env("CATSTORE_MASTER", group.master.port.to_string());
+    command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.master.port.to_string());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_until("several chunks are stored", || (stored_bytes(node) >= 6 * CHUNK_SIZE).then_some(()));
     upload.kill().unwrap();
@@ -93,7 +93,7 @@ fn interrupted_put_file_resumes() {
         counter(&node.get("/metrics").assert_status(200).text(), "catstore_request_body_bytes_total") as usize
     };
     let before = received();
-    env.run_at(node, &["put-file", "long", &text, "--resume"]).assert_exit(0);
+    env.run_at(node, &["put-file", "long", &sent_path, "--resume"]).assert_exit(0);
     let resent = received() - before;
     assert!(resent < 63 * CHUNK_SIZE, "{resent} bytes were sent again");
     node.assert_value("long", std::fs::read(&sent).unwrap());

@@ -296,7 +296,7 @@ fn check_listing(mixed: &MixedCluster) {
         session.request("PUT", &kv(key), &[("Content-Type", "text/plain")], Some(b"four")).assert_status(201);
     }
     keys.sort();
-    let pages = |from: usize, to: usize| -> Vec<String> {
+    let page_keys = |from: usize, to: usize| -> Vec<String> {
         (from..to).map(|index| format!("page/{index:03}")).collect()
     };
     for (name, node) in mixed.nodes() {
@@ -305,9 +305,9 @@ fn check_listing(mixed: &MixedCluster) {
         let list = |query: &str| {
             listed_keys(&node.get(&format!("/kv?prefix=page/&{query}")).assert_status(200).json())
         };
-        assert_eq!(list("limit=10"), pages(0, 10), "{name}");
-        assert_eq!(list("after=page/0395"), pages(40, 50), "{name}");
-        assert_eq!(list("after=a"), pages(0, 50), "{name}");
+        assert_eq!(list("limit=10"), page_keys(0, 10), "{name}");
+        assert_eq!(list("after=page/0395"), page_keys(40, 50), "{name}");
+        assert_eq!(list("after=a"), page_keys(0, 50), "{name}");
         let entry = node.get("/kv?prefix=page/&values=true").assert_status(200).json()["keys"][0].clone();
         let fields = ["size", "content_type", "value"].map(|field| entry[field].clone());
         assert_eq!(fields, [json!(4), json!("text/plain"), json!("four")], "{entry}");
@@ -382,8 +382,8 @@ fn max_value_applies_to_every_write_path() {
         node.get("/put_file/F/absent").assert_problem(404, "not_found");
         node.assert_value("F", &fits);
     }
-    for line in [["put-file", "L", "over"], ["put", "L", &too_large]] {
-        let stderr = mixed.cluster.run(&line).assert_exit(4).stderr;
+    for args in [["put-file", "L", "over"], ["put", "L", &too_large]] {
+        let stderr = mixed.cluster.run(&args).assert_exit(4).stderr;
         assert!(stderr.contains("1000"), "the error must state the limit: {stderr}");
     }
 }

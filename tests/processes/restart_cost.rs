@@ -1,4 +1,4 @@
-//! The work of a restart does not depend on the values that a recycled log segment used to hold.
+//! Restart cost does not depend on the stale contents of a recycled log segment.
 
 use crate::common::{Cluster, Node, Session, list_files};
 use std::path::PathBuf;
@@ -36,5 +36,5 @@ fn stale_values_that_look_like_frame_headers_are_read_once() {
     worker.restart();
     worker.assert_value("key", &value);
     let read = bytes_read(worker);
-    assert!(read < 2 * on_disk, "the restart read {read} bytes of a data directory with {on_disk}");
+    assert!(read < 2 * on_disk, "the restart read {read} bytes, but only {on_disk} are on disk");
 }

@@ -82,7 +82,7 @@ fn upload_is_invisible_to_other_tenants() {
 }
 
 #[test]
-fn request_ids_and_upload_quotas_stay_apart_across_a_migration() {
+fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     let cluster = TenantCluster::start(1);
     let (master, worker) = (&cluster.master, &cluster.workers[0]);
     let session = |number: usize| format!("{:032x}", number + 1);
@@ -110,7 +110,7 @@ fn request_ids_and_upload_quotas_stay_apart_across_a_migration() {
         let has_slots = view["slots"].as_array()?.iter().any(|range| range["group"] == 1);
         (has_slots && view["migrations"].as_array().is_none_or(Vec::is_empty)).then_some(())
     });
-    assert_eq!(write_all(worker), versions, "each retry gets its first reply");
+    assert_eq!(write_all(worker), versions, "each retry returns the original reply");
     // The quota is per group, and the uploads that moved count in their new group only.
     wait_until("both groups are at their quota", || {
         start_uploads(PREFIX_WRITER, master, 2400);

@@ -82,10 +82,10 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
 }
 
 /// Changes the version of a migrated record.
-fn reassign_version(moved: &mut MigratedRow) {
-    let is_record = record_key(&moved.row).is_some();
+fn reassign_version(migrated: &mut MigratedRow) {
+    let is_record = record_key(&migrated.row).is_some();
     // The version follows the format byte.
-    if let Some(value) = moved.value.as_mut().filter(|value| is_record && value.len() > 9) {
+    if let Some(value) = migrated.value.as_mut().filter(|value| is_record && value.len() > 9) {
         let mut forged = value.to_vec();
         forged[1] = forged[1].wrapping_add(1);
         *value = forged.into();

@@ -6,9 +6,10 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
-struct Key;
+/// The sequential specification of a single key.
+struct KeySpec;
 
-impl Specification for Key {
+impl Specification for KeySpec {
     type State = Option<u64>;
     type Operation = Op;
 
@@ -32,7 +33,7 @@ fn reference_verdict(ops: &[Op]) -> bool {
     }
     actions.sort_by_key(|(at, kind, process, _)| (*at, *kind, *process));
     let actions = actions.into_iter().map(|(_, _, process, action)| (process, action)).collect();
-    WGLChecker::<Key>::is_linearizable(History::from_actions(actions))
+    WGLChecker::<KeySpec>::is_linearizable(History::from_actions(actions))
 }
 
 /// Generates a short history of overlapping operations on three values.

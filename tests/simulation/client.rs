@@ -68,7 +68,7 @@ struct Task {
 }
 
 impl Client {
-    /// Creates a client that waits `pause` milliseconds between operations on average.
+    /// Creates a client that waits `delay` milliseconds between operations on average.
     pub fn new(number: u64, delay: u64) -> Client {
         Client {
             number,

@@ -285,7 +285,7 @@ impl World {
         let (Some(to), Some(topology)) = (self.sys.pick(&others), self.topology()) else { return };
         let (from, to, owned) = match topology.migrations.values().next() {
             // Send the slots of a pending migration straight back.
-            Some(order) if self.sys.one_in(3) => (order.to, order.from, order.slots.clone()),
+            Some(pending) if self.sys.one_in(3) => (pending.to, pending.from, pending.slots.clone()),
             _ => (from, to, topology.slots.slots_of(from)),
         };
         let first = self.sys.between(0, u64::from(SLOT_COUNT) - 1) as u16;
@@ -302,7 +302,7 @@ impl World {
         let phase = PHASES[self.sys.random.up_to(PHASES.len() - 1)];
         let (victim_kind, failure_kind) = (self.sys.between(0, 4), self.sys.between(0, 2));
         let trigger = move |world: &mut World| {
-            let migrations = |id: &u64| {
+            let source_and_target = |id: &u64| {
                 let (node, process) = world.workers.process(*id)?;
                 let progress = world.drivers.get(id)?.progress(node, process)?;
                 Some((
@@ -310,7 +310,9 @@ impl World {
                     process.live.1.migrations.outgoing.as_ref().filter(|_| progress.phase == phase)?.to,
                 ))
             };
-            let Some((source, target)) = world.workers.0.keys().find_map(migrations) else { return false };
+            let Some((source, target)) = world.workers.0.keys().find_map(source_and_target) else {
+                return false;
+            };
             let victims: Vec<Endpoint> = match victim_kind {
                 0 | 1 => vec![Endpoint::Worker(source)],
                 2 | 3 => world.workers.leader(target).iter().map(|(node, _)| node.endpoint()).collect(),

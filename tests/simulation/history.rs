@@ -136,7 +136,7 @@ impl History {
                 Observation::Clear(slots) if slots.contains(slot(key)) => {
                     vec![(Precondition::Any, Effect::Remove)]
                 }
-                Observation::Write(command, reply) => self.write(key, command, reply.as_ref()),
+                Observation::Write(command, reply) => self.write_effects(key, command, reply.as_ref()),
                 _ => Vec::new(),
             };
             ops.extend(effects.iter().map(|(precondition, effect)| Op {
@@ -165,7 +165,12 @@ impl History {
     }
 
     /// Derives a command's precondition and effect on `key` from its reply.
-    fn write(&self, key: &[u8], command: &Command, reply: Option<&Reply>) -> Vec<(Precondition, Effect)> {
+    fn write_effects(
+        &self,
+        key: &[u8],
+        command: &Command,
+        reply: Option<&Reply>,
+    ) -> Vec<(Precondition, Effect)> {
         let found = |version: Option<u64>| match version {
             None => Precondition::Absent,
             Some(version) => self

@@ -20,7 +20,7 @@ const LISTER: Endpoint = Endpoint::Client(u64::MAX - 1);
 #[derive(Default)]
 pub struct Lister {
     /// Start time of the current listing.
-    began: u64,
+    started_at: u64,
     listed: Vec<Vec<u8>>,
     after: Vec<u8>,
     /// The pages received in this round, by group.
@@ -135,7 +135,7 @@ impl World {
         if listed.len() < count {
             self.sys.fail(format!("listing contains a duplicate key: {listed:?}"));
         }
-        self.history.lists.push((lister.began, now, listed));
-        *lister = Lister { began: now, round: lister.round, last_completed: now, ..Lister::default() };
+        self.history.lists.push((lister.started_at, now, listed));
+        *lister = Lister { started_at: now, round: lister.round, last_completed: now, ..Lister::default() };
     }
 }

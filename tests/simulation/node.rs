@@ -36,7 +36,7 @@ pub trait SimMachine: Machine {
     /// Converts a state machine reply to a response.
     fn to_response(reply: Self::Reply, published: &Self::Published) -> Response;
     /// Serves a read after leadership was confirmed. Only workers receive reads.
-    fn read(_node: &mut Node<Self>, _sys: &mut System, _asked: PendingRead) {}
+    fn read(_node: &mut Node<Self>, _sys: &mut System, _read: PendingRead) {}
 }
 
 /// A read that has not been served yet.

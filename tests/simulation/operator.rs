@@ -37,7 +37,7 @@ pub enum Task {
 pub struct Operator {
     /// Pending tasks by ID.
     pub tasks: BTreeMap<u64, Task>,
-    next: u64,
+    last_task_id: u64,
     /// Time and report of the latest heartbeat, by master and worker index.
     heartbeats: BTreeMap<(u64, u32), (u64, WorkerReport)>,
     /// When each leading master last saw each node, keyed by (master, is worker, node index).
@@ -51,7 +51,7 @@ pub struct Operator {
 impl Operator {
     pub fn new(dead_after: u64) -> Operator {
         let (tasks, heartbeats, last_seen) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Operator { tasks, next: 0, heartbeats, last_seen, dead_after, loss_pending: false }
+        Operator { tasks, last_task_id: 0, heartbeats, last_seen, dead_after, loss_pending: false }
     }
 
     /// Whether no node is joining, being lost, being replaced or being drained.
@@ -92,8 +92,8 @@ impl SimMachine for TopologyMachine {
 impl World {
     /// Adds a task and submits it.
     pub fn submit_task(&mut self, task: Task) {
-        self.operator.next += 1;
-        let task_id = self.operator.next;
+        self.operator.last_task_id += 1;
+        let task_id = self.operator.last_task_id;
         self.operator.tasks.insert(task_id, task);
         self.send_task(task_id);
     }
@@ -241,8 +241,8 @@ impl World {
     pub fn has_leaving_member(&self, group: u32) -> bool {
         let Some(topology) = self.topology() else { return true };
         let entry = |id: u64| topology.workers.get(&index_of(id)?);
-        let leaves = |id: u64| entry(id).is_some_and(|entry| entry.removal_reason.is_some());
-        self.workers.member_ids(group).into_iter().any(leaves)
+        let is_leaving = |id: u64| entry(id).is_some_and(|entry| entry.removal_reason.is_some());
+        self.workers.member_ids(group).into_iter().any(is_leaving)
     }
 
     /// Sends a heartbeat and schedules the next one.
@@ -282,8 +282,8 @@ impl World {
             return;
         }
         let desired = desired_membership(&view, group);
-        let outgoing = view.migrations.iter().find(|order| order.from == group).cloned();
-        let incoming = view.migrations.iter().find(|order| order.to == group).cloned();
+        let outgoing = view.migrations.iter().find(|task| task.from == group).cloned();
+        let incoming = view.migrations.iter().find(|task| task.to == group).cloned();
         let assignments = Assignments { outgoing, incoming, next_migration: view.next_migration_id };
         for delay in self.sys.send(Endpoint::Master(master), Endpoint::Worker(worker)) {
             // Occasionally deliver a view after newer ones.

@@ -13,8 +13,8 @@ use raft::eraftpb::EntryType;
 enum Stage {
     /// Waiting for a joint configuration.
     AwaitingJoint,
-    /// Waiting for the outgoing voter (first) to be the only member that receives the leader's (second) entry
-    /// that ends the joint configuration.
+    /// The leader can reach only the outgoing voter, which has yet to receive the entry that ends the joint
+    /// configuration. Holds the IDs of the outgoing voter and the leader.
     Replicating(u64, u64),
     /// The outgoing voter has the entry, and the old leader is down or unreachable.
     Replicated(u64),

@@ -48,6 +48,7 @@ pub struct System {
     pub max_in_flight: usize,
     /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
+    /// Hash of the first value passed to [`System::check_agreement`] for each kind, group, and index or term.
     seen: BTreeMap<(&'static str, u32, u64), u64>,
     /// Scheduled events, ordered by time and then by insertion.
     queue: BTreeMap<(u64, u64), Event>,

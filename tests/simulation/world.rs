@@ -179,8 +179,8 @@ impl World {
         }
         self.sys.after(SECOND, World::run_master_duties);
         self.sys.after(4 * SECOND, World::list);
-        let first = self.sys.between(4, 8) * SECOND;
-        self.sys.after(first, World::inject_next_fault);
+        let first_fault_delay = self.sys.between(4, 8) * SECOND;
+        self.sys.after(first_fault_delay, World::inject_next_fault);
         self.sys.after(MIN_FAULT_PERIOD, World::start_recovery);
     }
 
@@ -235,7 +235,7 @@ impl World {
             self.release_owned_key(id);
         }
         let mut triggers = std::mem::take(&mut self.triggers);
-        triggers.retain_mut(|trap| self.sys.faults_enabled && !trap(self));
+        triggers.retain_mut(|trigger| self.sys.faults_enabled && !trigger(self));
         self.triggers.append(&mut triggers);
     }
 

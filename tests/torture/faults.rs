@@ -160,8 +160,8 @@ impl FaultInjector {
         self.starting = pending;
         for (node, start) in done {
             let started = start.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            let restarted = started.unwrap_or_else(|outcome| {
-                panic!("node {node} failed to restart: exit code {}\n{}", outcome.code, outcome.stderr)
+            let restarted = started.unwrap_or_else(|output| {
+                panic!("node {node} failed to restart: exit code {}\n{}", output.code, output.stderr)
             });
             *node_of(fleet, node) = restarted;
         }
@@ -183,8 +183,8 @@ impl FaultInjector {
     }
 
     fn heal_within(&mut self, max_ms: u64, fault: Fault) {
-        let time = Duration::from_millis(self.rng.below(max_ms));
-        self.active.push((Instant::now() + time, fault));
+        let delay = Duration::from_millis(self.rng.below(max_ms));
+        self.active.push((Instant::now() + delay, fault));
     }
 
     fn count(&mut self, kind: impl Into<String>) {

@@ -448,9 +448,9 @@ proptest! {
         model.settle();
         let CurrentMembership { leader_id, voters, learners, .. } = &model.current;
         let has_successor = voters.iter().any(|id| *id != leaving && model.ready(*id));
-        let learners = learners.iter().any(|id| model.may_vote(*id) && model.ready(*id));
+        let can_promote = learners.iter().any(|id| model.may_vote(*id) && model.ready(*id));
         if *leader_id == leaving {
-            let could_step_down = if voters.len() == 1 { learners } else { has_successor };
+            let could_step_down = if voters.len() == 1 { can_promote } else { has_successor };
             prop_assert!(!could_step_down || !voters.contains(leader_id), "{:?}", model);
         } else {
             prop_assert!(voters.len() > 1 || !voters.contains(&leaving));
@@ -501,8 +501,8 @@ fn learner_is_promoted_after_catching_up() {
 
 #[test]
 fn changes_display_member_indices() {
-    let voters = MembershipChange::EnterJoint { promote: vec![2, 3], demote: Vec::new(), remove: vec![1] };
-    assert_eq!(voters.to_string(), "enter joint configuration (promote: 1, 2; demote: none; remove: 0)");
+    let change = MembershipChange::EnterJoint { promote: vec![2, 3], demote: Vec::new(), remove: vec![1] };
+    assert_eq!(change.to_string(), "enter joint configuration (promote: 1, 2; demote: none; remove: 0)");
     assert_eq!(MembershipChange::AddLearner(4).to_string(), "add member 3 as a learner");
     assert_eq!(MembershipChange::TransferLeader(1).to_string(), "transfer leadership to member 0");
 }

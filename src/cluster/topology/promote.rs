@@ -207,10 +207,10 @@ impl Topology {
         }
         check_closed(health)?;
         let Some(last_entry) = health.last_entries.get(&index) else {
-            let holders = format_ids(health.last_entries.keys().copied());
+            let candidates = format_ids(health.last_entries.keys().copied());
             return reject(format!(
                 "worker {index} has no replica of group {group} yet; promote a worker that has one \
-                 (candidates: {holders})"
+                 (candidates: {candidates})"
             ));
         };
         match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {

@@ -383,15 +383,15 @@ fn group_health_ignores_other_groups_and_incarnations() {
     };
     let newest = WorkerReport { voters: vec![0, 1, 2], outgoing_voters: vec![0], ..report(1, "b", 9) };
     let closed = WorkerReport { state: "closed".into(), voters: Vec::new(), ..report(2, "c", 0) };
-    let copy = Some(SnapshotProgress { done: false, ..SnapshotProgress::default() });
-    let copying = WorkerReport { snapshot: copy, voters: Vec::new(), ..report(3, "d", 3) };
+    let snapshot = Some(SnapshotProgress { done: false, ..SnapshotProgress::default() });
+    let installing = WorkerReport { snapshot, voters: Vec::new(), ..report(3, "d", 3) };
     let unknown = WorkerReport { uuid: "other".into(), ..report(3, "d", 99) };
     let elsewhere = WorkerReport { group: 4, ..report(4, "z", 99) };
     let heartbeats = [
         (&report(0, "a", 7), true),
         (&newest, false),
         (&closed, true),
-        (&copying, true),
+        (&installing, true),
         (&unknown, true),
         (&elsewhere, true),
     ];
@@ -421,7 +421,7 @@ fn quorum_counts_only_available_voters() {
     assert!(!majority(&group_health(&[0, 1, 2], &[(0, 1), (1, 1)]), Some(1)));
     assert!(!majority(&group_health(&[0, 1, 2], &[(0, 1), (3, 1)]), None), "a learner does not count");
     let joint = GroupHealth { outgoing_voters: vec![0, 2, 3], ..group_health(&[0, 1, 2], &[(0, 1), (1, 1)]) };
-    assert!(!majority(&joint, None), "both halves count");
+    assert!(!majority(&joint, None), "a joint configuration needs both majorities");
     // With unknown voters, three of the four members are assumed to vote.
     assert!(majority(&group_health(&[], &[(0, 1), (1, 1), (2, 1)]), None));
     assert!(!majority(&group_health(&[], &[(0, 1), (1, 1)]), None));
@@ -636,8 +636,8 @@ fn any_health() -> impl Strategy<Value = GroupHealth> {
 
 fn any_command() -> impl Strategy<Value = TopologyCommand> {
     let alive = || proptest::collection::vec(0..6u32, 0..4);
-    let named = || proptest::option::of(0..6u32);
-    let worker = (0..8u16, 0..8u16, 1..4u64, named(), named(), any::<bool>());
+    let target = || proptest::option::of(0..6u32);
+    let worker = (0..8u16, 0..8u16, 1..4u64, target(), target(), any::<bool>());
     let worker =
         worker.prop_map(|(uuid, port, start_count, clone, replace, accept_data_loss)| RegisterRequest {
             clone,

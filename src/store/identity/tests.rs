@@ -72,7 +72,7 @@ fn bit_flips_and_truncations_are_reported_with_the_file_name() {
 #[test]
 fn newer_format_is_rejected_even_if_its_fields_differ() {
     let dir = tempfile::tempdir().unwrap();
-    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 4, \"who\": []}\n").unwrap();
+    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 4, \"unknown\": []}\n").unwrap();
     let error = read(dir.path()).unwrap_err();
     assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("use a newer catstore"), "{error}");

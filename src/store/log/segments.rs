@@ -550,9 +550,9 @@ impl SegmentLog {
     fn validate(&self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
         let (begin, last) = (self.truncated.0 + 1, self.last_index());
-        let follows = (begin..=last + 1).contains(&first.index)
+        let is_contiguous = (begin..=last + 1).contains(&first.index)
             && entries.iter().zip(first.index..).all(|(entry, index)| entry.index == index);
-        if !follows {
+        if !is_contiguous {
             let (first, dir) = (first.index, self.disk.path(""));
             let detail = format!("entries from {first} are not contiguous with the log in {}", dir.display());
             return Err(Error::new(

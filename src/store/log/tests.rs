@@ -258,7 +258,7 @@ fn torn_tail_is_discarded_and_overwritten() {
 #[test]
 fn corruption_is_reported_unless_it_could_be_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut detected, mut shorter, mut random) = (0, 0, SeededRng::new(3));
+    let (mut detected, mut shorter, mut rng) = (0, 0, SeededRng::new(3));
     for sealed in [true, false] {
         let (good, bad) = (dir.path().join(format!("{sealed}")), dir.path().join("bad"));
         write_sample_log(&good, sealed);
@@ -275,8 +275,8 @@ fn corruption_is_reported_unless_it_could_be_a_torn_write() {
             let file = bad.join(&files[round % files.len()]);
             let mut bytes = fs::read(&file).unwrap();
             let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-            let position = random.up_to(end);
-            bytes[position] ^= 1 << random.up_to(7);
+            let position = rng.up_to(end);
+            bytes[position] ^= 1 << rng.up_to(7);
             if round % 7 == 0 {
                 bytes.truncate(position);
             }
@@ -324,19 +324,19 @@ impl Model {
 }
 
 /// Applies one random operation to both the log and the model.
-fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Result<()> {
+fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<()> {
     let (first, last) = (model.truncated.0, model.last());
-    let random_index = first + random.up_to((last - first) as usize) as u64;
+    let random_index = first + rng.up_to((last - first) as usize) as u64;
     model.term += 1;
-    match random.up_to(12) {
+    match rng.up_to(12) {
         0 if random_index > first => {
             model.truncated = (random_index, model.entries[(random_index - first - 1) as usize].term);
             model.entries.drain(..(random_index - first) as usize);
             model.term -= 1;
             log.compact_to(random_index)
         }
-        1 if random.up_to(3) == 0 => {
-            let index = last + random.up_to(5) as u64;
+        1 if rng.up_to(3) == 0 => {
+            let index = last + rng.up_to(5) as u64;
             model.truncated = (index, model.term);
             model.entries.clear();
             model.term -= 1;
@@ -358,8 +358,8 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Resu
         }
         choice => {
             let from = if choice < 5 { random_index + 1 } else { last + 1 };
-            let count = 1 + random.up_to(4) as u64;
-            let data = vec![random.next_u64() as u8; random.up_to(900)];
+            let count = 1 + rng.up_to(4) as u64;
+            let data = vec![rng.next_u64() as u8; rng.up_to(900)];
             let new: Vec<Entry> = (from..from + count).map(|index| entry(index, model.term, &data)).collect();
             model.entries.truncate((from - first - 1) as usize);
             model.entries.extend_from_slice(&new);
@@ -372,21 +372,21 @@ fn step(log: &mut SegmentLog, model: &mut Model, random: &mut SeededRng) -> Resu
 /// Crashes and recovers a log repeatedly, with crashes during recovery too. Returns whether every recovery
 /// found all acknowledged operations, plus at most the interrupted one.
 fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
-    let mut random = SeededRng::new(seed);
+    let mut rng = SeededRng::new(seed);
     let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     disk.ignore_syncs(ignores_syncs);
     let (mut before, mut after) = (Model::default(), Model::default());
     for _ in 0..8 {
         let mut tries = 0;
         let mut log = loop {
-            if tries < 3 && random.up_to(2) == 0 {
-                disk.crash_at(1 + random.up_to(6) as u64);
+            if tries < 3 && rng.up_to(2) == 0 {
+                disk.crash_at(1 + rng.up_to(6) as u64);
             }
             tries += 1;
             match disk.try_open() {
                 Ok((log, _)) => break log,
                 Err(error) if error.code() == ErrorCode::Corrupt || tries > 9 => return false,
-                Err(_) if random.up_to(1) == 0 => disk.crash(random.next_u64()),
+                Err(_) if rng.up_to(1) == 0 => disk.crash(rng.next_u64()),
                 Err(_) => disk.kill(),
             }
         };
@@ -396,18 +396,18 @@ fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
             return false;
         }
         (before, after) = (found.clone(), found);
-        match random.up_to(3) {
-            0 => disk.fail_at(1 + random.up_to(60) as u64),
-            _ => disk.crash_at(1 + random.up_to(60) as u64),
+        match rng.up_to(3) {
+            0 => disk.fail_at(1 + rng.up_to(60) as u64),
+            _ => disk.crash_at(1 + rng.up_to(60) as u64),
         }
-        while step(&mut log, &mut after, &mut random).is_ok() {
+        while step(&mut log, &mut after, &mut rng).is_ok() {
             // The injected fault may already have hit, in which case the log cannot be read.
             if let Ok(found) = Model::from_log(&log) {
                 assert_eq!(found, after, "seed {seed}");
             }
             before.clone_from(&after);
         }
-        if random.up_to(2) > 0 { disk.crash(random.next_u64()) } else { disk.kill() }
+        if rng.up_to(2) > 0 { disk.crash(rng.next_u64()) } else { disk.kill() }
     }
     true
 }
@@ -421,13 +421,13 @@ fn acknowledged_writes_survive_crashes_including_during_recovery() {
 
 /// Whether a bit flip in the newest segment makes the log lose synced entries without reporting an error.
 fn loses_entries_silently(seed: u64) -> bool {
-    let (mut random, mut model) = (SeededRng::new(seed), Model::default());
+    let (mut rng, mut model) = (SeededRng::new(seed), Model::default());
     let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
     let (mut log, _) = disk.open();
-    (0..20).for_each(|_| step(&mut log, &mut model, &mut random).unwrap());
+    (0..20).for_each(|_| step(&mut log, &mut model, &mut rng).unwrap());
     log.close().unwrap();
-    disk.crash(random.next_u64());
-    disk.corrupt_newest_file(".log", &mut random);
+    disk.crash(rng.next_u64());
+    disk.corrupt_newest_file(".log", &mut rng);
     let found = disk.try_open().and_then(|(log, _)| Model::from_log(&log));
     found.is_ok_and(|found| found != model)
 }

@@ -61,11 +61,11 @@ fn fill(builder: &mut impl GenerationBuilder) {
 
 /// Builds and installs the test snapshot.
 fn install_snapshot(stores: &mut Stores) {
-    let mut built = stores.state.begin().unwrap();
-    fill(&mut built);
-    built.finish().unwrap();
-    stores.log.reset(20, 2, membership(), built.persist()).unwrap();
-    stores.state.activate(built);
+    let mut builder = stores.state.begin().unwrap();
+    fill(&mut builder);
+    builder.finish().unwrap();
+    stores.log.reset(20, 2, membership(), builder.persist()).unwrap();
+    stores.state.activate(builder);
 }
 
 /// Asserts that the directory opens in the state after the install if `installed` is true, and in the state
@@ -113,19 +113,19 @@ fn crash_at_any_install_step_recovers_the_old_or_the_new_state() {
     let path = dir.path().join("live");
     let (data_dir, mut stores) = follower(&path);
     assert_copy_recovers(&path, false);
-    let mut built = stores.state.begin().unwrap();
+    let mut builder = stores.state.begin().unwrap();
     assert_copy_recovers(&path, false);
-    fill(&mut built);
+    fill(&mut builder);
     assert_copy_recovers(&path, false);
-    built.finish().unwrap();
+    builder.finish().unwrap();
     assert_copy_recovers(&path, false);
-    let number = built.persist();
+    let number = builder.persist();
     assert_copy_recovers(&path, false);
     stores.log.reset(20, 2, membership(), number).unwrap();
     assert_copy_recovers(&path, true);
     // Hold a reader so that the old generation is not removed during the copy.
     let reader = stores.state.live();
-    stores.state.activate(built);
+    stores.state.activate(builder);
     assert_copy_recovers(&path, true);
     drop(reader);
     data_dir.close_stores(stores).unwrap();
@@ -237,9 +237,9 @@ fn membership_at(index: u64) -> (ConfState, u64) {
 
 /// What a follower has acknowledged, and therefore must retain across crashes.
 #[derive(Debug, Clone, Default)]
-struct Promises {
+struct Guarantees {
     acknowledged: u64,
-    votes: HardState,
+    hard_state: HardState,
     membership: (ConfState, u64),
     installs: u64,
 }
@@ -249,7 +249,7 @@ type SimStores = (SegmentLog, MemoryGenerations);
 /// Installs a snapshot, votes, flushes and compacts, or appends an entry, chosen at random.
 fn random_operation(
     stores: &mut SimStores,
-    promises: &mut Promises,
+    expected: &mut Guarantees,
     rng: &mut SeededRng,
     bug: Bug,
 ) -> Result<()> {
@@ -259,16 +259,16 @@ fn random_operation(
         0 => {
             let next = last + 1 + rng.up_to(30) as u64;
             install(log, generations, next, bug)?;
-            promises.acknowledged = next;
-            promises.membership = membership_at(next);
-            promises.installs += 1;
+            expected.acknowledged = next;
+            expected.membership = membership_at(next);
+            expected.installs += 1;
         }
         1 => {
             let term = log.hard_state().term + 1;
             let hard_state = HardState { term, vote: rng.up_to(3) as u64, ..log.hard_state() };
             let write = LogWrite { hard_state: Some(hard_state.clone()), ..LogWrite::default() };
             log.write(write)?;
-            promises.votes = hard_state;
+            expected.hard_state = hard_state;
         }
         2 => {
             let applied = last;
@@ -278,7 +278,7 @@ fn random_operation(
         _ => {
             let entries = entries(last + 1..last + 2, term_at(last + 1));
             log.write(LogWrite { entries, ..LogWrite::default() })?;
-            promises.acknowledged = last + 1;
+            expected.acknowledged = last + 1;
             apply(&*generations.live(), last + 1)?;
         }
     }
@@ -292,22 +292,22 @@ fn apply(state: &dyn State, index: u64) -> Result<()> {
 }
 
 fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64, bug: Bug) -> Result<()> {
-    let mut built = generations.begin()?;
-    built.write(&counters(index, term_at(index)))?;
+    let mut builder = generations.begin()?;
+    builder.write(&counters(index, term_at(index)))?;
     for (row, value) in rows_at(index) {
         let mut batch = Batch::default();
         batch.put(row, value);
-        built.write(&batch)?;
+        builder.write(&batch)?;
     }
-    let (membership, number) = (membership_at(index), built.persist());
+    let (membership, number) = (membership_at(index), builder.persist());
     if bug == Bug::ResetBeforeFinish {
         log.reset(index, term_at(index), membership, number)?;
-        built.finish()?;
+        builder.finish()?;
     } else {
-        built.finish()?;
+        builder.finish()?;
         log.reset(index, term_at(index), membership, number)?;
     }
-    generations.activate(built);
+    generations.activate(builder);
     Ok(())
 }
 
@@ -316,10 +316,10 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
 fn survives_crashes(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
     let mut rng = SeededRng::new(seed);
     let disk = SimDisk::new(seed, ConfState::default(), &counters(0, 0));
-    let mut promises = Promises::default();
+    let mut expected = Guarantees::default();
     for _ in 0..8 {
         let mut stores = disk.try_open().map_err(|error| error.to_string())?;
-        check_promises(&stores, &promises)?;
+        check_recovery(&stores, &expected)?;
         let (log, generations) = &stores;
         let state = generations.live();
         let applied = keys::decode_applied(&state.get(&keys::COUNTERS_ROW).unwrap().unwrap()).unwrap().0;
@@ -329,11 +329,11 @@ fn survives_crashes(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
                 return Err(format!("wrong row at entry {}", log.last_index()));
             }
         }
-        promises = Promises {
+        expected = Guarantees {
             acknowledged: log.last_index(),
-            votes: log.hard_state(),
+            hard_state: log.hard_state(),
             membership: log.membership(),
-            installs: promises.installs,
+            installs: expected.installs,
         };
         let steps = 1 + rng.up_to(80) as u64;
         if rng.up_to(3) == 0 {
@@ -341,29 +341,29 @@ fn survives_crashes(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
         } else {
             disk.crash_at(steps)
         }
-        while random_operation(&mut stores, &mut promises, &mut rng, bug).is_ok() {}
+        while random_operation(&mut stores, &mut expected, &mut rng, bug).is_ok() {}
         if rng.up_to(2) > 0 { disk.crash(rng.next_u64()) } else { disk.kill() }
     }
-    Ok(promises.installs)
+    Ok(expected.installs)
 }
 
-fn check_promises((log, generations): &SimStores, promises: &Promises) -> std::result::Result<(), String> {
+fn check_recovery((log, generations): &SimStores, expected: &Guarantees) -> std::result::Result<(), String> {
     let counters =
         generations.live().get(&keys::COUNTERS_ROW).unwrap().ok_or("the counters row is missing")?;
     let applied = keys::decode_applied(&counters).unwrap();
     let hard_state = log.hard_state();
     let (first, last) = (log.truncated().0, log.last_index());
     let problems = [
-        (last < promises.acknowledged, "an acknowledged entry was lost"),
+        (last < expected.acknowledged, "an acknowledged entry was lost"),
         (applied.0 > last || applied.0 < first, "the applied index is outside the log"),
         (log.term(applied.0).unwrap() != Some(applied.1), "the applied term does not match the log"),
         (hard_state.commit > last, "the commit index is past the end of the log"),
-        (hard_state.term < promises.votes.term, "the term went backwards"),
+        (hard_state.term < expected.hard_state.term, "the term went backwards"),
         (
-            hard_state.term == promises.votes.term && hard_state.vote != promises.votes.vote,
+            hard_state.term == expected.hard_state.term && hard_state.vote != expected.hard_state.vote,
             "the vote was lost",
         ),
-        (log.membership().1 < promises.membership.1, "the membership went backwards"),
+        (log.membership().1 < expected.membership.1, "the membership went backwards"),
         (
             log.membership() != expected_membership(log.membership().1),
             "the membership does not match its index",
@@ -371,7 +371,7 @@ fn check_promises((log, generations): &SimStores, promises: &Promises) -> std::r
     ];
     match problems.iter().find(|(violated, _)| *violated) {
         Some((_, problem)) => {
-            Err(format!("{problem}: log {first} to {last}, applied {applied:?}, {promises:?}"))
+            Err(format!("{problem}: log {first} to {last}, applied {applied:?}, {expected:?}"))
         }
         None => Ok(()),
     }

@@ -116,11 +116,10 @@ fn only_the_installed_one_of_two_generations_becomes_live() {
 }
 
 fn generation_names(dir: &Path) -> Vec<String> {
-    let generation_names = std::fs::read_dir(dir.join("state")).unwrap();
-    let mut generation_names: Vec<_> =
-        generation_names.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    generation_names.sort();
-    generation_names
+    let entries = std::fs::read_dir(dir.join("state")).unwrap();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
 }
 
 #[test]

@@ -1,9 +1,12 @@
-//! Moves long values that are in no log entry (the results of `APPEND` and `SETRANGE`) to the value log.
+//! Spills large computed values (the results of `APPEND` and `SETRANGE`) to the value log. Unlike other
+//! values, they do not appear in any Raft log entry.
 //!
-//! In the index they would make LevelDB throttle writes, which blocks the Raft thread, and slow down lookups of neighboring keys.
+//! Storing them inline would cause LevelDB write stalls, which block the Raft thread, and would slow down
+//! lookups of neighboring keys.
 //!
-//! A batch's values are synced before its rows are written. If a crash loses the rows, replaying the log writes the values again, to
-//! a new file, and GC removes the old copies. The open file is hidden from GC until it is sealed, and is never written afterwards.
+//! A batch's values are synced before its rows are written. If a crash loses the rows, replaying the log
+//! writes the values to a new file, and GC removes the old copies. The open file is hidden from GC until it
+//! is sealed, after which it is immutable.
 
 use super::{VALUE_FILE_SIZE, ValueLog, ValuePointer, file_name};
 use crate::error::Result;
@@ -18,7 +21,7 @@ const IDLE_TIMEOUT_MS: u64 = 3000;
 /// A smaller file stays open when idle. Otherwise occasional writes would each leave a tiny file.
 const MIN_IDLE_FILE_SIZE: u32 = 1 << 20;
 
-/// Appends the long values of successive batches to a value file.
+/// Appends the large values of successive batches to a value file.
 #[derive(Default)]
 pub struct SpillWriter {
     open: Option<OpenFile>,
@@ -34,9 +37,11 @@ struct OpenFile {
 }
 
 impl SpillWriter {
-    /// Replaces the long inline values in `batch` with pointers to synced copies. Returns the number of bytes written.
+    /// Replaces the large inline values in `batch` with pointers to synced copies. Returns the number of
+    /// bytes written.
     ///
-    /// The caller must write `batch` to the state before it seals this writer: GC removes a sealed file that no row points to.
+    /// The caller must write `batch` to the state before it seals this writer: GC removes a sealed file that
+    /// no row points to.
     ///
     /// # Errors
     ///
@@ -46,7 +51,7 @@ impl SpillWriter {
     }
 
     fn try_spill(&mut self, now_ms: u64, values: &Arc<ValueLog>, batch: &mut Batch) -> io::Result<u64> {
-        // Only between batches, when all rows that point to the file are in the state.
+        // Rotate only between batches, when every row that points to the file has been written to the state.
         if self.file_size() >= VALUE_FILE_SIZE {
             self.seal();
         }

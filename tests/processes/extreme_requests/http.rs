@@ -50,14 +50,14 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     let bytes = bytes.repeat(copies);
 
     let mut stream = connect_with_timeout(port, TIMEOUT).ok()?;
-    let is_cut = rng.below(10) == 0;
-    let length = if is_cut { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
+    let is_truncated = rng.below(10) == 0;
+    let length = if is_truncated { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
     let _ = stream.write_all(&bytes[..length]);
     match rng.below(8) {
         0 => None,
         1 => Some(stream),
-        _ if is_cut => Some(stream),
+        _ if is_truncated => Some(stream),
         _ => {
             let mut stream = BufReader::new(stream);
             for _ in 0..copies.min(20) {

@@ -41,7 +41,7 @@ const PATTERNS: &[(&str, &str)] = &[
     ("eval", "s 1 k v"),
     ("echo ping", "v"),
 ];
-/// The lock release script of the `SET` documentation.
+/// The lock release script from the Redis `SET` documentation.
 const SCRIPT: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
@@ -57,7 +57,7 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
             (pick(rng, &names.split(' ').collect::<Vec<_>>()).to_owned(), pattern)
         }
     };
-    // These would rightly delete the bystander's keys.
+    // Skip FLUSHDB and FLUSHALL, which would delete the bystander's keys.
     if name.starts_with("flush") {
         return None;
     }
@@ -78,11 +78,11 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
         commands += 3;
     }
 
-    let is_cut = rng.below(10) == 0;
-    let length = if is_cut { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
+    let truncate = rng.below(10) == 0;
+    let length = if truncate { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
     let _ = client.send(&bytes[..length]);
-    if is_cut || rng.below(8) == 0 {
+    if truncate || rng.below(8) == 0 {
         return Some(client.0.into_inner());
     }
     for _ in 0..commands {
@@ -123,7 +123,7 @@ fn argument(rng: &mut Rng, kind: &str, is_small: bool) -> Vec<u8> {
     match kind {
         "k" => {
             let length = length(MAX_KEY);
-            // Mostly the few keys of the HTTP attacks, so that reads find large values.
+            // Usually reuse the keys of the random HTTP requests, so that reads find large values.
             let range = pick(rng, &[8, 8, 8, 1000]);
             let length = if rng.below(4) == 0 { length } else { 0 };
             format!("{:k<length$}", format!("t/{{t}}{}", rng.below(range))).into_bytes()

@@ -175,12 +175,12 @@ proptest! {
         let counts = || remaining.iter().map(|group| balanced.count(*group));
         prop_assert!(counts().max().unwrap() - counts().min().unwrap() <= 1);
         // The optimum gives the remainder slots to the groups that already own the most.
-        let (level, mut extra) = (16384 / remaining.len() as u32, 16384 % remaining.len() as u32);
+        let (base, mut extra) = (16384 / remaining.len() as u32, 16384 % remaining.len() as u32);
         let mut owned: Vec<u32> = remaining.iter().map(|group| u32::from(table.count(*group))).collect();
         owned.sort_unstable_by_key(|owned| Reverse(*owned));
         let kept: u32 = owned.iter().map(|owned| {
-            let share = level + u32::from(extra > 0 && *owned > level);
-            extra -= share - level;
+            let share = base + u32::from(extra > 0 && *owned > base);
+            extra -= share - base;
             share.min(*owned)
         }).sum();
         prop_assert_eq!(moved(&plan), 16384 - kept);

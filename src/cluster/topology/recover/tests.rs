@@ -38,7 +38,7 @@ fn topology() -> Topology {
 }
 
 /// Builds the report of worker `index`. The first worker of each group is its leader.
-fn reply_from(topology: &Topology, index: u32) -> RecoveryReport {
+fn report_from(topology: &Topology, index: u32) -> RecoveryReport {
     let worker = &topology.workers[&index];
     let report = WorkerReport {
         cluster: "c".into(),
@@ -56,17 +56,17 @@ fn reply_from(topology: &Topology, index: u32) -> RecoveryReport {
     RecoveryReport { report, run_id: u64::from(index), topology: topology.clone() }
 }
 
-fn assert_fails(replies: &[RecoveryReport], expected: &str) {
-    let error = recover(replies, 1).expect_err("recovery should fail").to_string();
+fn assert_fails(reports: &[RecoveryReport], expected: &str) {
+    let error = recover(reports, 1).expect_err("recovery should fail").to_string();
     assert!(error.contains(expected), "{error}");
 }
 
 #[test]
 fn recovery_starts_from_the_newest_topology() {
     let before = topology();
-    let mut old = reply_from(&before, 3);
+    let mut old = report_from(&before, 3);
     (old.topology.epoch, old.topology.next_worker_index) = (3, 1);
-    let RecoveredTopology { topology, notes } = recover(&[reply_from(&before, 0), old], 7).unwrap();
+    let RecoveredTopology { topology, notes } = recover(&[report_from(&before, 0), old], 7).unwrap();
     assert_eq!((topology.incarnation, topology.epoch, topology.next_worker_index), (8, 1040, 20));
     assert_eq!((&topology.slots, topology.next_migration_id), (&before.slots, 1 + MIGRATION_ID_GAP));
     assert!(topology.masters.is_empty() && topology.master_nodes[&0].removal_reason.is_some());
@@ -87,22 +87,22 @@ fn recovery_starts_from_the_newest_topology() {
 #[test]
 fn unknown_and_duplicate_workers_are_rejected() {
     let before = topology();
-    let mut unknown = reply_from(&before, 1);
+    let mut unknown = report_from(&before, 1);
     unknown.report.uuid = "x".into();
-    assert_fails(&[reply_from(&before, 0), unknown], "1:1 (/1) is not a worker of cluster c");
-    let copy = RecoveryReport { run_id: 9, ..reply_from(&before, 0) };
-    assert_fails(&[reply_from(&before, 0), copy], "two processes claim to be worker 0");
+    assert_fails(&[report_from(&before, 0), unknown], "1:1 (/1) is not a worker of cluster c");
+    let copy = RecoveryReport { run_id: 9, ..report_from(&before, 0) };
+    assert_fails(&[report_from(&before, 0), copy], "two processes claim to be worker 0");
 }
 
 #[test]
 fn only_current_leaders_are_checked_against_the_slot_table() {
     let before = topology();
-    let mut stale = reply_from(&before, 1);
+    let mut stale = report_from(&before, 1);
     stale.report.slots = SlotSet::all();
     assert_eq!(recover(&[stale.clone()], 1).unwrap().topology.slots, before.slots);
     stale.report.role = "leader".into();
     assert_fails(
-        &[stale.clone(), reply_from(&before, 3)],
+        &[stale.clone(), report_from(&before, 3)],
         "group 0 disagrees with the topology about slot 8192",
     );
     stale.report.slots = span(0, 8190);
@@ -121,9 +121,9 @@ fn recovery_preserves_migration_progress() {
     let task =
         MigrationTask { id: 4, slots: slots.clone(), from: 0, to: 3, cancelled: false, switched: false };
     (before.migrations, before.next_migration_id) = (BTreeMap::from([(4, task)]), 5);
-    let (mut source, mut target) = (reply_from(&before, 0), reply_from(&before, 3));
-    let owner = |replies: &[RecoveryReport]| {
-        let topology = recover(replies, 1).unwrap().topology;
+    let (mut source, mut target) = (report_from(&before, 0), report_from(&before, 3));
+    let owner = |reports: &[RecoveryReport]| {
+        let topology = recover(reports, 1).unwrap().topology;
         (topology.slots.owner(5), topology.migrations.get(&4).map(|task| task.switched))
     };
     let both = |source: &RecoveryReport, target: &RecoveryReport| owner(&[source.clone(), target.clone()]);

@@ -90,8 +90,8 @@ fn cancelled_migration_leaves_slots_with_the_source() {
 fn group_is_drained_and_dissolved() {
     let mut topology = three_groups();
     let drain = |group, undo| TopologyCommand::DrainGroup { group, undo };
-    let leave = |index| TopologyCommand::DrainMember { index };
-    assert_rejected(run_done(&mut topology, leave(0)), "catstore drain --group 0 to migrate");
+    let drain_member = |index| TopologyCommand::DrainMember { index };
+    assert_rejected(run_done(&mut topology, drain_member(0)), "catstore drain --group 0 to migrate");
     start(&mut topology, 0, 1, set(0, 9)).unwrap();
     run_done(&mut topology, drain(1, false)).unwrap();
     assert!(topology.migrations[&1].cancelled, "a draining group receives no slots");
@@ -104,13 +104,13 @@ fn group_is_drained_and_dissolved() {
     run_done(&mut topology, drain(1, false)).unwrap();
     assert_rejected(run_done(&mut topology, drain(2, false)), "no other group can take the slots of group 2");
     run_done(&mut topology, drain(1, true)).unwrap();
-    assert_rejected(run_done(&mut topology, leave(0)), "still migrating its slots");
+    assert_rejected(run_done(&mut topology, drain_member(0)), "still migrating its slots");
     start(&mut topology, 0, 1, SlotSet::all()).unwrap();
     run_done(&mut topology, TopologyCommand::MigrationSwitched { id: 2 }).unwrap();
-    assert_rejected(run_done(&mut topology, leave(0)), "still migrating its slots");
+    assert_rejected(run_done(&mut topology, drain_member(0)), "still migrating its slots");
     run_done(&mut topology, TopologyCommand::MigrationDone { id: 2, aborted: false }).unwrap();
-    run_done(&mut topology, leave(0)).unwrap();
-    run_done(&mut topology, leave(0)).unwrap();
+    run_done(&mut topology, drain_member(0)).unwrap();
+    run_done(&mut topology, drain_member(0)).unwrap();
     assert!(topology.group(0).dissolved && topology.view().group(0).unwrap().members.is_empty());
     assert_rejected(run_done(&mut topology, drain(0, true)), "group 0 was dissolved");
     assert_rejected(start(&mut topology, 1, 0, set(0, 9)), "group 0 was dissolved");
