@@ -22,7 +22,7 @@ fn main() -> ExitCode {
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         Err(error) => {
             let message = output::format_usage_error(&error.render().to_string());
-            match LogFormat::of_invalid_command_line() {
+            match LogFormat::from_raw_args() {
                 LogFormat::Text => output::eprint_line(message),
                 LogFormat::Json => {
                     let detail = message.trim_start_matches("catstore: ");

@@ -25,7 +25,7 @@ pub enum LogFormat {
 impl LogFormat {
     /// Returns the format requested by a command line that failed to parse, so that the usage error can be
     /// reported in that format.
-    pub fn of_invalid_command_line() -> LogFormat {
+    pub fn from_raw_args() -> LogFormat {
         let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let is_node = args.get(1).is_some_and(|command| command == "master" || command == "worker");
         let option = args.iter().enumerate().find_map(|(position, arg)| match arg.as_str() {

@@ -22,7 +22,7 @@ pub const SNIFF_LEN: usize = 4096;
 /// Credentials, used by clients and nodes alike.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct AuthArgs {
-    /// Token file; the first token with the highest role is sent
+    /// File of access tokens. A node accepts all of them; outgoing requests use the most privileged one
     #[arg(long, value_name = "FILE", env = "CATSTORE_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
     /// Use TLS and trust the CA certificates in this PEM file

@@ -190,7 +190,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         status::check_copy(node, &last.address)?;
     }
     // The start is counted on disk before the master hears of it.
-    let run = folder.begin_start(fresh)?;
+    let run = folder.record_start(fresh)?;
     // An earlier run has served under this number already: who copied the folder then has it too.
     let repeats = run != fresh;
     worker.store.run.store(run, Ordering::Relaxed);

@@ -126,7 +126,7 @@ impl DataDir {
     /// If no master confirmed the previous start, its run ID and start count are reused instead of
     /// `new_run_id`. A node that has no index yet counts every start, so that only one of two copies of its
     /// directory can pass for the one that registered.
-    pub fn begin_start(&mut self, new_run_id: u64) -> Result<u64> {
+    pub fn record_start(&mut self, new_run_id: u64) -> Result<u64> {
         self.start_counted = true;
         if let Some(run_id) = self.identity.pending_run.filter(|_| self.identity.index.is_some()) {
             return Ok(run_id);
@@ -180,8 +180,9 @@ impl DataDir {
     /// Makes member `id` the only voter and starts `incarnation` of the group from this replica. The data is
     /// not modified.
     ///
-    /// A crash in between leaves [`Identity::pending_promotion`] set, and the node must repeat the promotion
-    /// before it serves. A partial promotion would produce a single voter without fencing the old members.
+    /// A crash during this call can leave [`Identity::pending_promotion`] set, in which case the node must
+    /// repeat the promotion before it serves. A partial promotion would produce a single voter without
+    /// fencing the old members.
     ///
     /// # Errors
     ///
@@ -261,7 +262,7 @@ impl DataDir {
     }
 
     /// Opens the stores with a row cache of `cache_size` bytes, and durably increments the start count unless
-    /// [`DataDir::begin_start`] already has.
+    /// [`DataDir::record_start`] already has.
     ///
     /// The state may lag behind the log. The caller replays the missing entries.
     ///

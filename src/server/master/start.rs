@@ -43,7 +43,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     let mut folder = DataDir::open(&options.node.data, Role::Master)?;
     let fresh = random()?;
     node.settle(&own, &folder, fresh);
-    let run = folder.begin_start(fresh)?;
+    let run = folder.record_start(fresh)?;
     master.store.run.store(run, Ordering::Relaxed);
     if folder.is_bootstrapped() {
         check_cluster(node, &options.join, &folder)?;
