@@ -84,7 +84,6 @@ impl<T: Send + 'static> Task<T> {
         let (sender, receiver) = channel();
         self.running = Some(receiver);
         spawn(name, move || {
-            lower_thread_priority();
             let began = Instant::now();
             // The replica may have been closed.
             let _ = sender.send((pass(), began.elapsed()));
@@ -258,6 +257,7 @@ where
             copy_budget,
         };
         values.start("reclaim", move || {
+            lower_thread_priority();
             let stopped = || !shared.serves(&state);
             let freed = gc::collect(&*state, facts, &mut relocate, &stopped).unwrap_or_else(|error| {
                 if !stopped() {
@@ -286,13 +286,21 @@ where
             }
             *lacks_space = outcome == Outcome::NoSpace;
         }
-        let ratio = if monitor.pressure() == Pressure::Full && !*lacks_space { 1 } else { PAUSE_RATIO };
+        // A disk that filled up hovers just above the reserve once clients back off, so that is urgent too.
+        let pressure = monitor.pressure();
+        let urgent = !*lacks_space
+            && (pressure == Pressure::Full || pressure == Pressure::Tight && monitor.is_quiet());
+        let ratio = if urgent { 1 } else { PAUSE_RATIO };
         if !may_start || !index.has_paused(ratio) {
             return;
         }
         let Some(tolerance) = monitor.take_compaction() else { return };
         let (state, shared) = (self.member.state(), self.inbox.shared.clone());
         index.start("compaction", move || {
+            // On a busy machine, a low priority would keep the disk full for minutes.
+            if pressure == Pressure::Low {
+                lower_thread_priority();
+            }
             let outcome = compaction::run(&*state, tolerance, &|| !shared.serves(&state));
             let outcome = outcome.unwrap_or_else(|error| {
                 // A shortage of file descriptors is temporary.
