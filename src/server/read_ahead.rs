@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
-/// Bytes that are read between requests before actix gets to parse them.
-const HEAD_STEP: usize = 4 << 10;
+/// Bytes that are read between requests before actix gets to parse them. It parses all requests in a step, and each takes
+/// several KiB however short it is, so this keeps a connection within the memory that its slot stands for.
+const HEAD_STEP: usize = 1 << 10;
 /// Bytes that are read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
 

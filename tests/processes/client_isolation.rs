@@ -70,7 +70,7 @@ fn queued_pipelined_requests_use_little_memory() {
     for pipelined in [large_head.repeat(17), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(5000)] {
         let growth = growth_with(&pipelined);
         println!("{growth} bytes per connection");
-        assert!(growth < 900 << 10, "{growth} bytes per connection");
+        assert!(growth < 512 << 10, "{growth} bytes per connection");
     }
 
     let mut redis = log_in(worker, READER).unwrap();
