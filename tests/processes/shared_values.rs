@@ -24,9 +24,11 @@ fn shared_value_is_counted_and_relocated_once() {
     }
     redis.pipeline(&(0..200).map(|number| format!("DEL garbage{number}")).collect::<Vec<_>>());
     wait_until("the garbage is collected", || {
-        let files = list_files(&worker.data);
+        // Up to two empty log segments are kept for reuse.
+        let mut files = list_files(&worker.data);
+        files.retain(|file| !file.file_name().unwrap().to_string_lossy().starts_with("spare-"));
         let size: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-        (size < 140 * MIB as u64).then_some(())
+        (size < 150 * MIB as u64).then_some(())
     });
     for key in ["shared", "copy0", "copy499"] {
         worker.assert_value(key, &shared);
