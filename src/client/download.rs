@@ -183,7 +183,7 @@ impl Download<'_> {
         self.received.length
     }
 
-    /// Reads the next bytes into `buffer` and returns their number. `Ok(0)` means that the value is complete
+    /// Reads the next bytes into `buffer` and returns how many were read. `Ok(0)` means that the value is complete
     /// and verified. `buffer` must not be empty while bytes remain.
     ///
     /// # Errors

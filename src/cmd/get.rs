@@ -36,8 +36,8 @@ impl Args {
         let client = self.client.connect()?;
         let is_stdout = |path: &PathBuf| ["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name);
         let metadata = match &self.output {
-            Some(path) if !is_stdout(path) => self.to_path(&client, path)?,
-            None if output::is_terminal() => self.to_terminal(&client)?,
+            Some(path) if !is_stdout(path) => self.download_to_path(&client, path)?,
+            None if output::is_terminal() => self.print_to_terminal(&client)?,
             _ => self.copy(&client, &mut io::stdout())?,
         };
         if let Some(lag) = metadata.replica_lag {
@@ -64,7 +64,7 @@ impl Args {
     }
 
     /// Prints a text value with a trailing newline. Binary and very large values are rejected.
-    fn to_terminal(&self, client: &Client) -> Result<ValueMetadata> {
+    fn print_to_terminal(&self, client: &Client) -> Result<ValueMetadata> {
         let mut download = self.download(client, ResumePoint::default())?;
         let (metadata, mut value) = (download.metadata().clone(), Vec::new());
         if metadata.size <= MAX_BUFFERED_BYTES {
@@ -84,7 +84,7 @@ impl Args {
         output::write(&value).map(|()| metadata)
     }
 
-    fn to_path(&self, client: &Client, path: &Path) -> Result<ValueMetadata> {
+    fn download_to_path(&self, client: &Client, path: &Path) -> Result<ValueMetadata> {
         let existing = std::fs::metadata(path).ok();
         // These paths refer to open descriptors. The shell may have opened one for appending, so the file
         // must not be replaced.
@@ -92,7 +92,7 @@ impl Args {
         if !is_descriptor && existing.is_none_or(|existing| existing.is_file()) {
             // Replace the target of a symbolic link rather than the link itself.
             let target = std::fs::canonicalize(path).or_else(|_| std::path::absolute(path));
-            return self.to_file(client, &target.map_err(write_error(path))?);
+            return self.download_to_file(client, &target.map_err(write_error(path))?);
         }
         if self.resume {
             let detail =
@@ -107,7 +107,7 @@ impl Args {
     }
 
     /// Downloads to a temporary file and renames it to `target`, so that `target` is never partially written.
-    fn to_file(&self, client: &Client, target: &Path) -> Result<ValueMetadata> {
+    fn download_to_file(&self, client: &Client, target: &Path) -> Result<ValueMetadata> {
         let (mut file, temp_path) = self.open_temp_file(target).map_err(write_error(target))?;
         if !self.resume {
             signals::remove_on_signal(&temp_path)?;

@@ -84,12 +84,12 @@ impl DrainArgs {
             _ if undo => return output::write(format!("group {group} keeps its slots\n").as_bytes()),
             Some(index) => (
                 format!(
-                    "worker {index} leaves group {group} permanently; the other replicas keep its keys\n"
+                    "worker {index} will be permanently removed from group {group}; the other replicas keep the data\n"
                 ),
                 format!("worker {index} has left group {group}\n"),
             ),
             None => (
-                format!("{}then group {group} is removed and its workers exit\n", describe(&reply.plan)),
+                format!("{}group {group} will then be removed and its workers will exit\n", describe(&reply.plan)),
                 format!("group {group} was removed\n"),
             ),
         };
