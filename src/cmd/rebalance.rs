@@ -89,7 +89,10 @@ impl DrainArgs {
                 format!("worker {index} has left group {group}\n"),
             ),
             None => (
-                format!("{}group {group} will then be removed and its workers will exit\n", describe(&reply.plan)),
+                format!(
+                    "{}group {group} will then be removed and its workers will exit\n",
+                    describe(&reply.plan)
+                ),
                 format!("group {group} was removed\n"),
             ),
         };
