@@ -57,7 +57,8 @@ pub struct ListedKey {
 pub struct ListPage {
     /// Keys in byte order.
     pub keys: Vec<ListedKey>,
-    /// The cursor for the next page, which is the last key of this page. Absent on the last page.
+    /// The cursor for the next page, absent on the last page. It need not be one of `keys`: a page can be
+    /// short or empty without being the last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<JsonBytes>,
 }
