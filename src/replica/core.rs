@@ -39,6 +39,8 @@ const CAUGHT_UP: u64 = 256;
 const MAX_MESSAGE: u64 = 1 << 20;
 /// At most so many bytes may wait for a majority.
 const MAX_UNCOMMITTED: u64 = 64 << 20;
+/// Minimum size in bytes of an entry whose commit is broadcast immediately. See [`Core::propose`].
+const EAGER_COMMIT_BYTES: usize = 64 << 10;
 /// The context of a vote request that a leader asked for by handing over; raft-rs's `CAMPAIGN_TRANSFER`.
 const FORCED: &[u8] = b"CampaignTransfer";
 
@@ -246,6 +248,14 @@ impl<L: RaftLog> Core<L> {
             return Err(Error::new(ErrorCode::NotLeader, "this member is transferring leadership"));
         }
         let before = self.node.raft.raft_log.last_index();
+        // Followers normally learn of a commit from the next append, which is sent only after the leader has applied the
+        // entry. A follower acknowledges nothing while it applies, so later writes would wait for a large entry twice:
+        // on the leader, then on the followers. Broadcasting the commit lets all replicas apply it concurrently.
+        if data.len() >= EAGER_COMMIT_BYTES {
+            self.node.skip_bcast_commit(false);
+        } else if self.commit() == before {
+            self.node.skip_bcast_commit(true);
+        }
         self.node.propose(Vec::new(), data).map_err(|error| {
             Error::new(
                 ErrorCode::NoQuorum,
