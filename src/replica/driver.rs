@@ -77,6 +77,7 @@ where
         next_ticket: NOBODY + 1,
         next_tick: Instant::now() + Duration::from_millis(TICK_MS),
         ticks: 0,
+        may_propose_due: false,
         space: Space::new((world.free)(), world.reserve),
         world,
         pulling: Arc::default(),
@@ -104,6 +105,8 @@ struct Driver<M: Machine, L: RaftLog, G: Generations> {
     next_ticket: Ticket,
     next_tick: Instant,
     ticks: u64,
+    /// Set by each tick unless the disk is full: the next proposal may be followed by a sweep, if one is due.
+    may_propose_due: bool,
     space: Space,
     /// Ends the copy under way.
     pulling: Arc<AtomicBool>,
@@ -374,10 +377,14 @@ where
         let clock = self.member.clock(now, wall_clock_ms());
         self.inbox.shared.ahead.store(clock as i64 - now as i64, Ordering::Release);
         if Instant::now() >= self.next_tick {
-            self.tick(now, clock)?;
+            self.tick(now)?;
         }
         let takes = self.member.takes_commands(IN_FLIGHT);
         let refused = if takes { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
+        // Sweeps count against `IN_FLIGHT`. If they did not also wait for it, slow ones would starve the queue.
+        if takes && std::mem::take(&mut self.may_propose_due) {
+            self.member.propose_due(clock);
+        }
         let mut host = DriverHost { shared: &*self.inbox.shared, transport: &mut self.transport };
         let outputs = self.member.run(now, &mut host)?;
         self.inbox.shared.watchdog.step_completed(self.member.core().log().sync_count());
@@ -417,7 +424,7 @@ where
         }
     }
 
-    fn tick(&mut self, now: u64, clock: u64) -> Result<()> {
+    fn tick(&mut self, now: u64) -> Result<()> {
         // Ticks that were missed are dropped, never caught up in a burst.
         self.next_tick = Instant::now() + Duration::from_millis(TICK_MS);
         self.ticks += 1;
@@ -425,9 +432,8 @@ where
         self.member.tick(now);
         let free = (self.world.free)();
         self.space = Space::new(free, self.world.reserve);
-        if self.space.admit(0, false).is_ok() {
-            self.member.propose_due(clock);
-        } else {
+        self.may_propose_due = self.space.admit(0, false).is_ok();
+        if !self.may_propose_due {
             // What is left of the disk belongs to the log.
             self.pulling.store(true, Ordering::Relaxed);
         }
