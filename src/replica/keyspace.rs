@@ -418,6 +418,9 @@ impl Keyspace {
                 BatchCommand::Delete { key } => (key, Condition::Any),
                 BatchCommand::Check { key, condition } => (key, *condition),
             };
+            if condition == Condition::Any {
+                continue;
+            }
             let current = self.live(self.current(changes, key)?.as_ref());
             if !holds(condition, current) {
                 return Ok(Reply::ConditionFailed { current, op: u32::try_from(position).ok() });
