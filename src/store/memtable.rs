@@ -9,7 +9,8 @@ use super::value_log::ValueLog;
 use crate::error::{Error, Result};
 use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::ops::Range;
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Weak};
 
 /// Runs a task in the background.
@@ -165,17 +166,42 @@ impl State for Memtable {
         self.state.scan(from, to, visit)
     }
 
+    /// Merges the buffered rows into the result instead of draining them, because sweeps call this on the
+    /// replica thread. A row that another thread writes during the call may or may not be reflected.
+    fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
+        let mut buffered = BTreeMap::new();
+        let tables = self.read_tables();
+        for (row, range) in tables.immutable.ranges.iter().chain(&tables.active.ranges) {
+            if (from..to).contains(&&row[..]) {
+                buffered.insert(row.to_vec(), range.is_some());
+            }
+        }
+        drop(tables);
+        let mut rows = Vec::new();
+        self.state.scan(from, to, &mut |row, _| {
+            if !buffered.contains_key(row) {
+                rows.push(row.to_vec());
+            }
+            if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        rows.extend(buffered.into_iter().filter_map(|(row, exists)| exists.then_some(row)).take(limit));
+        rows.sort();
+        rows.truncate(limit);
+        Ok(rows)
+    }
+
     fn write(&self, batch: &Batch) -> Result<()> {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
         let mut tables = self.write_tables();
+        // Stall only if the background drain has fallen behind, not because this batch is large.
+        let must_stall = tables.bytes >= 4 * self.limit;
         for (row, value) in &batch.changes {
             tables.bytes += row.len() + value.as_ref().map_or(0, Vec::len);
             tables.active.insert(row, value.as_deref());
         }
-        let (request_drain, must_stall) =
-            (tables.bytes >= self.limit && !tables.drain_requested, tables.bytes >= 4 * self.limit);
+        let request_drain = tables.bytes >= self.limit && !tables.drain_requested;
         tables.drain_requested |= request_drain;
         drop(tables);
         if must_stall {
@@ -223,8 +249,6 @@ mod tests {
     use crate::store::state::Generations as _;
     use crate::store::tests::{rows, scan};
     use raft::eraftpb::ConfState;
-    use std::collections::BTreeMap;
-    use std::ops::ControlFlow;
     use std::sync::atomic::{AtomicU64, Ordering};
 
     fn disk() -> SimDisk {
@@ -267,6 +291,10 @@ mod tests {
                         model.insert(key.clone(), value);
                     }
                 }
+                let limit = 1 + random.up_to(20);
+                let expected = model.range(key.clone()..).take(limit).map(|(key, _)| key.as_bytes());
+                let expected: Vec<_> = expected.collect();
+                assert_eq!(memtable.scan_keys(key.as_bytes(), b"l", limit).unwrap(), expected);
                 let found = memtable.get(key.as_bytes()).unwrap();
                 assert_eq!(found, model.get(&key).map(|value| value.clone().into_bytes()));
             }
