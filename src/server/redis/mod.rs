@@ -413,6 +413,10 @@ impl RespSession {
                 return;
             }
         }
+        if matches!(command.run, Run::Keyspace(_)) {
+            // These commands can complete without waiting and never fill the pipeline, so nothing else would yield.
+            tokio::task::yield_now().await;
+        }
         let answer = match command.run {
             Run::Keys(plan) => return pipeline.push(&self.handler.node, plan(&request)),
             Run::Session(answer) => answer(self, &request),
