@@ -80,14 +80,7 @@ fn run_bystander(mut rng: Rng, ports: &[u16], end: Instant) -> usize {
         assert_eq!(listed_keys(&page.assert_status(200).json()), [key]);
         let client = &mut clients[rng.below(ports.len() as u64) as usize];
         let commands = [format!("SET b/redis{round} {round}"), format!("GET b/redis{round}")];
-        let mut replies = client.pipeline(&commands);
-        // Known limitation: under sustained attack a commit occasionally takes longer than the 1.9 s in which
-        // Redis commands are answered. The default run retries once, as clients do; a long run does not.
-        let timed_out = matches!(&replies[0], Value::Error(text) if text.starts_with("ERR outcome unknown"));
-        if timed_out && std::env::var_os("CATSTORE_EXTREME_SECONDS").is_none() {
-            println!("round {round}: retrying after {:?}", replies[0]);
-            replies = client.pipeline(&commands);
-        }
+        let replies = client.pipeline(&commands);
         assert_eq!(replies, [Value::ok(), Value::Bulk(round.to_string().into())]);
         round += 1;
         sleep_ms(10);
