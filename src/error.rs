@@ -3,9 +3,10 @@
 //! Every [`Error`] has an [`ErrorCode`], a stable identifier that programs can match on, and a message for
 //! people. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
 //!
-//! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/error.rs`, to
-//! Redis error prefixes in `server/redis/mod.rs`, and to process exit codes in `main.rs`.
+//! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/http`, to
+//! Redis error prefixes in `server/resp`, and to process exit codes in `main.rs`.
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::sync::Arc;
 
@@ -348,6 +349,35 @@ impl std::error::Error for Error {
     }
 }
 
+/// Serializes as the [string form](ErrorCode::as_str), which does not depend on the order of the variants.
+impl Serialize for ErrorCode {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for ErrorCode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ErrorCode, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        ErrorCode::parse(&name).ok_or_else(|| serde::de::Error::custom("unknown error code"))
+    }
+}
+
+/// Serializes as `(code, detail, hint)`. The cause becomes part of the detail, so the displayed text is preserved.
+impl Serialize for Error {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let with_cause = self.cause.as_ref().map(|cause| format!("{}: {cause}", self.detail));
+        (self.code, with_cause.as_ref().unwrap_or(&self.detail), &self.hint).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Error {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Error, D::Error> {
+        let (code, detail, hint) = Deserialize::deserialize(deserializer)?;
+        Ok(Error { code, detail, hint, cause: None })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -358,5 +388,12 @@ mod tests {
             assert_eq!(ErrorCode::parse(code.as_str()), Some(code));
         }
         assert_eq!(ErrorCode::parse("no_such_code"), None);
+    }
+
+    #[test]
+    fn serialization_preserves_the_code_and_the_text() {
+        let error = Error::new(ErrorCode::Io, "cannot bind").cause(fmt::Error).hint("use another port");
+        let decoded: Error = serde_json::from_str(&serde_json::to_string(&error).unwrap()).unwrap();
+        assert_eq!((decoded.code(), decoded.to_string()), (error.code(), error.to_string()));
     }
 }

@@ -71,28 +71,50 @@
 //! | [`reload`] | Files that can be replaced at run time | |
 //! | [`system`] | Memory limits and thread helpers | |
 //! | `cmd` | Subcommands: arguments and output | `server` |
-//! | `server` | The HTTP and Redis front ends, and request forwarding | `server` |
-//! | `replica` | One member of a Raft group, and its state machines | `server` |
+//! | `server` | The listener, and the HTTP and Redis adapters | `server` |
+//! | `node` | A running master or worker process | `server` |
+//! | `router` | Finding leaders, forwarding and retrying requests | `server` |
+//! | `rpc` | The node-to-node transport | `server` |
+//! | `kv` | Commands, transactions and the keyspace state machine | `server` |
+//! | `replica` | One member of a Raft group, generic over its state machine | `server` |
 //! | `store` | On-disk storage: LevelDB, the value log and the Raft log | `server` |
+//! | `access` | Roles and key prefixes of callers | `server` |
+//! | `codec` | Binary encoding with zero-copy byte strings | `server` |
+//! | `limits` | Memory budgets, quotas and fair semaphores | `server` |
 //! | `stderr` | Non-blocking standard error | `server` |
 //!
-//! Dependencies point one way, `cmd → client` and `cmd → server → replica → store`, with the remaining
-//! modules shared below them. `tests/layering.rs` enforces this.
+//! Dependencies point one way, `cmd → client`, `cmd → server → node → router → kv → replica → store` and
+//! `router → rpc`, with the remaining modules shared below them. `tests/layering.rs` enforces this.
 
 // The storage test doubles are shared with the simulation tests, so they refer to this crate by name.
 #[cfg(test)]
 extern crate self as catstore;
 
+#[cfg(feature = "server")]
+pub mod access;
 pub mod client;
 pub mod cluster;
 #[cfg(feature = "server")]
 pub mod cmd;
+#[cfg(feature = "server")]
+pub mod codec;
 pub mod error;
+#[cfg(feature = "server")]
+pub mod kv;
+#[cfg(feature = "server")]
+pub mod limits;
+#[cfg(feature = "server")]
+pub mod node;
 pub mod reload;
 #[cfg(feature = "server")]
 pub mod replica;
 #[cfg(feature = "server")]
+pub mod router;
+#[cfg(feature = "server")]
+pub mod rpc;
+#[cfg(feature = "server")]
 pub mod server;
+
 #[cfg(feature = "server")]
 pub mod stderr;
 #[cfg(feature = "server")]

@@ -147,6 +147,16 @@ fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u
     limits
 }
 
+/// Returns a number from the operating system's random source.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the operating system provides none.
+pub fn random_u64() -> Result<u64> {
+    getrandom::u64()
+        .map_err(|cause| Error::new(ErrorCode::Io, format!("cannot generate random bytes: {cause}")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,53 +5,63 @@
 #![allow(clippy::unwrap_used)]
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// Each top-level module and the other top-level modules that it may use.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("main", &["cmd", "error", "stderr"]),
-    ("cmd", &["client", "server", "cluster", "error", "reload", "stderr", "system"]),
-    ("client", &["cluster", "error", "system", "tls"]),
-    ("server", &["replica", "cluster", "error", "stderr", "system", "reload", "tls"]),
-    ("replica", &["store", "cluster", "error", "system"]),
-    ("store", &["cluster", "error", "system"]),
-    ("cluster", &["error"]),
-    ("system", &["error"]),
-    ("tls", &["error", "reload"]),
-    ("reload", &["error"]),
-    ("error", &[]),
-    ("stderr", &[]),
+/// The layers from top to bottom, and the other layers that each may use.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("main", &["cmd"]),
+    ("cmd", &["client", "server", "node", "kv", "store"]),
+    ("client", &[]),
+    ("server", &["node", "router", "rpc", "kv"]),
+    ("node", &["router", "rpc", "kv", "replica", "store"]),
+    ("router", &["rpc", "kv", "replica"]),
+    ("rpc", &[]),
+    ("kv", &["replica", "store"]),
+    ("replica", &["store"]),
+    ("store", &[]),
 ];
 
-/// Restricted crates and the modules or files that may use them.
+/// Modules that every layer may use. They depend on no layer.
+const SHARED_MODULES: &[&str] =
+    &["access", "cluster", "codec", "error", "limits", "reload", "stderr", "system", "tls"];
+
+/// Modules whose submodules must not form a cycle either. The empty path is the crate root.
+const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "node", "router", "rpc"];
+
+/// Restricted crates and the modules that may use them.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
-    ("leveldb", &["store/leveldb.rs"]),
-    ("leveldb_sys", &["store/leveldb.rs"]),
-    ("quick_cache", &["store/leveldb.rs"]),
+    ("leveldb", &["store/leveldb"]),
+    ("leveldb_sys", &["store/leveldb"]),
+    ("quick_cache", &["store/leveldb"]),
     ("tikv_jemallocator", &["main"]),
-    ("raft", &["store", "replica"]),
+    ("raft", &["store", "replica", "node/bootstrap"]),
     ("protobuf", &["store", "replica"]),
-    ("actix_web", &["cmd", "server"]),
-    ("actix_http", &["server"]),
-    ("actix_service", &["server"]),
-    ("awc", &["server"]),
-    ("ureq", &["client", "server", "tls"]),
+    ("actix_web", &["server/http", "server/listener"]),
+    ("actix_http", &["server/http", "server/listener"]),
+    ("actix_service", &["server/http", "server/listener"]),
+    ("ureq", &["client", "tls"]),
     ("clap", &["cmd", "main"]),
 ];
+
+/// The Redis protocol adapter, and the only module that may refer to it.
+const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
 /// Deterministic code. Its callers provide time, I/O and randomness.
 const DETERMINISTIC: &[&str] = &[
     "cluster",
-    "replica/core.rs",
-    "replica/member.rs",
-    "replica/machine.rs",
-    "replica/keyspace.rs",
-    "replica/changes.rs",
-    "replica/sessions.rs",
-    "replica/topology.rs",
-    "replica/command.rs",
+    "kv",
+    "node/topology",
+    "replica/core",
+    "replica/machine",
+    "replica/member",
+    "replica/queue",
+    "router/dispatcher",
 ];
+
+/// Exceptions to [`DETERMINISTIC`]: tools that read a running replica.
+const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/verify"];
 
 /// Paths that deterministic code must not use.
 const NONDETERMINISTIC_PATHS: &[&str] = &[
@@ -70,14 +80,29 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
     "getrandom",
 ];
 
-#[test]
-fn sources_follow_the_layering_rules() {
+fn sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     collect_sources(&root, &root, &mut files);
     assert!(files.len() > 20, "found only {} files in src", files.len());
-    let violations: Vec<String> = files.iter().flat_map(|(name, source)| check(name, source)).collect();
+    files
+}
+
+#[test]
+fn sources_follow_the_layering_rules() {
+    let violations: Vec<String> = sources().iter().flat_map(|(name, source)| check(name, source)).collect();
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
+}
+
+#[test]
+fn modules_form_no_cycles() {
+    let files = sources();
+    let cycles: Vec<_> = ACYCLIC_MODULES.iter().filter_map(|parent| find_cycle(&files, parent)).collect();
+    assert!(cycles.is_empty(), "{cycles:#?}");
+
+    let files = [("node/a.rs", "use super::b::B;"), ("node/b/mod.rs", "use crate::node::a;")];
+    let files = files.map(|(name, source)| (name.to_owned(), source.to_owned()));
+    assert_eq!(find_cycle(&files, "node").as_deref(), Some("node: a -> b -> a"));
 }
 
 #[test]
@@ -85,7 +110,7 @@ fn checker_detects_violations() {
     for (name, source, expected) in [
         ("store/log.rs", "use crate::server::Thing;", "server"),
         ("store/log.rs", "fn f() { super::super::replica::go() }", "replica"),
-        ("cmd/put.rs", "use crate::{client::Client, store::{keys, log}};", "store"),
+        ("cmd/put.rs", "use crate::{client::Client, replica::{core, member}};", "replica"),
         ("main.rs", "use catstore::store;", "store"),
         ("client/mod.rs", "use crate::*;", "*"),
         ("store/directory.rs", "use leveldb::database::Database;", "leveldb"),
@@ -93,6 +118,9 @@ fn checker_detects_violations() {
         ("cluster/view.rs", "use std::{net::IpAddr, fmt};", "std::net"),
         ("replica/core.rs", "use std::time::Instant;\nfn f() { Instant::now(); }", "Instant::now"),
         ("replica/core.rs", "use std::thread as t;\nfn f() { t::sleep(x) }", "std::thread"),
+        ("server/resp/mod.rs", "use actix_web::HttpRequest;", "actix_web"),
+        ("server/http/mod.rs", "use super::resp::parser;", "server/resp"),
+        ("access.rs", "use crate::kv::Key;", "kv"),
         ("server/mod.rs", "fn f() { unsafe { g() } }", "unsafe"),
     ] {
         let violations = check(name, source);
@@ -139,23 +167,58 @@ fn collect_sources(root: &Path, dir: &Path, files: &mut Vec<(String, String)>) {
     }
 }
 
+/// Splits a file name into its module path: `store/log.rs` is `store::log`, and `store/mod.rs` is `store`.
+fn module_of(name: &str) -> Vec<&str> {
+    name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect()
+}
+
+/// Returns the absolute paths that a file refers to, unless it contains only tests.
+fn paths_in(name: &str, source: &str) -> Vec<Vec<String>> {
+    let mut found = Vec::new();
+    if name != "lib.rs" && !name.ends_with("/tests.rs") && !name.contains("/tests/") {
+        collect_paths(source.parse().expect("valid Rust source"), &[], &mut found);
+    }
+    found.into_iter().map(|path| absolute(path, &module_of(name))).collect()
+}
+
+/// Describes a dependency cycle between the submodules of `parent`, if there is one.
+fn find_cycle(files: &[(String, String)], parent: &str) -> Option<String> {
+    let prefix: Vec<&str> = parent.split('/').filter(|segment| !segment.is_empty()).collect();
+    let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (name, source) in files {
+        let module = module_of(name);
+        let Some(child) = module.strip_prefix(&prefix[..]).and_then(<[_]>::first) else { continue };
+        let targets = graph.entry((*child).to_owned()).or_default();
+        for path in paths_in(name, source).iter().filter(|path| path[0] == "crate") {
+            let path: Vec<&str> = path[1..].iter().map(String::as_str).collect();
+            let target = path.strip_prefix(&prefix[..]).and_then(<[_]>::first);
+            targets.extend(target.filter(|target| *target != child).map(|target| (*target).to_owned()));
+        }
+    }
+    // Whatever remains after repeatedly removing the modules without dependencies leads into a cycle.
+    while let Some(leaf) = graph.keys().find(|name| !graph[*name].iter().any(|to| graph.contains_key(to))) {
+        graph.remove(&leaf.clone());
+    }
+    let mut trail = vec![graph.keys().next()?.as_str()];
+    loop {
+        let next = graph[*trail.last()?].iter().find(|to| graph.contains_key(*to))?;
+        if let Some(start) = trail.iter().position(|name| name == next) {
+            return Some(format!("{parent}: {} -> {next}", trail[start..].join(" -> ")));
+        }
+        trail.push(next);
+    }
+}
+
 /// Returns the violations in one file. `name` is its path relative to `src`.
 fn check(name: &str, source: &str) -> Vec<String> {
     let mut violations = Vec::new();
-    let is_test = name.ends_with("/tests.rs") || name.contains("/tests/");
-    if name == "lib.rs" || is_test {
-        return violations;
-    }
-    // `store/log.rs` is the module `store::log`; `store/mod.rs` is `store`.
-    let module: Vec<&str> = name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+    let module = module_of(name);
     let layer = module[0];
     let within =
-        |locations: &[&str]| locations.iter().any(|location| *location == layer || *location == name);
-    let allowed = ALLOWED_DEPENDENCIES.iter().find(|(from, _)| *from == layer).map_or(&[][..], |(_, to)| to);
-    let mut found = Vec::new();
-    collect_paths(source.parse().expect("valid Rust source"), &[], &mut found);
-    for path in found {
-        let path = absolute(path, &module);
+        |locations: &[&str]| locations.iter().any(|location| module.starts_with(&module_of(location)));
+    let allowed = LAYERS.iter().find(|(from, _)| *from == layer).map_or(&[][..], |(_, to)| to);
+    let is_deterministic = within(DETERMINISTIC) && !within(NONDETERMINISTIC);
+    for path in paths_in(name, source) {
         let text = path.join("::");
         if path[0] == "unsafe" && layer != "store" {
             violations.push(format!("src/{name}: `unsafe` is allowed only in src/store"));
@@ -163,8 +226,13 @@ fn check(name: &str, source: &str) -> Vec<String> {
         if let Some(target) = path.get(1).filter(|_| path[0] == "crate")
             && target != layer
             && !allowed.contains(&target.as_str())
+            && !SHARED_MODULES.contains(&target.as_str())
         {
             violations.push(format!("src/{name}: {layer} must not depend on `{target}` ({text})"));
+        }
+        let (adapter, listener) = RESP_ADAPTER;
+        if path.join("/").starts_with(&format!("crate/{adapter}")) && !within(&[adapter, listener]) {
+            violations.push(format!("src/{name}: only {listener} may use `{adapter}` ({text})"));
         }
         if let Some((_, locations)) =
             RESTRICTED_CRATES.iter().find(|(library, _)| path.len() > 1 && path[0] == *library)
@@ -173,8 +241,7 @@ fn check(name: &str, source: &str) -> Vec<String> {
             violations.push(format!("src/{name}: only {locations:?} may use `{}` ({text})", path[0]));
         }
         let is_used = |forbidden: &&&str| format!("::{text}::").contains(&format!("::{forbidden}::"));
-        if let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used).filter(|_| within(DETERMINISTIC))
-        {
+        if let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used).filter(|_| is_deterministic) {
             violations.push(format!("src/{name}: deterministic code must not use `{forbidden}` ({text})"));
         }
     }

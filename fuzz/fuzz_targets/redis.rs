@@ -1,11 +1,11 @@
 //! Checks that the RESP parser returns the same requests regardless of how its input is split into reads.
 #![no_main]
 
-use catstore::server::redis::parser::{Parser, Words};
+use catstore::server::resp::parser::{Arguments, Parser};
 use libfuzzer_sys::fuzz_target;
 
 /// Parses `bytes` in chunks. Returns the requests, and whether parsing ended with a protocol error.
-fn parse(bytes: &[u8], chunk_size: usize) -> (Vec<Words>, bool) {
+fn parse(bytes: &[u8], chunk_size: usize) -> (Vec<Arguments>, bool) {
     let (mut parser, mut requests) = (Parser::default(), Vec::new());
     for chunk in bytes.chunks(chunk_size) {
         parser.buffer.extend_from_slice(chunk);

@@ -154,7 +154,7 @@ impl Client {
     /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn promote(&self, index: u32, accept_data_loss: bool) -> Result<PromoteReply> {
         let request = PromoteRequest { index, accept_data_loss };
-        self.change_topology("/internal/promote", &request, !accept_data_loss)
+        self.change_topology("/admin/promote", &request, !accept_data_loss)
     }
 
     /// Starts migrating slots so that every group owns its share, and returns the plan. A dry run only
@@ -164,7 +164,7 @@ impl Client {
     ///
     /// Returns [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn rebalance(&self, request: RebalanceRequest) -> Result<Plan> {
-        self.change_topology("/internal/rebalance", &request, request.dry_run)
+        self.change_topology("/admin/rebalance", &request, request.dry_run)
     }
 
     /// Removes a worker from its group, or migrates all slots away from a group and then removes the group.
@@ -176,7 +176,7 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if the cluster cannot do without the worker or group.
     /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn drain(&self, request: DrainRequest) -> Result<DrainReply> {
-        self.change_topology("/internal/drain", &request, request.dry_run)
+        self.change_topology("/admin/drain", &request, request.dry_run)
     }
 
     /// Sends a topology change to the leader of the masters. A dry run does not count as a write.
@@ -207,7 +207,7 @@ impl Client {
     ///
     /// Returns [`ErrorCode::Migrating`] if a slot migration blocks the snapshot until the timeout.
     pub fn begin_backup(&self, group: u32) -> Result<BackupView> {
-        let request = NodeRequest::idempotent(Method::GET, format!("/internal/backup?group={group}"));
+        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups?group={group}"));
         self.execute(Target::Group(group), &request, NodeResponse::json)
     }
 
@@ -219,7 +219,7 @@ impl Client {
     /// - [`ErrorCode::NotFound`] if the node has released the snapshot.
     /// - [`ErrorCode::ValueUnrecoverable`] if a value is corrupt and no replica has an intact copy.
     pub fn read_backup(&self, backup: &BackupView, after: &[u8]) -> Result<Vec<u8>> {
-        let path = format!("/internal/snapshot/{}/0?after={}", backup.id, percent_encode(after));
+        let path = format!("/admin/backups/{}?after={}", backup.id, percent_encode(after));
         let deadline = Instant::now() + self.timeout / 3;
         loop {
             let result = self.send_to_node(
@@ -241,7 +241,7 @@ impl Client {
     /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot
     /// after a minute.
     pub fn end_backup(&self, backup: &BackupView) {
-        let _ = self.query_node(&backup.node, Method::DELETE, &format!("/internal/backup/{}", backup.id));
+        let _ = self.query_node(&backup.node, Method::DELETE, &format!("/admin/backups/{}", backup.id));
     }
 
     /// Looks up the address of worker `index` in the cached topology.

@@ -207,7 +207,7 @@ pub struct RegisterReply {
     pub topology: Topology,
 }
 
-/// The body of `POST /internal/promote`, which restarts a group from one worker's replica.
+/// The body of `POST /admin/promote`, which restarts a group from one worker's replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromoteRequest {
     /// The index of the worker to promote.
@@ -262,8 +262,7 @@ pub struct HeartbeatReply {
     pub incarnation: u64,
 }
 
-/// The reply to `GET /internal/facts`: a worker's input to master recovery. The request does not open a
-/// closed worker.
+/// A worker's input to master recovery. Requesting it does not open a closed worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryReport {
     /// The worker's current status.

@@ -15,7 +15,7 @@
 //! - A removed worker never rejoins.
 //! - Membership changes keep the number of voters odd.
 //!
-//! This module performs no I/O. Replication and persistence are in `replica`; transport is in `server` and
+//! This module performs no I/O. Replication and persistence are in `replica`; transport is in `rpc` and
 //! `client`.
 
 mod json;

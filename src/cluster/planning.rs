@@ -70,7 +70,7 @@ pub struct Plan {
     pub leaderless_groups: Vec<u32>,
 }
 
-/// The body of `POST /internal/rebalance`. The reply is a [`Plan`].
+/// The body of `POST /admin/rebalance`. The reply is a [`Plan`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RebalanceRequest {
@@ -82,7 +82,7 @@ pub struct RebalanceRequest {
     pub auto: Option<bool>,
 }
 
-/// The body of `POST /internal/drain`, which dissolves a group after migrating its slots away, or removes one
+/// The body of `POST /admin/drain`, which dissolves a group after migrating its slots away, or removes one
 /// worker from its group. Exactly one of `group` and `index` must be set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -3,6 +3,9 @@
 //! A key's slot is the CRC-16/XMODEM of the key, or of its `{tag}` if it has one, modulo 16384. This matches
 //! the Redis Cluster specification ("Key distribution model" and "Hash tags"), so Redis Cluster clients can
 //! route requests correctly.
+//!
+//! Redis Cluster has only database 0. Here, each of the databases 1 to 15 lives in a single slot, so that
+//! transactions work there on a cluster of any shape.
 
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
@@ -13,9 +16,37 @@ pub const SLOT_COUNT: u16 = 16384;
 
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// Returns the slot of `key`, in `0..SLOT_COUNT`.
+/// The number of Redis databases.
+pub const DATABASE_COUNT: u8 = 16;
+
+/// Keys in Redis databases 1 to 15 start with this marker and the database number. All other keys belong to
+/// database 0. The marker is invalid UTF-8, so it cannot collide with a text key.
+pub const DATABASE_MARKER: [u8; 2] = [0xff, 0xdb];
+
+/// Returns the prefix of the stored keys of a Redis database. It is empty for database 0.
+pub fn database_prefix(database: u8) -> Vec<u8> {
+    if database == 0 { Vec::new() } else { [&DATABASE_MARKER[..], &[database]].concat() }
+}
+
+/// Splits a stored key into its Redis database and its name within that database.
+pub fn split_database(key: &[u8]) -> (u8, &[u8]) {
+    match key.strip_prefix(&DATABASE_MARKER) {
+        Some([database @ 1..DATABASE_COUNT, name @ ..]) => (*database, name),
+        _ => (0, key),
+    }
+}
+
+/// Returns the slot that holds all keys of `database`, or `None` for database 0, which is sharded by key.
+///
+/// The slots are divided into 15 equal ranges, and each database takes the middle of one.
+pub fn database_slot(database: u8) -> Option<u16> {
+    let range = SLOT_COUNT / u16::from(DATABASE_COUNT - 1);
+    (1..DATABASE_COUNT).contains(&database).then(|| u16::from(database - 1) * range + range / 2)
+}
+
+/// Returns the slot of a stored key, in `0..SLOT_COUNT`.
 pub fn slot(key: &[u8]) -> u16 {
-    CRC.checksum(tag(key)) % SLOT_COUNT
+    database_slot(split_database(key).0).unwrap_or_else(|| CRC.checksum(tag(key)) % SLOT_COUNT)
 }
 
 /// Returns the part of `key` to hash: the bytes between the first `{` and the next `}`, or the entire key if
@@ -149,6 +180,22 @@ mod tests {
         assert_eq!(slot(b"bar"), 5061);
         assert_eq!(slot(b"hello"), 866);
         assert_eq!(slot(b""), 0);
+    }
+
+    #[test]
+    fn each_numbered_database_has_one_slot() {
+        let key = |database, name: &str| [&database_prefix(database), name.as_bytes()].concat();
+        for database in 1..DATABASE_COUNT {
+            assert_eq!(split_database(&key(database, "a")), (database, &b"a"[..]));
+            for name in ["", "a", "{tag}b"] {
+                assert_eq!(Some(slot(&key(database, name))), database_slot(database));
+            }
+        }
+        let slots: Vec<u16> = (0..=DATABASE_COUNT).filter_map(database_slot).collect();
+        assert_eq!((slots.len(), slots[0], slots[14]), (15, 546, 15834));
+        for key in [&b"\xff\xdb"[..], b"\xff\xdb\x00a", b"\xff\xdb\x10a"] {
+            assert_eq!(split_database(key), (0, key));
+        }
     }
 
     #[test]

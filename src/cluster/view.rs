@@ -47,6 +47,10 @@ pub struct ClusterView {
     /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
     /// its time copying.
     pub move_rate: Option<u64>,
+    /// Whether a Redis `MULTI` that spans groups is executed per group, without atomicity, instead of being
+    /// rejected.
+    #[serde(default)]
+    pub split_transactions: bool,
 }
 
 /// A group and its members.

@@ -6,8 +6,9 @@
 
 use super::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::server::MOST_BYTES;
-use crate::server::params::{UNKNOWN, decode};
+use crate::kv::MAX_VALUE_SIZE;
+use crate::node::percent::decode;
+use crate::server::http::DEFAULT_CONTENT_TYPE;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use std::cell::Cell;
@@ -210,9 +211,9 @@ pub fn read_entries(
         if path == INDEX_NAME.as_bytes() {
             break;
         }
-        if size > MOST_BYTES {
+        if size > MAX_VALUE_SIZE {
             return Err(corrupt_archive(&format!(
-                "{name} claims {size} bytes; the maximum value size is {MOST_BYTES}"
+                "{name} claims {size} bytes; the maximum value size is {MAX_VALUE_SIZE}"
             )));
         }
         if length.is_some_and(|length| size > length.saturating_sub(entry.raw_file_position())) {
@@ -309,7 +310,10 @@ pub fn content_type(entry: &ArchiveEntry) -> String {
     match entry.content_type.strip_prefix('\n') {
         None if !entry.content_type.is_empty() => entry.content_type.clone(),
         encoding => {
-            format!("{UNKNOWN}{}", encoding.map(|encoding| format!("\n{encoding}")).unwrap_or_default())
+            format!(
+                "{DEFAULT_CONTENT_TYPE}{}",
+                encoding.map(|encoding| format!("\n{encoding}")).unwrap_or_default()
+            )
         }
     }
 }

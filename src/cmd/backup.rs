@@ -8,12 +8,11 @@ use super::options::{ClientArgs, arg_bytes};
 use super::{get, output, progress, signals, text};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::slot;
+use crate::cluster::slots::{DATABASE_COUNT, database_prefix, slot, split_database};
 use crate::cluster::view::BackupView;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
-use crate::server::backup::{BackupRow, before_keys, before_parts, read_chunk};
-use crate::server::database_prefix;
-use crate::server::params::LONGEST_TTL;
+use crate::kv::backup::{BackupRow, before_chunks, before_keys, read_chunk};
+use crate::server::http::MAX_TTL_MS;
 use crate::system::{lower_thread_priority, parallel_map_while};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -196,7 +195,7 @@ impl Args {
 
         let mut chunked = BTreeMap::new();
         // A prefix applies to each of the 16 Redis databases. Without one, a single pass covers all keys.
-        for database in 0..if prefix.is_empty() { 1 } else { 16 } {
+        for database in 0..if prefix.is_empty() { 1 } else { DATABASE_COUNT } {
             let prefix = &[&database_prefix(database), prefix].concat()[..];
             (rows.rows, rows.next) = (VecDeque::new(), Some(before_keys(prefix)));
             while let Some(BackupRow::Key(key, record)) =
@@ -233,8 +232,8 @@ impl Args {
             rows.seek(id);
             archive.begin_entry(&entry, checksum).map_err(write_error(name))?;
             let (mut hasher, mut size) = (crc32fast::Hasher::new(), 0);
-            let is_next = |row: &BackupRow| matches!(row, BackupRow::Part(other, _) if *other == id);
-            while let Some(BackupRow::Part(_, chunk)) = rows.next_if(is_next)? {
+            let is_next = |row: &BackupRow| matches!(row, BackupRow::Chunk(other, _) if *other == id);
+            while let Some(BackupRow::Chunk(_, chunk)) = rows.next_if(is_next)? {
                 hasher.update(&chunk);
                 size += chunk.len() as u64;
                 archive.write_all(&chunk).map_err(write_error(name))?;
@@ -281,12 +280,12 @@ impl BackupRows<'_> {
     /// Advances to the chunks of the value `id` (slot and upload ID), which must sort after all rows returned
     /// so far.
     fn seek(&mut self, id: (u16, u64)) {
-        let is_before = |row: &BackupRow| !matches!(row, BackupRow::Part(other, _) if *other >= id);
+        let is_before = |row: &BackupRow| !matches!(row, BackupRow::Chunk(other, _) if *other >= id);
         while self.rows.front().is_some_and(is_before) {
             self.rows.pop_front();
         }
         if self.rows.is_empty() {
-            self.next = Some(before_parts(id));
+            self.next = Some(before_chunks(id));
         }
     }
 }
@@ -356,7 +355,7 @@ impl RestoreArgs {
                 }
                 let ttl = entry
                     .expires_at_ms
-                    .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(LONGEST_TTL)));
+                    .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(MAX_TTL_MS)));
                 let key = self.target(&entry.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
                     expired += 1;
@@ -401,9 +400,8 @@ impl RestoreArgs {
     /// Returns the key to restore to. The `--into` prefix goes after the Redis database prefix, so the key
     /// stays in its database.
     fn target(&self, key: &[u8]) -> Result<Vec<u8>> {
-        let database =
-            (1..16).map(database_prefix).find(|prefix| key.starts_with(prefix)).unwrap_or_default();
-        let key = [&database, arg_bytes(&self.into), &key[database.len()..]].concat();
+        let (database, name) = split_database(key);
+        let key = [&database_prefix(database), arg_bytes(&self.into), name].concat();
         match key.len() <= MAX_KEY_LEN {
             true => Ok(key),
             false => {

@@ -4,7 +4,7 @@
 use super::{output, signals, status, text};
 use crate::client::{Client, PutOptions};
 use crate::error::{Error, ErrorCode, Result};
-use crate::server::quote;
+use crate::node::shell_quote;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use std::io::{self, BufRead, BufReader};
 use std::net::TcpListener;
@@ -110,8 +110,8 @@ fn program() -> String {
     let invoked = std::env::args().next().unwrap_or_else(|| "catstore".to_owned());
     // A name without a slash was found on `PATH`.
     match std::path::absolute(&invoked) {
-        Ok(path) if invoked.contains('/') => quote(&path.to_string_lossy()),
-        _ => quote(&invoked),
+        Ok(path) if invoked.contains('/') => shell_quote(&path.to_string_lossy()),
+        _ => shell_quote(&invoked),
     }
 }
 

@@ -4,7 +4,9 @@ use super::options::{NodeArgs, masters_or_default, parse_duration, parse_size};
 use super::{demo, output};
 use crate::client::parse_address;
 use crate::error::{Error, ErrorCode, Result};
-use crate::server::{MOST_BYTES, MasterOptions, WorkerOptions, run_master, run_worker, survey};
+use crate::kv::MAX_VALUE_SIZE;
+use crate::node::{MasterOptions, WorkerOptions, recover_topology, run_master, run_worker};
+use crate::server::listen;
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -49,6 +51,11 @@ pub struct MasterArgs {
     /// achievable rate]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
     move_rate: Option<usize>,
+    /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
+    /// transaction per group, which is not atomic. Cluster-wide [default: reject]
+    #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
+    #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
+    cross_group_multi: Option<String>,
     #[command(flatten)]
     pub(super) node: NodeArgs,
 }
@@ -127,10 +134,11 @@ impl MasterArgs {
             dead_after: self.dead_after,
             rebalance: self.no_rebalance.then_some(false),
             move_rate: self.move_rate.map(|rate| rate as u64),
+            split_transactions: self.cross_group_multi.map(|mode| mode == "split"),
         };
         demo::exit_with_parent();
         if !options.recover.is_empty() {
-            let recovered = survey(&options)?;
+            let recovered = recover_topology(&options)?;
             recovered.notes.iter().for_each(output::eprint_line);
             if !self.yes {
                 const QUESTION: &str = "Start with this topology and permanently fence the previous masters?";
@@ -138,7 +146,7 @@ impl MasterArgs {
             }
             options.recovered = Some(recovered);
         }
-        run_master(options)
+        run_master(options, listen)
     }
 }
 
@@ -150,13 +158,14 @@ impl WorkerArgs {
         }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
-        run_worker(options)
+        run_worker(options, listen)
     }
 
     /// Builds the server options. `legacy_master` is the value of `$MASTER`.
     fn options(self, legacy_master: Option<String>) -> Result<WorkerOptions> {
-        if self.max_value as u64 > MOST_BYTES {
-            let detail = format!("--max-value {} exceeds the limit of {MOST_BYTES} bytes", self.max_value);
+        if self.max_value as u64 > MAX_VALUE_SIZE {
+            let detail =
+                format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
             return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
         }
         let mut masters = self.master.clone();

@@ -4,8 +4,9 @@ use super::logging::LogFormat;
 use super::{output, text};
 use crate::client::{Client, parse_address};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::{NodeOptions, NodeTls, Tokens};
 use crate::reload::Reloadable;
-use crate::server::{NodeOptions, NodeTls, Tokens, params};
+use crate::server::http;
 use crate::system::default_row_cache_size;
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction};
@@ -159,7 +160,7 @@ impl NodeArgs {
             data,
             advertise: self.advertise.as_deref().map(parse_advertised).transpose()?,
             allow_hosts: self.allow_host.clone(),
-            tokens: self.token.file().map(Tokens::of_node).transpose()?,
+            tokens: self.token.file().map(Tokens::open).transpose()?,
             tls,
             insecure: self.insecure,
             threads: self.threads.map(usize::from),
@@ -193,7 +194,7 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
 
 /// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    params::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
+    http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
 }
 
 /// Returns the raw bytes of an argument. Keys and values do not have to be UTF-8.
@@ -209,8 +210,8 @@ pub fn guess_content_type(path: &Path, contents: &[u8]) -> String {
         Err(error) if contents.len() >= SNIFF_LEN && error.error_len().is_none() => error.valid_up_to(),
         _ => contents.len(),
     };
-    match params::content_type_of_path(path).as_str() {
-        params::UNKNOWN if text::is_text(&contents[..end]) => params::TEXT.to_owned(),
+    match http::content_type_of_path(path).as_str() {
+        http::DEFAULT_CONTENT_TYPE if text::is_text(&contents[..end]) => http::TEXT_CONTENT_TYPE.to_owned(),
         content_type => content_type.to_owned(),
     }
 }

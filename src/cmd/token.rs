@@ -3,7 +3,7 @@
 use super::options::arg_bytes;
 use super::{get, output};
 use crate::error::{Error, ErrorCode, Result};
-use crate::server::params::encode;
+use crate::node::percent::encode;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::fs::{FileType, Mode};
 use std::ffi::OsString;

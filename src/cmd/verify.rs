@@ -6,7 +6,7 @@ use super::{output, progress, text};
 use crate::client::Client;
 use crate::cluster::verification::{Verification, VerificationState, VerificationStats};
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
-use crate::server::inspect::{InspectionReport, inspect};
+use crate::store::inspect::{InspectionReport, inspect};
 use crate::system::parallel_map;
 use indicatif::MultiProgress;
 use serde_json::{Value, json};

@@ -1,11 +1,11 @@
-//! How entries carry changes of membership, and the incarnation that they were proposed in.
+//! Encodes and decodes the log entries for membership changes.
 
 use crate::cluster::membership::MembershipChange;
 use crate::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry};
 
-/// The change as Raft takes it.
+/// Converts a change to its raft-rs representation.
 pub(super) fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
     let single = |kind: ConfChangeType| {
         move |id: &u64| ConfChangeSingle { change_type: kind, node_id: *id, ..ConfChangeSingle::default() }
@@ -20,14 +20,14 @@ pub(super) fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
             let demoted = demote.iter().map(single(ConfChangeType::AddLearnerNode));
             promoted.chain(demoted).chain(remove.iter().map(single(ConfChangeType::RemoveNode))).collect()
         }
-        // Without changes it leaves the joint configuration.
+        // An empty change leaves the joint configuration.
         MembershipChange::LeaveJoint | MembershipChange::TransferLeader(_) => Vec::new(),
     };
     conf_change.set_changes(changes.into());
     conf_change
 }
 
-/// Decodes the change of membership that an entry carries, and the incarnation that it was proposed in.
+/// Decodes a membership entry into its change and the incarnation in which it was proposed.
 pub fn decode_change(entry: &Entry) -> Result<(ConfChangeV2, u64)> {
     if entry.get_entry_type() != raft::eraftpb::EntryType::EntryConfChangeV2 {
         return Err(Error::new(ErrorCode::IncompatibleDataDir, "unsupported type of membership entry"));

@@ -1,7 +1,7 @@
 //! Decides when to reclaim disk space, from how much a replica has changed and how full its disk is. No I/O.
 //!
-//! Every replica decides for itself. Nothing here is persisted: after a restart the replica assumes that there is
-//! garbage, and looks for it once.
+//! Every replica decides for itself. Nothing here is persisted: after a restart the replica assumes that
+//! there is garbage, and looks for it once.
 
 use super::compaction::Tolerance;
 use crate::store::state::Batch;
@@ -124,7 +124,8 @@ impl Monitor {
     /// indefinitely once writes stop or are rejected.
     pub(super) fn take_trim(&mut self) -> bool {
         let shrunk = self.peak_data_bytes - self.data_bytes;
-        // A member that is down needs a snapshot after a trim, so the gain must be large relative to the data.
+        // A member that is down needs a snapshot after a trim, so the gain must be large relative to the
+        // data.
         let has_garbage =
             self.log_bytes > 2 * self.data_bytes || shrunk >= MIN_TRIM_BYTES.max(self.data_bytes / 8);
         let is_useful = match self.pressure {
@@ -138,8 +139,8 @@ impl Monitor {
         is_due
     }
 
-    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so the
-    /// changes that trigger it are proportional to its size, unless writes are being rejected.
+    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so
+    /// the changes that trigger it are proportional to its size, unless writes are being rejected.
     pub(super) fn take_compaction(&mut self) -> Option<Tolerance> {
         let threshold = MIN_CHURN_BYTES.max(self.index_bytes / 8);
         let reaches = |bytes: Option<u64>, threshold| bytes.is_none_or(|bytes| bytes >= threshold);

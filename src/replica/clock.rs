@@ -1,62 +1,67 @@
-//! The clock of a group, by which times to live are counted. Its leader moves it on by a clock of its machine that nobody sets, and
-//! draws it gently toward the time of day, which may be wrong for a while. Where nothing goes by the group's clock, it is the
-//! time of day.
+//! The group clock, against which TTLs are measured. The leader advances it with its monotonic clock and
+//! slews it toward the wall clock, which may be temporarily wrong. While nothing depends on it, it equals the
+//! wall clock.
 //!
 //! All times are in milliseconds.
 
-/// Of the time that passes, one part in so many may be left out or added, to get nearer to the time of day.
-const DRAWN: i64 = 10;
-/// Nobody is believed to have stopped a whole group for longer than this: then the time of day is wrong.
-const LONGEST_STOP: i64 = 30 * 24 * 3600 * 1000;
-/// A time of day that jumps by more than this is told of.
-const JUMP: i64 = 1000;
+/// The clock runs at most a tenth faster or slower while it approaches the wall clock.
+const SLEW_DIVISOR: i64 = 10;
+/// A longer apparent downtime of the whole group is attributed to a wrong wall clock.
+const MAX_DOWNTIME: i64 = 30 * 24 * 3600 * 1000;
+/// A larger jump of the wall clock is logged.
+const JUMP_WARNING: i64 = 1000;
 
-/// The clock of a group as one member knows it.
+/// One member's view of the group clock.
 #[derive(Debug)]
 pub struct GroupClock {
-    /// By how much it is ahead of the machine's clock.
-    ahead: i64,
-    /// It was drawn until then, by the machine's clock.
-    drawn: i64,
-    /// Whether this member has led or followed since it was started.
-    known: bool,
-    /// By how much the time of day was ahead of the machine's clock.
-    day: Option<i64>,
+    /// The group clock minus the monotonic clock.
+    offset: i64,
+    /// The monotonic time of the last adjustment.
+    slewed_at: i64,
+    /// Whether this member has been a leader or a follower since it started.
+    synchronized: bool,
+    /// The wall clock minus the monotonic clock, as of the last reading.
+    wall_offset: Option<i64>,
 }
 
 impl GroupClock {
-    /// The clock at a start, when the machine's shows `now`; `day` is the time of day as far as it is to be believed.
-    pub fn new(now: u64, day: u64) -> GroupClock {
-        GroupClock { ahead: day as i64 - now as i64, drawn: now as i64, known: false, day: None }
+    /// Initializes the clock from the wall clock at startup.
+    pub fn new(now: u64, wall_clock: u64) -> GroupClock {
+        GroupClock {
+            offset: wall_clock as i64 - now as i64,
+            slewed_at: now as i64,
+            synchronized: false,
+            wall_offset: None,
+        }
     }
 
-    /// Another member leads, and its clock showed `clock`.
+    /// Adopts the clock of the leader's latest entry.
     pub fn follow(&mut self, now: u64, clock: u64) {
-        (self.ahead, self.drawn, self.known) = (clock as i64 - now as i64, now as i64, true);
+        (self.offset, self.slewed_at, self.synchronized) = (clock as i64 - now as i64, now as i64, true);
     }
 
-    /// What the clock shows as far as this member can tell, which has not applied everything yet.
-    pub fn guess(&self, now: u64, applied: u64) -> u64 {
-        now.saturating_add_signed(self.ahead).max(applied)
+    /// Estimates the clock on a member that may not have applied all entries.
+    pub fn estimate(&self, now: u64, applied: u64) -> u64 {
+        now.saturating_add_signed(self.offset).max(applied)
     }
 
-    /// The clock of this member, which leads and has applied what others had committed. `applied` is what it showed at the last
-    /// applied entry; `free` is true where nothing goes by it.
-    pub fn read(&mut self, now: u64, day: u64, applied: u64, free: bool) -> u64 {
-        let [now, day, applied] = [now, day, applied].map(|time| time as i64);
-        let jump = day - now - self.day.replace(day - now).unwrap_or(day - now);
-        if jump.abs() > JUMP {
+    /// Reads the clock on a leader that has caught up. `applied` is the clock of the last applied entry.
+    /// `may_jump` means that no state depends on the clock.
+    pub fn read(&mut self, now: u64, wall_clock: u64, applied: u64, may_jump: bool) -> u64 {
+        let [now, wall_clock, applied] = [now, wall_clock, applied].map(|time| time as i64);
+        let jump = wall_clock - now - self.wall_offset.replace(wall_clock - now).unwrap_or(wall_clock - now);
+        if jump.abs() > JUMP_WARNING {
             log::warn!(
                 "the wall clock jumped by {} s; TTLs follow the group's clock and are not affected",
                 jump / 1000
             );
         }
-        if free {
-            (self.ahead, self.drawn, self.known) = (day - now, now, true);
-            return day as u64;
+        if may_jump {
+            (self.offset, self.slewed_at, self.synchronized) = (wall_clock - now, now, true);
+            return wall_clock as u64;
         }
-        let mut clock = (now + self.ahead).max(applied);
-        if !std::mem::replace(&mut self.known, true) && clock - applied > LONGEST_STOP {
+        let mut clock = (now + self.offset).max(applied);
+        if !std::mem::replace(&mut self.synchronized, true) && clock - applied > MAX_DOWNTIME {
             log::warn!(
                 "the wall clock indicates that this group was down for {} days; assuming that the clock is \
                  wrong and not counting that time against TTLs",
@@ -64,12 +69,12 @@ impl GroupClock {
             );
             clock = applied;
         }
-        let step = (now - self.drawn) / DRAWN;
+        let step = (now - self.slewed_at) / SLEW_DIVISOR;
         if step > 0 {
-            clock = (clock + (day - clock).clamp(-step, step)).max(applied);
-            self.drawn = now;
+            clock = (clock + (wall_clock - clock).clamp(-step, step)).max(applied);
+            self.slewed_at = now;
         }
-        self.ahead = clock - now;
+        self.offset = clock - now;
         clock as u64
     }
 }
@@ -80,42 +85,50 @@ mod tests {
 
     const HOUR: u64 = 3600 * 1000;
     const DAY: u64 = 24 * HOUR;
-    /// The time of day when a machine's clock shows 0.
+    /// The wall clock when the monotonic clock reads 0.
     const EPOCH: u64 = 1_700_000_000_000;
 
-    /// What the clock shows after each 100 ms until `until`, where the time of day is wrong by `wrong`.
-    fn go_on(clock: &mut GroupClock, from: u64, until: u64, wrong: i64) -> u64 {
-        let mut shown = 0;
+    /// Reads the clock every 100 ms with a wall clock that is off by `error`, and returns the last reading.
+    fn advance(clock: &mut GroupClock, from: u64, until: u64, error: i64) -> u64 {
+        let mut reading = 0;
         for now in (from..=until).step_by(100) {
-            shown = clock.read(now, (EPOCH + now).saturating_add_signed(wrong), shown, false);
+            reading = clock.read(now, (EPOCH + now).saturating_add_signed(error), reading, false);
         }
-        shown
+        reading
     }
 
     #[test]
-    fn a_time_of_day_that_is_wrong_for_seconds_changes_little() {
-        for wrong in [HOUR as i64, 400 * DAY as i64, -(EPOCH as i64)] {
+    fn brief_wall_clock_error_has_little_effect() {
+        for error in [HOUR as i64, 400 * DAY as i64, -(EPOCH as i64)] {
             let mut clock = GroupClock::new(0, 0);
             clock.read(0, EPOCH, 0, true);
-            let shown = go_on(&mut clock, 100, 3000, wrong);
-            assert!(shown.abs_diff(EPOCH + 3000) <= 300, "{wrong}: {}", shown.abs_diff(EPOCH + 3000));
-            assert_eq!(go_on(&mut clock, 3100, 10_000, 0), EPOCH + 10_000, "{wrong}: it is right again");
+            let reading = advance(&mut clock, 100, 3000, error);
+            assert!(reading.abs_diff(EPOCH + 3000) <= 300, "{error}: {}", reading.abs_diff(EPOCH + 3000));
+            assert_eq!(
+                advance(&mut clock, 3100, 10_000, 0),
+                EPOCH + 10_000,
+                "{error}: the clock has recovered"
+            );
         }
     }
 
     #[test]
-    fn who_begins_to_lead_goes_on_where_the_group_was() {
+    fn new_leader_continues_the_group_clock() {
         let mut clock = GroupClock::new(0, EPOCH + 400 * DAY);
         clock.follow(5000, EPOCH);
         assert_eq!(clock.read(5050, EPOCH + 400 * DAY, EPOCH, false), EPOCH + 55);
-        assert_eq!(clock.read(5050, EPOCH + 400 * DAY, EPOCH + 90, false), EPOCH + 90, "never back");
+        assert_eq!(
+            clock.read(5050, EPOCH + 400 * DAY, EPOCH + 90, false),
+            EPOCH + 90,
+            "the clock never goes back"
+        );
     }
 
     #[test]
-    fn the_time_of_a_stop_counts_unless_it_is_absurd() {
-        let stopped = |day: u64| GroupClock::new(7, day).read(7, day, EPOCH, false);
+    fn downtime_counts_unless_it_is_implausible() {
+        let stopped = |wall_clock: u64| GroupClock::new(7, wall_clock).read(7, wall_clock, EPOCH, false);
         assert_eq!(stopped(EPOCH + DAY), EPOCH + DAY);
         assert_eq!(stopped(EPOCH + 400 * DAY), EPOCH);
-        assert_eq!(stopped(0), EPOCH, "a machine that begins in 1970");
+        assert_eq!(stopped(0), EPOCH, "a machine that boots in 1970");
     }
 }

@@ -1,8 +1,9 @@
 //! Index compaction: returns the space of deleted and overwritten rows to the file system.
 //!
-//! LevelDB compacts only as a side effect of writes, so an index that is idle, or whose disk is full, would keep its
-//! garbage forever. [`run`] compares the size of the live rows with the size of the files, and rewrites the index if
-//! they differ enough. It works in slices, which bounds both the temporary disk space and the time to stop.
+//! LevelDB compacts only as a side effect of writes, so an index that is idle, or whose disk is full, would
+//! keep its garbage forever. [`run`] compares the size of the live rows with the size of the files, and
+//! rewrites the index if they differ enough. It works in slices, which bounds both the temporary disk space
+//! and the time to stop.
 
 use crate::error::Result;
 use crate::store::keys;
@@ -18,7 +19,8 @@ const ROWS_PER_CHECK: u64 = 1000;
 const ROW_OVERHEAD: u64 = 16;
 /// Allowance for the deletion markers that a compaction rewrites before it can drop them.
 const TOMBSTONE_BYTES: u64 = 16 << 20;
-/// Compaction is postponed while open views pin more garbage than this, which it would rewrite instead of dropping.
+/// Compaction is postponed while open views pin more garbage than this, which it would rewrite instead of
+/// dropping.
 const MAX_PINNED_BYTES: u64 = 4 << 20;
 
 /// How much garbage may stay in the index.
@@ -57,7 +59,8 @@ pub(super) enum Outcome {
     NoSpace,
 }
 
-/// Compacts `state` if it holds more garbage than `tolerance` allows. Blocks; others can read and write meanwhile.
+/// Compacts `state` if it holds more garbage than `tolerance` allows. Blocks; others can read and write
+/// meanwhile.
 ///
 /// # Errors
 /// Those of [`State::scan`] and [`State::flush`].
@@ -95,8 +98,8 @@ pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() 
     Ok(Outcome::Done { live_bytes })
 }
 
-/// The size of the largest slice that can be compacted in the free space, or `None` if none can. A compaction writes
-/// its output before it removes its input, but the output holds only live rows and deletion markers.
+/// The size of the largest slice that can be compacted in the free space, or `None` if none can. A compaction
+/// writes its output before it removes its input, but the output holds only live rows and deletion markers.
 fn slice_limit(usage: DiskUsage, live_bytes: u64) -> Option<u64> {
     let overhead = usage.compaction_overhead.min(live_bytes + TOMBSTONE_BYTES).min(usage.bytes);
     let limit = usage.free.checked_sub(overhead)? / 2;

@@ -1,15 +1,13 @@
-//! Raft without I/O: inputs (a tick, a proposal, a message, "this is on disk") and outputs (messages, what to
-//! write, what is committed). It wraps raft-rs and keeps what raft-rs leaves to its user:
+//! A deterministic wrapper around raft-rs, which adds the following:
 //!
-//! - nothing of a ready that changes term or vote is sent before the sync;
-//! - election timeouts come from a seed, so that a simulation replays;
-//! - the commit index is raised to the applied index at start;
-//! - the *promise*: a member neither votes nor campaigns for [`PROMISE_MS`] after the last message of a leader that it
-//!   acknowledged, or after it opened;
-//! - the *lease* that rests on it: a leader whose round of heartbeats, sent at *t*, was answered by a majority, reads
-//!   without asking until *t* + [`LEASE_MS`].
+//! - No message is sent before a change of term or vote is synced.
+//! - Election timeouts derive from a seed, so that a simulation is reproducible.
+//! - The *promise*: a member neither votes nor campaigns for [`PROMISE_MS`] after it has heard from the
+//!   leader, or after it has started.
+//! - The *lease*, which relies on the promise: if a quorum confirms a round of heartbeats sent at *t*, the
+//!   leader may serve reads locally until *t* + [`LEASE_MS`] (Ongaro's dissertation, section 6.4.1).
 //!
-//! `now` is always in milliseconds of one clock of this machine that goes on while the machine sleeps.
+//! `now` is always in milliseconds, on a monotonic clock that keeps running while the machine is suspended.
 
 use super::change::conf_change;
 use super::lease::Lease;
@@ -21,46 +19,46 @@ use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageT
 use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
 use std::collections::BTreeMap;
 
-/// Milliseconds of one tick.
+/// The length of a tick, in milliseconds.
 pub const TICK_MS: u64 = 100;
-/// Ticks without a leader before a member campaigns; the actual number is drawn from here to twice of it.
+/// The minimum election timeout, in ticks. The actual timeout is random and up to twice as long.
 pub const ELECTION_TICKS: usize = 10;
-/// Ticks between heartbeats of a leader.
+/// The heartbeat interval, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
 /// How long a member keeps its promise not to vote.
 pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
-/// How long a lease lasts: the promise, less a margin for clocks that drift by up to 5 %.
+/// The lease duration: the promise minus a margin for clock drift of up to 5%.
 pub const LEASE_MS: u64 = PROMISE_MS - 100;
-/// A peer is active if it was heard of within so many milliseconds.
+/// A peer is active for this long after its last message.
 const ACTIVE_MS: u64 = 1500;
-/// A learner has caught up when it lacks at most so many entries.
-const CAUGHT_UP: u64 = 256;
-/// A message to another member carries about so many bytes of entries, or one larger entry.
+/// The maximum number of entries by which a peer that has caught up may lag.
+const MAX_CAUGHT_UP_LAG: u64 = 256;
+/// The target size of the entries in one message. A single entry may be larger.
 const MAX_MESSAGE: u64 = 1 << 20;
-/// At most so many bytes may wait for a majority.
+/// The maximum size of all uncommitted entries.
 const MAX_UNCOMMITTED: u64 = 64 << 20;
-/// Minimum size in bytes of an entry whose commit is broadcast immediately. See [`Core::propose`].
+/// The commit of an entry of at least this size is broadcast immediately. See [`Core::propose`].
 const EAGER_COMMIT_BYTES: usize = 64 << 10;
-/// The context of a vote request that a leader asked for by handing over; raft-rs's `CAMPAIGN_TRANSFER`.
-const FORCED: &[u8] = b"CampaignTransfer";
+/// The context of a vote request during a leadership transfer: `CAMPAIGN_TRANSFER` in raft-rs.
+const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
-/// What a member is in its group.
+/// The role of a member in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RaftRole {
-    /// It orders the writes.
+    /// Evaluates and orders writes.
     Leader,
-    /// It votes, and follows a leader.
+    /// A voter that follows a leader.
     #[default]
     Follower,
-    /// It votes, and asks for votes.
+    /// A voter that is campaigning.
     Candidate,
-    /// It holds a copy and does not vote.
+    /// A replica that does not vote.
     Learner,
 }
 
 impl RaftRole {
     /// `leader`, `follower`, `candidate` or `learner`.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             RaftRole::Leader => "leader",
             RaftRole::Follower => "follower",
@@ -70,28 +68,27 @@ impl RaftRole {
     }
 }
 
-/// What others need to know of a member before they act on its behalf.
+/// The Raft state that other threads act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Status {
-    /// Its role.
+    /// The current role.
     pub role: RaftRole,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// The Raft id of the leader that it follows, itself included; 0 if it knows none.
+    /// The Raft id of the leader, or 0 if it is unknown.
     pub leader: u64,
-    /// Until when it may read its own state without asking: 0 never, `u64::MAX` as long as this status holds.
+    /// When the lease expires: 0 if there is none, `u64::MAX` for a sole voter.
     pub lease: u64,
 }
 
-/// What must happen now, in this order: send `before`, install `snapshot`, call [`Core::write`].
+/// Pending work, in order: send `messages`, install `snapshot`, call [`Core::write`].
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// Messages that may leave at once.
-    pub before: Vec<Message>,
-    /// A snapshot that the state must be replaced by, before anything is written.
+    /// Messages that may be sent immediately.
+    pub messages: Vec<Message>,
+    /// A snapshot that must replace the state before anything is written.
     pub snapshot: Option<Snapshot>,
-    /// Rounds that a majority has answered, by number, and the index that the state must have applied before a read
-    /// that waited for that round.
+    /// Each confirmed round, with the index that must be applied before its reads proceed.
     pub confirmed: Vec<(u64, u64)>,
     /// Messages that must wait for the disk.
     held: Vec<Message>,
@@ -107,26 +104,27 @@ pub struct Written {
     pub committed: Vec<Entry>,
 }
 
-/// One member's Raft.
+/// The Raft state of one member.
 pub struct Core<L: RaftLog> {
-    /// Raft itself, for what it is told without more ado.
     pub(super) node: RawNode<LogStorage<L>>,
     seed: u64,
     incarnation: u64,
-    noted: HardState,
+    stored_state: HardState,
     applied: (u64, u64),
     membership: ConfState,
     promise: u64,
     lease: Lease,
-    heard: BTreeMap<u64, u64>,
+    last_contact: BTreeMap<u64, u64>,
     ticks: u64,
     fault: Option<Error>,
 }
 
 impl<L: RaftLog> Core<L> {
-    /// Starts member `id` (worker index + 1) whose machine has applied up to `applied`, at `now`.
+    /// Starts member `id`, whose state machine has applied up to index `applied`.
     ///
-    /// Errors: `StorageFailure` if the stored membership or configuration is not usable.
+    /// # Errors
+    ///
+    /// `Internal` if raft-rs rejects the stored state.
     pub fn new(id: u64, incarnation: u64, applied: u64, seed: u64, now: u64, log: L) -> Result<Core<L>> {
         let config = Config {
             id,
@@ -143,30 +141,30 @@ impl<L: RaftLog> Core<L> {
         };
         let membership = log.membership().0;
         let storage = LogStorage::new(log, applied);
-        let noted = storage.log.hard_state();
+        let stored_state = storage.log.hard_state();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let mut node = RawNode::new(&config, storage, &logger)
             .map_err(|error| Error::new(ErrorCode::Internal, format!("cannot start Raft: {error}")))?;
-        // Followers learn what is committed with the next entries, or with the next heartbeat: a message of its own for
-        // each commit would double all messages.
+        // Followers learn the commit index from the next append or heartbeat. Broadcasting it would double
+        // the traffic.
         node.skip_bcast_commit(true);
         let mut core = Core {
             node,
             seed,
             incarnation,
-            noted,
+            stored_state,
             applied: (applied, 0),
             membership,
-            // It may have promised just before it died.
+            // It may have made a promise just before it restarted.
             promise: now + PROMISE_MS,
             lease: Lease::default(),
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             ticks: 0,
             fault: None,
         };
         core.draw_timeout();
-        if core.alone() {
-            // A lone voter promised nothing to anybody: it need not wait for an election timeout.
+        if core.is_sole_voter() {
+            // A sole voter has made no promise, so it need not wait for an election timeout.
             core.node.campaign().map_err(|error| {
                 Error::new(ErrorCode::Internal, format!("cannot start an election: {error}"))
             })?;
@@ -174,11 +172,11 @@ impl<L: RaftLog> Core<L> {
         Ok(core)
     }
 
-    /// One tick of the clock. Ticks that were missed must be dropped, never caught up in a burst.
+    /// Advances the logical clock. Missed ticks must be dropped, not replayed in a burst.
     pub fn tick(&mut self, now: u64) {
         let raft = &mut self.node.raft;
         let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        // A member that promised does not campaign; its timer stands still just before.
+        // During the promise, the election timer stops one tick before it would fire.
         if raft.state == StateRole::Leader || !campaigns || now >= self.promise {
             self.node.tick();
         }
@@ -189,11 +187,11 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// A message of another member.
+    /// Handles a message from another member.
     pub fn step(&mut self, now: u64, message: Message) {
         let kind = message.get_msg_type();
         let vote = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        if vote && now < self.promise && message.context[..] != *FORCED {
+        if vote && now < self.promise && message.context[..] != *TRANSFER_CONTEXT {
             return;
         }
         let (from, term) = (message.from, message.term);
@@ -201,27 +199,27 @@ impl<L: RaftLog> Core<L> {
             && term >= self.node.raft.term
             && message.commit > self.last_index()
         {
-            self.fault = Some(self.forgetful(message.commit));
+            self.fault = Some(self.lost_entries_error(message.commit));
             return;
         }
         if term >= self.node.raft.term {
-            self.heard.insert(from, now);
+            self.last_contact.insert(from, now);
         }
-        // What raft-rs refuses here is late or foreign; the sender learns by its own timeouts.
+        // raft-rs rejects only stale or misdirected messages. The sender recovers by timeout.
         if let Err(error) = self.node.step(message) {
             log::debug!("Raft rejected a message: {error}");
         }
-        let leads =
+        let from_leader =
             matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
-        if leads && term == self.node.raft.term {
+        if from_leader && term == self.node.raft.term {
             self.promise = self.promise.max(now + PROMISE_MS);
         }
         self.draw_timeout();
     }
 
-    /// The error of a member that has acknowledged entries which its log does not hold any more: nobody may count on it.
-    /// Leaders name in heartbeats what this member has acknowledged; raft-rs panics on it.
-    fn forgetful(&self, acknowledged: u64) -> Error {
+    /// A heartbeat's commit index never exceeds what the recipient has acknowledged. If the log is shorter,
+    /// it has lost acknowledged entries, and raft-rs would panic.
+    fn lost_entries_error(&self, acknowledged: u64) -> Error {
         Error::new(
             ErrorCode::Corrupt,
             format!(
@@ -233,29 +231,43 @@ impl<L: RaftLog> Core<L> {
         .hint("use the current data directory, or start a new worker with --replace")
     }
 
-    /// Why this member must stop, if something that it was sent says so.
+    /// The fatal error that an incoming message has revealed, if any.
     pub fn fault(&self) -> Option<&Error> {
         self.fault.as_ref()
     }
 
-    /// Proposes one entry. Returns its (index, term). Errors: `Moved` if this member does not lead, `NoQuorum` if it
-    /// hands over or too much waits for a majority: certainly not written.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
-        if self.node.raft.state != StateRole::Leader {
+    /// Checks that this member is the leader and is not transferring leadership.
+    ///
+    /// # Errors
+    ///
+    /// `NotLeader`.
+    pub fn check_may_propose(&self) -> Result<()> {
+        if !self.is_leader() {
             return Err(Error::new(ErrorCode::NotLeader, "this member is not the leader of its group"));
         }
-        if self.node.raft.lead_transferee.is_some() {
+        if self.is_transferring() {
             return Err(Error::new(ErrorCode::NotLeader, "this member is transferring leadership"));
         }
-        let before = self.node.raft.raft_log.last_index();
-        // Followers normally learn of a commit from the next append, which is sent only after the leader has applied the
-        // entry. A follower acknowledges nothing while it applies, so later writes would wait for a large entry twice:
-        // on the leader, then on the followers. Broadcasting the commit lets all replicas apply it concurrently.
-        if data.len() >= EAGER_COMMIT_BYTES {
-            self.node.skip_bcast_commit(false);
-        } else if self.commit() == before {
-            self.node.skip_bcast_commit(true);
-        }
+        Ok(())
+    }
+
+    /// Whether this member is transferring leadership.
+    pub fn is_transferring(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Proposes an entry, and returns its index and term.
+    ///
+    /// # Errors
+    ///
+    /// `NotLeader`, or `NoQuorum` if too much is uncommitted. Nothing was written.
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
+        self.check_may_propose()?;
+        let previous = self.node.raft.raft_log.last_index();
+        // Followers normally learn of a commit from the next append, which is sent only after the leader has
+        // applied the entry. A follower acknowledges nothing while it applies, so later writes would wait for
+        // a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
+        self.node.skip_bcast_commit(data.len() < EAGER_COMMIT_BYTES);
         self.node.propose(Vec::new(), data).map_err(|error| {
             Error::new(
                 ErrorCode::NoQuorum,
@@ -263,63 +275,67 @@ impl<L: RaftLog> Core<L> {
             )
         })?;
         let index = self.node.raft.raft_log.last_index();
-        debug_assert_eq!(index, before + 1);
+        debug_assert_eq!(index, previous + 1);
         Ok((index, self.node.raft.term))
     }
 
-    /// Asks every voter whether this member still leads. Returns the number of the round, which [`Ready::confirmed`]
-    /// names later, or never: after a change of role all rounds are forgotten. None if this member does not lead, or
-    /// has not committed an entry of its term.
-    pub fn ask_round(&mut self, now: u64) -> Option<u64> {
+    /// Starts a round of heartbeats and returns its number, which appears in [`Ready::confirmed`] unless the
+    /// role changes first. Returns `None` unless this member is a leader that has committed an entry in its
+    /// term.
+    pub fn start_round(&mut self, now: u64) -> Option<u64> {
         if self.node.raft.state != StateRole::Leader || !self.node.raft.commit_to_current_term() {
             return None;
         }
         let number = self.lease.begin(self.node.raft.term, now);
-        // Terms make the context one of a kind: a term has one leader, and a leader counts its rounds.
+        // The context is unique because a term has only one leader, which numbers its rounds.
         let mut context = self.node.raft.term.to_be_bytes().to_vec();
         context.extend_from_slice(&number.to_be_bytes());
         self.node.read_index(context);
         Some(number)
     }
 
-    /// The next thing to do, if there is one.
+    /// Returns the pending work, if any.
     pub fn ready(&mut self) -> Option<Ready> {
         if !self.node.has_ready() {
             return None;
         }
         let mut inner = self.node.ready();
-        let (mut before, mut held) = (inner.take_messages(), Vec::new());
-        self.forfeit_if_handing_over(&before);
+        let (mut immediate, mut held) = (inner.take_messages(), Vec::new());
+        self.forfeit_lease_on_transfer(&immediate);
         let votes = |state: &HardState| (state.term, state.vote);
-        if inner.hs().is_some_and(|now| votes(now) != votes(&self.noted)) {
-            // raft-rs hands messages out as soon as the role is leader, also when the vote that made it leader is
-            // not on disk yet: they wait.
-            held = std::mem::take(&mut before);
+        if inner.hs().is_some_and(|now| votes(now) != votes(&self.stored_state)) {
+            // raft-rs lets a leader send immediately, even if the vote that elected it has not been synced
+            // yet.
+            held = std::mem::take(&mut immediate);
         }
         let rounds = inner.take_read_states().into_iter();
         let confirmed =
             rounds.filter_map(|round| Some((self.confirm(&round.request_ctx)?, round.index))).collect();
         let snapshot = (!inner.snapshot().is_empty()).then(|| inner.snapshot().clone());
-        Some(Ready { before, snapshot, confirmed, held, inner })
+        Some(Ready { messages: immediate, snapshot, confirmed, held, inner })
     }
 
-    /// Writes what a ready asks for; returns what follows from that. Errors as [`RaftLog::write`]; after one the member must stop.
+    /// Persists the entries and hard state of `ready`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RaftLog::write`]. The member must stop.
     pub fn write(&mut self, ready: Ready) -> Result<Written> {
         let Ready { held: mut messages, mut inner, .. } = ready;
         messages.append(&mut inner.take_persisted_messages());
         let (entries, mut committed) = (inner.take_entries(), inner.take_committed_entries());
         let commit = self.node.raft.raft_log.committed;
-        // The commit index rides along with entries.
-        let rides = !entries.is_empty() && commit > self.noted.commit;
-        let noted = || HardState { commit, ..self.noted.clone() };
-        let hard_state = inner.hs().cloned().or_else(|| rides.then(noted));
+        // Piggyback the commit index on a write of entries.
+        let piggybacks = !entries.is_empty() && commit > self.stored_state.commit;
+        let with_commit = || HardState { commit, ..self.stored_state.clone() };
+        let hard_state = inner.hs().cloned().or_else(|| piggybacks.then(with_commit));
         if !entries.is_empty() || hard_state.is_some() {
-            self.noted = hard_state.clone().unwrap_or_else(|| self.noted.clone());
+            self.stored_state = hard_state.clone().unwrap_or_else(|| self.stored_state.clone());
             self.log_mut().write(LogWrite { entries, hard_state, ..LogWrite::default() })?;
         }
         let mut light = self.node.advance_append(inner);
         messages.append(&mut light.take_messages());
-        self.forfeit_if_handing_over(&messages);
+        self.forfeit_lease_on_transfer(&messages);
         committed.append(&mut light.take_committed_entries());
         Ok(Written { messages, committed })
     }
@@ -335,16 +351,19 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// The state was replaced by a snapshot at (`index`, `term`), and the log begins behind it.
+    /// Records that a snapshot at (`index`, `term`) has replaced the state and the log.
     pub fn installed(&mut self, index: u64, term: u64) {
         self.membership = self.node.store().log.membership().0;
         self.applied = (index, term);
         self.node.mut_store().applied = index;
     }
 
-    /// Applies a change of membership that the log committed at `index`: it is synced in the log's store before it
-    /// takes effect. `incarnation` is the one that it was proposed in: a change of another one is void, and so is one
-    /// that does not fit the configuration. Errors as [`RaftLog::write`].
+    /// Applies and syncs the membership change at `index`. It is ignored if it was proposed in another
+    /// `incarnation`, or is invalid for the current configuration.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RaftLog::write`].
     pub fn change_membership(&mut self, change: &ConfChangeV2, incarnation: u64, index: u64) -> Result<()> {
         if index <= self.node.store().log.membership().1 || incarnation != self.incarnation {
             return Ok(());
@@ -352,7 +371,7 @@ impl<L: RaftLog> Core<L> {
         let membership = match self.node.apply_conf_change(change) {
             Ok(membership) => membership,
             Err(error) => {
-                // Every member decides so, for all have the same configuration here.
+                // All members have the same configuration at this index, so all of them ignore it.
                 log::warn!("ignoring the invalid membership change at entry {index}: {error}");
                 return Ok(());
             }
@@ -365,9 +384,8 @@ impl<L: RaftLog> Core<L> {
         Ok(())
     }
 
-    /// A leader hands over before it leaves the voters, unless the change that removes it is one that it inherited from
-    /// the leader before it. raft-rs leaves it in its role then: it would count itself where it is not any more, and
-    /// answer reads by the word of nobody.
+    /// A leader normally transfers leadership before it is removed, but it can inherit that entry from its
+    /// predecessor. raft-rs would leave it in its role, where it could confirm reads without a real quorum.
     fn step_down_if_removed(&mut self) {
         let raft = &mut self.node.raft;
         let votes = |half: &[u64]| half.contains(&raft.id);
@@ -383,7 +401,7 @@ impl<L: RaftLog> Core<L> {
         self.draw_timeout();
     }
 
-    /// Begins a change of membership. Does nothing if this member does not lead or another change is under way.
+    /// Proposes a membership change. Does nothing on a non-leader, or while another change is pending.
     pub fn change(&mut self, change: &MembershipChange) {
         if let MembershipChange::TransferLeader(to) = change {
             if self.node.raft.lead_transferee != Some(*to) {
@@ -395,24 +413,30 @@ impl<L: RaftLog> Core<L> {
             return;
         }
         let context = self.incarnation.to_be_bytes().to_vec();
-        // Refused only while it hands over or too much waits; the next tick asks again.
+        // Rejected only during a leadership transfer or while too much is uncommitted. The next tick retries.
         if let Err(error) = self.node.propose_conf_change(context, conf_change(change)) {
             log::debug!("a membership change was rejected: {error}");
         }
     }
 
-    /// True if this member leads and has applied an entry of its term, and with it all that others had committed before.
+    /// Whether this member is the leader and has applied an entry of its own term, and thus all earlier
+    /// entries.
     pub fn has_caught_up(&self) -> bool {
-        self.leads() && self.applied.1 == self.node.raft.term
+        self.is_leader() && self.applied.1 == self.node.raft.term
     }
 
-    /// True if a membership change can begin: this member leads, has caught up, and no change is under way.
+    /// Whether this member is the leader and has applied every entry in its log.
+    pub fn has_applied_entire_log(&self) -> bool {
+        self.has_caught_up() && self.applied.0 == self.last_index()
+    }
+
+    /// Whether this member is a leader that can start a membership change.
     pub fn may_change(&self) -> bool {
         let raft = &self.node.raft;
         self.has_caught_up() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    /// The lowest index that an active peer still lacks, or `u64::MAX`; for how much of the log to keep.
+    /// The lowest index that a recently active peer still needs, or `u64::MAX`.
     pub fn lowest_needed(&self, now: u64) -> u64 {
         let raft = &self.node.raft;
         if raft.state != StateRole::Leader {
@@ -420,7 +444,10 @@ impl<L: RaftLog> Core<L> {
         }
         let needed = raft.prs().iter().filter(|(id, _)| {
             **id != raft.id
-                && self.heard.get(id).is_some_and(|heard| now.saturating_sub(*heard) < 10 * ACTIVE_MS)
+                && self
+                    .last_contact
+                    .get(id)
+                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < 10 * ACTIVE_MS)
         });
         needed
             .map(|(_, progress)| progress.matched.max(progress.pending_snapshot) + 1)
@@ -428,8 +455,8 @@ impl<L: RaftLog> Core<L> {
             .unwrap_or(u64::MAX)
     }
 
-    /// Cuts the log up to `index`, which must be applied and in the state's tables.
-    pub fn cut(&mut self, index: u64) -> Result<()> {
+    /// Discards the log up to `index`, which must be applied and flushed.
+    pub fn truncate_log(&mut self, index: u64) -> Result<()> {
         let index = index.min(self.applied.0);
         if index > self.node.store().log.truncated().0 {
             self.log_mut().compact_to(index)?;
@@ -437,13 +464,12 @@ impl<L: RaftLog> Core<L> {
         Ok(())
     }
 
-    /// What others must know.
+    /// The current role, term, leader and lease.
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
         Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease: self.lease_until() }
     }
 
-    /// Until when this member may serve linearizable reads from its own state without asking anybody.
     fn lease_until(&self) -> u64 {
         let raft = &self.node.raft;
         let settled = raft.state == StateRole::Leader
@@ -451,7 +477,7 @@ impl<L: RaftLog> Core<L> {
             && self.membership.voters_outgoing.is_empty()
             && self.membership.voters.contains(&raft.id);
         match settled {
-            true if self.alone() => u64::MAX,
+            true if self.is_sole_voter() => u64::MAX,
             true => self.lease.until(raft.term),
             false => 0,
         }
@@ -466,8 +492,8 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// True if this member leads its group, as far as it knows.
-    pub fn leads(&self) -> bool {
+    /// Whether this member believes that it is the leader.
+    pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -496,13 +522,16 @@ impl<L: RaftLog> Core<L> {
         self.node.raft.raft_log.last_term()
     }
 
-    /// The others that this member has heard of lately.
+    /// The peers from which this member has recently received a message.
     pub fn active(&self, now: u64) -> Vec<u64> {
-        let lately = self.heard.iter().filter(|(_, heard)| now.saturating_sub(**heard) < ACTIVE_MS);
-        lately.map(|(id, _)| *id).collect()
+        let recent = self
+            .last_contact
+            .iter()
+            .filter(|(_, last_contact)| now.saturating_sub(**last_contact) < ACTIVE_MS);
+        recent.map(|(id, _)| *id).collect()
     }
 
-    /// Who votes and who stands by.
+    /// The current configuration.
     pub fn membership(&self) -> &ConfState {
         &self.membership
     }
@@ -512,34 +541,37 @@ impl<L: RaftLog> Core<L> {
         &self.node.store().log
     }
 
-    /// The log, to reset it.
+    /// The log, for changes that bypass Raft.
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.node.mut_store().log
     }
 
-    /// Gives the log back.
+    /// Returns the log.
     pub fn into_log(self) -> L {
         self.node.raft.r.raft_log.store.log
     }
 
-    /// True if the group has no other member, not even one that stands by.
+    /// Whether the group has no other member, not even a learner.
     pub fn is_only_member(&self) -> bool {
         self.membership.voters.len() + self.membership.learners.len() <= 1
     }
 
-    /// The configuration and its members as this leader knows them.
+    /// The configuration and the progress of each peer. Meaningful only on the leader.
     pub fn current(&self, now: u64) -> CurrentMembership {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         let peers = raft.prs().iter().map(|(id, progress)| {
             let own = *id == raft.id;
-            let active =
-                own || self.heard.get(id).is_some_and(|heard| now.saturating_sub(*heard) < ACTIVE_MS);
-            // After a snapshot Raft probes until there is something to send.
+            let active = own
+                || self
+                    .last_contact
+                    .get(id)
+                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < ACTIVE_MS);
+            // After a snapshot, a peer stays in the probe state until there is something to send.
             let caught_up = own
                 || progress.state != ProgressState::Snapshot
                     && progress.matched > 0
-                    && progress.matched + CAUGHT_UP >= last;
+                    && progress.matched + MAX_CAUGHT_UP_LAG >= last;
             (*id, PeerProgress { active, caught_up })
         });
         let set = |ids: &[u64]| ids.iter().copied().collect();
@@ -553,17 +585,17 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    fn alone(&self) -> bool {
+    fn is_sole_voter(&self) -> bool {
         self.membership.voters == [self.node.raft.id] && self.membership.voters_outgoing.is_empty()
     }
 
     fn renew_lease(&mut self, now: u64) {
-        if !self.alone() {
-            self.ask_round(now);
+        if !self.is_sole_voter() {
+            self.start_round(now);
         }
     }
 
-    /// The number of the round that `context` names, if it is one of this term.
+    /// Confirms the round that `context` identifies and returns its number, if it belongs to this term.
     fn confirm(&mut self, context: &[u8]) -> Option<u64> {
         let (term, number) = context.split_first_chunk::<8>()?;
         let (term, number) = (u64::from_be_bytes(*term), u64::from_be_bytes(number.try_into().ok()?));
@@ -573,16 +605,16 @@ impl<L: RaftLog> Core<L> {
         })
     }
 
-    /// A vote that a leader asks for by handing over ignores every promise, and can arrive late: no lease any more in
-    /// this term.
-    fn forfeit_if_handing_over(&mut self, messages: &[Message]) {
+    /// Votes for a leadership transfer ignore the promise and can be delayed, so the lease is lost for the
+    /// whole term.
+    fn forfeit_lease_on_transfer(&mut self, messages: &[Message]) {
         if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
             self.lease.forfeit(self.node.raft.term);
         }
     }
 
-    /// raft-rs draws election timeouts from the thread's random source; a seed that replays needs them to be a
-    /// function of what the member knows.
+    /// Replaces the random election timeout of raft-rs with a deterministic function of the seed and the Raft
+    /// state.
     fn draw_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let mut mixed = self.seed ^ raft.id.rotate_left(48) ^ raft.term.rotate_left(16) ^ raft.state as u64;

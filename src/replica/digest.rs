@@ -1,4 +1,4 @@
-//! Digests of a member's rows: equal on all members of a group that have applied the same entry.
+//! Digests of the replicated rows, which are equal on all members at the same applied index.
 
 use crate::error::Result;
 use crate::store::state::View;
@@ -6,26 +6,30 @@ use crate::store::{keys, record};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// Rows gather up to so many bytes before they are hashed: BLAKE3 is several times faster on long input.
-const GATHERED: usize = 64 << 10;
+/// Rows are buffered because BLAKE3 is several times faster on long input.
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// A digest of all rows as an entry left them.
+/// A digest of all replicated rows as of one entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The index of the entry.
     pub index: u64,
-    /// BLAKE3 over (length u32 big-endian, row, length u32 big-endian, what it says) of every row in order, in hexadecimal. For a value
-    /// its checksum stands: each was compared with that when it was written here.
+    /// The hexadecimal BLAKE3 hash of each row's key and contents, both prefixed by their length (u32,
+    /// big-endian). A value is represented by its checksum, which was verified when the value was written.
     pub hash: String,
-    /// How many rows that is.
+    /// The number of rows.
     pub rows: u64,
 }
 
-/// Reads all rows of `view`, which are as entry `index` left them. None if `stop` said so meanwhile: whoever closes the
-/// node does not wait for it.
-pub fn take(view: &dyn View, index: u64, stop: &dyn Fn() -> bool) -> Result<Option<Digest>> {
+/// Computes the digest of `view`, which reflects entry `index`. Returns `None` as soon as `stop` returns
+/// true.
+///
+/// # Errors
+///
+/// Those of [`View::scan`].
+pub fn compute(view: &dyn View, index: u64, stop: &dyn Fn() -> bool) -> Result<Option<Digest>> {
     let mut hasher = blake3::Hasher::new();
-    let mut gathered = Vec::with_capacity(2 * GATHERED);
+    let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);
     let mut rows = 0;
     let mut stopped = false;
     view.scan(&[], keys::END, &mut |row, value| {
@@ -36,17 +40,17 @@ pub fn take(view: &dyn View, index: u64, stop: &dyn Fn() -> bool) -> Result<Opti
         if keys::is_local(row) {
             return ControlFlow::Continue(());
         }
-        for part in [row, record::digest_bytes(row, value)] {
-            gathered.extend_from_slice(&(part.len() as u32).to_be_bytes());
-            gathered.extend_from_slice(part);
+        for field in [row, record::digest_bytes(row, value)] {
+            buffer.extend_from_slice(&(field.len() as u32).to_be_bytes());
+            buffer.extend_from_slice(field);
         }
-        if gathered.len() >= GATHERED {
-            hasher.update(&gathered);
-            gathered.clear();
+        if buffer.len() >= BUFFER_BYTES {
+            hasher.update(&buffer);
+            buffer.clear();
         }
         rows += 1;
         ControlFlow::Continue(())
     })?;
-    hasher.update(&gathered);
+    hasher.update(&buffer);
     Ok((!stopped).then(|| Digest { index, hash: hasher.finalize().to_hex().to_string(), rows }))
 }

@@ -1,8 +1,9 @@
-//! What members send each other: a few Raft messages, and who sends them. Strangers are refused before a message is
-//! looked at: another cluster, another group, an older incarnation, an old copy of a member's folder.
+//! Envelopes, which carry Raft messages together with the identity of their sender. An envelope from another
+//! cluster, group or incarnation, or from an old copy of a data directory, is rejected before its messages
+//! are decoded.
 //!
-//! Layout: version u8 (4), then as postcard writes them the sender, the Raft id of the receiver, what the sender has committed, and the
-//! messages as protobuf; then the CRC-32 of all before it, big-endian.
+//! Layout: a version byte; the sender, the recipient's Raft id, the sender's commit index and the
+//! protobuf-encoded messages, in postcard; and the big-endian CRC-32 of everything before it.
 
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::Mutex;
@@ -13,12 +14,12 @@ use serde_bytes::Bytes;
 use std::collections::HashMap;
 
 const VERSION: u8 = 4;
-/// The masters' own group; workers' groups have the index of their founder.
+/// The group id of the masters. A worker group has the index of its first member as its id.
 pub const MASTERS: u32 = u32::MAX;
-/// The largest envelope that is read.
-pub const LARGEST: usize = 24 << 20;
+/// An upper bound on the size of an envelope, in bytes.
+pub const MAX_SIZE: usize = 24 << 20;
 
-/// Who sends.
+/// The identity of a sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sender {
     /// The id of the cluster.
@@ -29,115 +30,129 @@ pub struct Sender {
     pub incarnation: u64,
     /// The sender's Raft id.
     pub id: u64,
-    /// How often its folder was opened.
+    /// The number of times its data directory has been opened.
     pub starts: u64,
-    /// A random number of its run.
+    /// A random number that identifies its process.
     pub run: u64,
 }
 
-/// An envelope, decoded.
+/// A decoded envelope.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Envelope {
-    /// Who sent it.
+    /// The sender.
     pub sender: Sender,
-    /// The Raft id of the member that it is for.
+    /// The recipient's Raft id.
     pub to: u64,
-    /// What the sender had committed.
+    /// The sender's commit index.
     pub commit: u64,
-    /// Its messages.
+    /// The Raft messages.
     pub messages: Vec<Message>,
 }
 
-/// Packs messages that are encoded already.
+/// Builds an envelope from protobuf-encoded messages.
 pub fn encode(sender: &Sender, to: u64, commit: u64, messages: &[Vec<u8>]) -> Vec<u8> {
     let messages: Vec<&Bytes> = messages.iter().map(|message| Bytes::new(message)).collect();
-    // Numbers and bytes encode; an empty envelope would be refused.
-    seal(postcard::to_extend(&(sender, to, commit, messages), vec![VERSION]).unwrap_or_default())
+    // Encoding these types cannot fail, and the recipient would reject an empty envelope.
+    let mut buffer =
+        Vec::with_capacity(128 + messages.iter().map(|message| message.len() + 8).sum::<usize>());
+    buffer.push(VERSION);
+    seal(postcard::to_io(&(sender, to, commit, messages), buffer).unwrap_or_default())
 }
 
-/// Packs a question to another member that is no Raft message.
-pub fn question(sender: &Sender, to: u64, question: &[u8]) -> Vec<u8> {
-    encode(sender, to, 0, &[question.to_vec()])
+/// Builds an envelope for a request that is not a Raft message.
+pub fn encode_request(sender: &Sender, to: u64, request: &[u8]) -> Vec<u8> {
+    encode(sender, to, 0, &[request.to_vec()])
 }
 
-/// The question in an envelope, if `gate` lets its sender in. Errors as [`open`].
-pub fn open_question<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
-    let (_, _, _, questions) = unpack(bytes, gate)?;
-    questions.first().map(|question| &question[..]).ok_or_else(|| bad("contains no request"))
-}
-
-/// Unpacks an envelope if `gate` lets its sender in.
+/// Extracts the request from an envelope that [`encode_request`] built.
 ///
-/// Errors: `BadRequest` if it has another form; `Conflict` if a stranger sends it.
+/// # Errors
+///
+/// Those of [`open`].
+pub fn open_request<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
+    let (_, _, _, requests) = unpack(bytes, gate)?;
+    requests.first().map(|request| &request[..]).ok_or_else(|| malformed("contains no request"))
+}
+
+/// Decodes an envelope.
+///
+/// # Errors
+///
+/// `BadRequest` if it is malformed, `Conflict` if `gate` rejects the sender.
 pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
     let (sender, to, commit, encoded) = unpack(bytes, gate)?;
     let mut messages = Vec::with_capacity(encoded.len());
     for encoded in encoded {
         let mut message = Message::default();
-        message.merge_from_bytes(encoded).map_err(|_| bad("contains a malformed Raft message"))?;
+        message.merge_from_bytes(encoded).map_err(|_| malformed("contains a malformed Raft message"))?;
         if message.from != sender.id || message.to != to {
-            return Err(bad("contains a message with the wrong sender or recipient"));
+            return Err(malformed("contains a message with the wrong sender or recipient"));
         }
         messages.push(message);
     }
     Ok(Envelope { sender, to, commit, messages })
 }
 
-/// Sender, receiver, commit index and messages of an envelope whose sender is let in.
+/// The sender, recipient, commit index and encoded messages.
 type Unpacked<'a> = (Sender, u64, u64, Vec<&'a Bytes>);
 
 fn unpack<'a>(bytes: &'a [u8], gate: &Gate) -> Result<Unpacked<'a>> {
-    let body = unseal(bytes).ok_or_else(|| bad("failed its checksum"))?;
+    let body = unseal(bytes).ok_or_else(|| malformed("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
-        return Err(bad("has an unsupported version"));
+        return Err(malformed("has an unsupported version"));
     };
     let unpacked: Unpacked<'_> =
-        postcard::from_bytes(body).map_err(|error| bad("cannot be decoded").cause(error))?;
+        postcard::from_bytes(body).map_err(|error| malformed("cannot be decoded").cause(error))?;
     gate.admit(&unpacked.0, unpacked.1)?;
     Ok(unpacked)
 }
 
-/// Adds the CRC-32 of `bytes`, big-endian.
+/// Appends the big-endian CRC-32 of `bytes`.
 pub(super) fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes
 }
 
-/// What was sealed, if it is as it was.
+/// Verifies and strips the checksum that [`seal`] appended.
 pub(super) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
     let (body, checksum) = bytes.split_last_chunk::<4>()?;
     (crc32fast::hash(body) == u32::from_be_bytes(*checksum)).then_some(body)
 }
 
-fn bad(what: &str) -> Error {
+fn malformed(what: &str) -> Error {
     Error::new(ErrorCode::BadRequest, format!("a message envelope {what}"))
 }
 
-/// Who is let in.
+/// Checks the identity of senders.
 #[derive(Debug)]
 pub struct Gate {
     own: Sender,
-    /// Start counter and run of each member as last seen.
+    /// The latest start count and run id of each member.
     seen: Mutex<HashMap<u64, (u64, u64)>>,
 }
 
 impl Gate {
-    /// The gate of the member `own`.
+    /// Creates the gate for the member `own`.
     pub fn new(own: Sender) -> Gate {
         Gate { own, seen: Mutex::default() }
     }
 
-    /// Refuses strangers with `Conflict`.
+    /// Checks that `sender` is the latest run of a member of this group, and that `to` is this member.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict`.
     pub fn admit(&self, sender: &Sender, to: u64) -> Result<()> {
         let own = &self.own;
-        let refuse = |why: String| Err(Error::new(ErrorCode::Conflict, why));
-        let group = |of: &Sender| (of.cluster.clone(), of.group, of.incarnation);
-        if group(sender) != group(own) || to != own.id {
+        let reject = |why: String| Err(Error::new(ErrorCode::Conflict, why));
+        if (&sender.cluster, sender.group, sender.incarnation, to)
+            != (&own.cluster, own.group, own.incarnation, own.id)
+        {
             let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
                 format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
             };
-            return refuse(format!(
+            return reject(format!(
                 "wrong recipient: this is {}, not {}",
                 name(own, own.id),
                 name(sender, to)
@@ -146,7 +161,7 @@ impl Gate {
         let mut seen = self.seen.lock();
         let last = seen.entry(sender.id).or_insert((sender.starts, sender.run));
         if sender.starts < last.0 || sender.starts == last.0 && sender.run != last.1 {
-            return refuse(format!(
+            return reject(format!(
                 "member {} has start count {}, but the sender has {}: its data directory is an old copy",
                 sender.id, last.0, sender.starts
             ));
@@ -173,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_envelope_comes_back() {
+    fn envelope_round_trips() {
         let gate = Gate::new(sender(1));
         let envelope = open(&encode(&sender(2), 1, 77, &[message(2, 1), message(2, 1)]), &gate).unwrap();
         assert_eq!((envelope.sender, envelope.to, envelope.commit), (sender(2), 1, 77));
@@ -181,11 +196,11 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused() {
+    fn foreign_senders_are_rejected() {
         let gate = Gate::new(sender(1));
         let admit = |sender: Sender| gate.admit(&sender, 1).map_err(|error| error.code());
         assert_eq!(admit(sender(2)), Ok(()));
-        for stranger in [
+        for foreign in [
             Sender { cluster: "c2".into(), ..sender(2) },
             Sender { group: 5, ..sender(2) },
             Sender { incarnation: 1, ..sender(2) },
@@ -193,15 +208,15 @@ mod tests {
             Sender { starts: 4, ..sender(2) },
             Sender { run: 8, ..sender(2) },
         ] {
-            assert_eq!(admit(stranger.clone()), Err(ErrorCode::Conflict), "{stranger:?}");
+            assert_eq!(admit(foreign.clone()), Err(ErrorCode::Conflict), "{foreign:?}");
         }
         assert_eq!(admit(Sender { starts: 6, run: 8, ..sender(2) }), Ok(()));
-        assert_eq!(admit(sender(2)), Err(ErrorCode::Conflict), "the run before");
-        assert!(gate.admit(&sender(2), 3).is_err(), "meant for somebody else");
+        assert_eq!(admit(sender(2)), Err(ErrorCode::Conflict), "the previous run");
+        assert!(gate.admit(&sender(2), 3).is_err(), "another recipient");
     }
 
     #[test]
-    fn a_message_of_somebody_else_is_refused() {
+    fn message_with_another_sender_or_recipient_is_rejected() {
         let gate = Gate::new(sender(1));
         for message in [message(3, 1), message(2, 3)] {
             assert_eq!(
@@ -212,10 +227,10 @@ mod tests {
     }
 
     #[test]
-    fn an_envelope_comes_back_to_whom_it_is_for() {
-        let sealed = question(&sender(2), 1, b"which?");
-        assert_eq!(open_question(&sealed, &Gate::new(sender(1))).unwrap(), b"which?");
-        assert_eq!(open_question(&sealed, &Gate::new(sender(3))).unwrap_err().code(), ErrorCode::Conflict);
+    fn request_is_accepted_only_by_its_recipient() {
+        let sealed = encode_request(&sender(2), 1, b"which?");
+        assert_eq!(open_request(&sealed, &Gate::new(sender(1))).unwrap(), b"which?");
+        assert_eq!(open_request(&sealed, &Gate::new(sender(3))).unwrap_err().code(), ErrorCode::Conflict);
     }
 
     proptest! {

@@ -1,8 +1,8 @@
-//! Pulling a snapshot: chunk by chunk into a new generation, in constant memory. A connection that breaks is taken up where it was, as
-//! long as the leader holds the snapshot.
+//! Fetches a Raft snapshot into a new generation, in constant memory. The transfer resumes after a connection
+//! failure for as long as the leader holds the snapshot.
 
 use super::snapshot::{self, Chunk, Fetch, SnapshotName};
-use super::transport::Wire;
+use super::transport::PeerTransport;
 use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::GenerationBuilder;
@@ -12,67 +12,70 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{Builder, sleep};
 use std::time::{Duration, Instant};
 
-/// A leader that does not answer is asked again for so long.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(200);
-/// While the generation is made durable the leader hears so often that its snapshot is still needed.
-const ALIVE: Duration = Duration::from_secs(3);
-/// So many chunks wait to be written.
-const AHEAD: usize = 2;
+/// How long a failing request for a chunk is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval of keep-alives while the generation is made durable.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const READ_AHEAD_CHUNKS: usize = 2;
 
-/// Pulls `fetch` and returns the finished generation. `cancelled` ends it early.
+/// Fetches a snapshot and returns the finished generation.
 ///
-/// Errors: `NotFound` if the leader no longer holds the snapshot, `Unreachable`, `Corrupt`, and those of the disk.
+/// # Errors
+///
+/// `NotFound` if the leader has released the snapshot, `Unreachable`, `Corrupt`, or a storage failure.
 pub fn pull<B: GenerationBuilder>(
     fetch: Fetch<B>,
-    wire: &dyn Wire,
+    transport: &dyn PeerTransport,
     progress: &Mutex<Option<SnapshotProgress>>,
     cancelled: &AtomicBool,
 ) -> Result<B> {
-    let Fetch { from, name, mut building } = fetch;
-    let over = AtomicBool::new(false);
+    let Fetch { from, name, mut builder } = fetch;
+    let finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (sender, receiver) = sync_channel(AHEAD);
-        let stop = || cancelled.load(Ordering::Relaxed) || over.load(Ordering::Relaxed);
-        // Without it the leader names a snapshot again a little later.
-        Builder::new().spawn_scoped(scope, move || read_chunks(from, name, wire, &sender, &stop)).map_err(
-            |cause| Error::new(ErrorCode::Io, "cannot start the snapshot reader thread").cause(cause),
-        )?;
-        let built = write_chunks(&receiver, &mut building, progress).and_then(|()| building.finish());
-        over.store(true, Ordering::Relaxed);
-        // A reader that waits for room must find nobody there.
+        let (sender, receiver) = sync_channel(READ_AHEAD_CHUNKS);
+        let stop = || cancelled.load(Ordering::Relaxed) || finished.load(Ordering::Relaxed);
+        // After a failure, the leader offers another snapshot.
+        Builder::new()
+            .spawn_scoped(scope, move || read_chunks(from, name, transport, &sender, &stop))
+            .map_err(|cause| {
+                Error::new(ErrorCode::Io, "cannot start the snapshot reader thread").cause(cause)
+            })?;
+        let built = write_chunks(&receiver, &mut builder, progress).and_then(|()| builder.finish());
+        finished.store(true, Ordering::Relaxed);
+        // Unblocks a reader that is waiting to send.
         drop(receiver);
         built
     })?;
     if let Some(copied) = &mut *progress.lock() {
         copied.done = true;
     }
-    Ok(building)
+    Ok(builder)
 }
 
-/// Reads all chunks, and then says that the snapshot is still needed, until it is to `stop`.
+/// Fetches all chunks, and then sends keep-alives until `stop` returns true.
 fn read_chunks(
     from: u64,
     name: SnapshotName,
-    wire: &dyn Wire,
+    transport: &dyn PeerTransport,
     sender: &SyncSender<Result<Chunk>>,
     stop: &dyn Fn() -> bool,
 ) {
     let (mut after, mut is_last) = (Vec::new(), false);
     while !is_last {
-        let chunk = read_chunk(from, name, &after, wire, stop);
+        let chunk = read_chunk(from, name, &after, transport, stop);
         let Ok(Chunk { end, last, .. }) = &chunk else { return drop(sender.send(chunk)) };
         (after, is_last) = (end.clone().unwrap_or_default(), *last);
         if sender.send(chunk).is_err() {
             return;
         }
     }
-    let mut told = Instant::now();
+    let mut last_keep_alive = Instant::now();
     while !stop() {
-        if told.elapsed() > ALIVE {
-            // If the leader does not hear it, it offers another snapshot, and this one may still be taken.
-            let _ = wire.pull(from, name, None);
-            told = Instant::now();
+        if last_keep_alive.elapsed() > KEEP_ALIVE_INTERVAL {
+            // If this is lost, the leader offers another snapshot, but this one can still be installed.
+            let _ = transport.fetch_snapshot_chunk(from, name.id, None);
+            last_keep_alive = Instant::now();
         }
         sleep(Duration::from_millis(20));
     }
@@ -82,19 +85,22 @@ fn read_chunk(
     from: u64,
     name: SnapshotName,
     after: &[u8],
-    wire: &dyn Wire,
+    transport: &dyn PeerTransport,
     stop: &dyn Fn() -> bool,
 ) -> Result<Chunk> {
-    let began = Instant::now();
+    let start = Instant::now();
     while !stop() {
-        match wire.pull(from, name, Some(after)).and_then(|chunk| snapshot::decode(&chunk)) {
+        match transport
+            .fetch_snapshot_chunk(from, name.id, Some(after))
+            .and_then(|chunk| snapshot::decode(&chunk))
+        {
             Ok(chunk) => return Ok(chunk),
-            Err(error) if error.code() == ErrorCode::NotFound || began.elapsed() > PATIENCE => {
+            Err(error) if error.code() == ErrorCode::NotFound || start.elapsed() > RETRY_TIMEOUT => {
                 return Err(error);
             }
             Err(error) => log::warn!("cannot fetch a snapshot chunk, retrying: {error}"),
         }
-        sleep(PAUSE);
+        sleep(RETRY_INTERVAL);
     }
     Err(Error::new(
         ErrorCode::Unreachable,
@@ -104,7 +110,7 @@ fn read_chunk(
 
 fn write_chunks<B: GenerationBuilder>(
     receiver: &Receiver<Result<Chunk>>,
-    building: &mut B,
+    builder: &mut B,
     progress: &Mutex<Option<SnapshotProgress>>,
 ) -> Result<()> {
     let mut copied = SnapshotProgress { bytes: 0, total_bytes: 0, rows: 0, done: false };
@@ -112,7 +118,7 @@ fn write_chunks<B: GenerationBuilder>(
         *progress.lock() = Some(copied);
         let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot is truncated");
         let chunk = receiver.recv().map_err(lost)??;
-        building.write(&chunk.rows)?;
+        builder.write(&chunk.rows)?;
         let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| row.len() + value.as_ref().map_or(0, Vec::len);
         copied.rows += chunk.rows.changes.len() as u64;
         copied.bytes += chunk.rows.changes.iter().map(size).sum::<usize>() as u64;

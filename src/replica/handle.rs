@@ -1,132 +1,148 @@
-//! What the rest of the process holds of a running replica: a bounded inbox, reads, and numbers.
+//! The thread-safe handle to a running replica.
 
-use super::command::{Reply, Request};
+use super::core::Status;
 use super::digest::Digest;
-use super::driver::{self, World};
+use super::driver::{self, Environment};
 use super::envelope::{self, Gate, MASTERS, Sender};
 use super::inbox::{Inbox, Job};
-use super::keyspace::{self, Keyspace, Published};
-use super::machine::Machine;
-use super::member::{Member, Setup};
-use super::reader::Reader;
-pub use super::shared::Numbers;
-use super::shared::{Live, Shared};
-use super::topology::TopologyMachine;
-use super::transport::Wire;
+use super::machine::{Snapshot, StateMachine};
+use super::member::{Member, MemberConfig};
+use super::queue::overloaded;
+use super::shared::{ReplicaStats, Shared};
+use super::snapshot::{self, Offer, SnapshotName};
+use super::transport::PeerTransport;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
-use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
 use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::{DataDir, Record, Role};
 use crate::store::clock::now_ms;
-use crate::store::data_dir::{Stores, available_space};
+use crate::store::data_dir::{DataDir, Stores, available_space};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
-use crate::store::identity::random_u64;
+use crate::store::identity::Role;
 use crate::store::log::SegmentLog;
+use crate::store::record::Record;
+use crate::system::random_u64;
 use parking_lot::Mutex;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot::error::RecvError;
 
-/// A close waits so long for the thread to finish what it accepted.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(8);
-/// A lone voter serves so soon after its start that whoever started it waits for it.
-const POLL: Duration = Duration::from_millis(1);
+/// How long closing waits for the replica thread to finish its work.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A backup is rejected while this many backups and Raft snapshots are held.
+const MAX_OFFERS: usize = 8;
+/// Backups are not urgent, and small chunks interfere less with clients.
+const BACKUP_CHUNK_BYTES: usize = 64 << 10;
+/// The peer id under which backups read chunks.
+const BACKUP_PEER: u64 = 0;
 
-/// How to open a replica.
+/// The settings for opening a replica.
 #[derive(Clone)]
 pub struct Options {
-    /// Bytes of memory for rows that were read lately.
+    /// The size of the row cache, in bytes.
     pub cache: usize,
-    /// How this member reaches the others.
-    pub wire: Arc<dyn Wire>,
-    /// Every read asks a majority (`--reads quorum`).
+    /// The network to the other members.
+    pub transport: Arc<dyn PeerTransport>,
+    /// Whether every read is confirmed by a quorum (`--reads quorum`).
     pub quorum_reads: bool,
-    /// Free bytes of the disk below which nothing is stored (`--reserve`).
+    /// Writes are rejected when fewer bytes are free on the disk (`--reserve`).
     pub reserve: u64,
 }
 
-/// Who orders the writes of a group, as a member sees it.
+/// The leader of a group, as known to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lead {
+pub enum Leader {
     /// This member.
-    Here,
-    /// The member with this index.
-    There(u32),
-    /// Nobody, as far as this member knows.
-    Nobody,
+    Local,
+    /// The member with this node index.
+    Remote(u32),
+    /// No leader is known.
+    Unknown,
 }
 
-/// A running replica of machine `M` on the stores of a folder.
-pub struct Replica<M: Machine> {
-    pub(super) inbox: Inbox<M, (SegmentLog, LevelDbGenerations), LevelDbBuilder>,
-    pub(super) shared: Arc<Shared<M>>,
+/// A running replica of state machine `M`, stored in a data directory.
+///
+/// Every fallible method returns `Closed` after [`Replica::close`], and `StorageFailure` after the replica
+/// has failed.
+pub struct Replica<M: StateMachine> {
+    inbox: Inbox<M, (SegmentLog, LevelDbGenerations), LevelDbBuilder>,
+    shared: Arc<Shared<M>>,
     gate: Gate,
     incarnation: u64,
-    /// [`crate::store::identity::Identity::promoted_incarnation`], or 0.
-    began: u64,
-    /// True once the group is known to have adopted its slots.
-    adopted: AtomicBool,
+    promoted_incarnation: u64,
     quorum_reads: bool,
-    folder: Mutex<Option<DataDir>>,
+    /// `None` once the replica is closed.
+    data_dir: Mutex<Option<DataDir>>,
     path: PathBuf,
 }
 
-/// A running replica. All clones are the same one.
-pub type Handle<M> = Arc<Replica<M>>;
-/// A running replica of the keyspace.
-pub type KeyspaceHandle = Handle<Keyspace>;
-/// A running replica of the topology, on a master.
-pub type TopologyHandle = Handle<TopologyMachine>;
-
-impl<M: Machine> Replica<M> {
-    /// Opens the stores of `folder` (which must have been founded) and starts the replica thread, in the run of the process
-    /// with the random number `run`. Returns once the thread runs.
-    pub fn open(mut folder: DataDir, options: &Options, run: u64) -> Result<Handle<M>> {
-        let path = folder.path().to_owned();
-        if let Some(incarnation) = folder.identity().pending_promotion {
+impl<M: StateMachine> Replica<M> {
+    /// Opens the stores of a bootstrapped data directory and starts the replica thread. `run_id` is a random
+    /// number that identifies this process.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the log and the state do not match, and any error from opening the stores.
+    pub fn open(
+        mut data_dir: DataDir,
+        options: &Options,
+        config: M::Config,
+        run_id: u64,
+    ) -> Result<Arc<Replica<M>>> {
+        let path = data_dir.path().to_owned();
+        if let Some(incarnation) = data_dir.identity().pending_promotion {
             let detail =
                 format!("the promotion of {} to incarnation {incarnation} was interrupted", path.display());
             return Err(Error::new(ErrorCode::StorageFailure, detail)
                 .hint("restart this worker while a master is running"));
         }
-        let Stores { log, state } = folder.open_stores(options.cache)?;
-        let own = sender(&folder, run)?;
-        let day = folder.bounded_wall_clock_ms();
-        let setup = Setup { day, ..Setup::new(own.id, own.incarnation, random_u64()?, now_ms()) };
-        let member: Member<M, _, _> =
-            Member::open(setup, log, state).map_err(|error| in_folder(error, &path))?;
-        let (wire, reserve, disk) = (options.wire.clone(), options.reserve, path.clone());
-        let world =
-            World { wire, own: own.clone(), free: Box::new(move || available_space(&disk).ok()), reserve };
-        let inbox = driver::start(member, world)?;
+        let Stores { log, state } = data_dir.open_stores(options.cache)?;
+        let sender = sender_of(&data_dir, run_id)?;
+        let member_config = MemberConfig {
+            wall_clock: data_dir.bounded_wall_clock_ms(),
+            quorum_reads: options.quorum_reads,
+            ..MemberConfig::new(sender.id, sender.incarnation, random_u64()?, now_ms())
+        };
+        let member =
+            Member::open(member_config, config, log, state).map_err(|error| with_path(error, &path))?;
+        let disk = path.clone();
+        let environment = Environment {
+            transport: options.transport.clone(),
+            sender: sender.clone(),
+            free_space: Box::new(move || available_space(&disk).ok()),
+            reserve: options.reserve,
+        };
+        let inbox = driver::start(member, environment)?;
         Ok(Arc::new(Replica {
             shared: inbox.shared.clone(),
             inbox,
-            incarnation: own.incarnation,
-            gate: Gate::new(own),
-            began: folder.identity().promoted_incarnation.unwrap_or_default(),
-            adopted: AtomicBool::default(),
+            incarnation: sender.incarnation,
+            gate: Gate::new(sender),
+            promoted_incarnation: data_dir.identity().promoted_incarnation.unwrap_or_default(),
             quorum_reads: options.quorum_reads,
-            folder: Mutex::new(Some(folder)),
+            data_dir: Mutex::new(Some(data_dir)),
             path,
         }))
     }
 
-    /// Blocks until the log is replayed and, for a lone voter, until it serves: nobody else can make it wait for long. One that
-    /// just takes the vote from another member needs that one, whose messages it gets only once it is open.
+    /// Blocks until the log is replayed and, if this member is the only voter, until it serves. Other members
+    /// depend on peers, whose messages arrive only after this call has returned.
     ///
-    /// Errors: why it stopped; `NoQuorum` if the deadline passes.
+    /// # Errors
+    ///
+    /// The failure that stopped the replica, or `NoQuorum` at the deadline.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
         loop {
-            // Who starts it is told why, and not only that it stopped.
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
-            let is_alone = || {
-                let (numbers, own) = (self.shared.numbers.lock(), index_of(self.shared.id));
-                numbers.voters == [own.unwrap_or_default()] && numbers.outgoing.is_empty()
+            let is_sole_voter = || {
+                let (stats, own) = (self.shared.stats.lock(), index_of(self.shared.id));
+                stats.voters == [own.unwrap_or_default()] && stats.outgoing.is_empty()
             };
-            if self.shared.started.load(Ordering::Acquire) && (self.shared.may_read() || !is_alone()) {
+            if self.shared.started.load(Ordering::Acquire) && (self.has_lease() || !is_sole_voter()) {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -134,98 +150,265 @@ impl<M: Machine> Replica<M> {
                     Error::new(ErrorCode::NoQuorum, "the group has no leader yet").hint("retry later")
                 );
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(READY_POLL_INTERVAL);
         }
     }
 
-    async fn propose(&self, command: M::Command, deadline: Instant) -> Result<M::Reply> {
-        let receiver = self.inbox.send(command, deadline)?;
-        match tokio::time::timeout_at(deadline.into(), receiver).await {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => Err(Error::new(
-                ErrorCode::UnknownOutcome,
-                "the replica stopped before replying; the write may have been applied",
-            )),
-            Err(_) => Err(Error::new(
-                ErrorCode::UnknownOutcome,
-                "timed out waiting for the commit; the write may have been applied",
-            )
-            .hint("read the key to check whether the write was applied")),
-        }
+    /// Evaluates a request and returns its response once its effects are committed and published. Dropping
+    /// the future cancels a request that is still queued.
+    ///
+    /// # Errors
+    ///
+    /// `UnknownOutcome` if the request may have taken effect. Any other error means that nothing was written:
+    /// `NotLeader`, `Overloaded`, `DeadlineExceeded`, `NoQuorum`, `DiskFull` or `RequestTooLarge`.
+    pub async fn submit(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
+        let receiver = self.inbox.submit(request, deadline)?;
+        write_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
     }
 
-    /// Who orders the writes. A member whose thread is stuck cannot know.
-    pub fn lead(&self) -> Lead {
-        match self.shared.status().leader {
-            0 => Lead::Nobody,
-            _ if self.is_thread_stuck() => Lead::Nobody,
-            leader if leader == self.shared.id => Lead::Here,
-            leader => index_of(leader).map_or(Lead::Nobody, Lead::There),
-        }
+    /// Like [`Replica::submit`], for threads without an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Replica::submit`].
+    pub fn submit_blocking(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
+        write_result(block_until(self.inbox.submit(request, deadline)?, deadline))
     }
 
-    /// What is applied here, if this member may read it without asking anybody; none if it must ask.
-    fn live_now(&self) -> Result<Option<Live<M>>> {
+    /// Returns a snapshot for a linearizable read under the lease, or `None` if the caller must use
+    /// [`Replica::confirmed_snapshot`].
+    pub fn leased_snapshot(&self) -> Result<Option<Arc<Snapshot<M>>>> {
         self.shared.check_open()?;
-        if !self.shared.may_read() || self.quorum_reads && !self.shared.reads_alone() {
+        if !self.shared.has_lease() || self.quorum_reads && !self.shared.is_sole_leader() {
             return Ok(None);
         }
-        self.shared.applied_here().map(Some)
+        self.snapshot().map(Some)
     }
 
-    /// What is applied here, for whoever moves slots. Errors: `Closed`, `StorageFailure`.
-    pub fn applied(&self) -> Result<Live<M>> {
-        self.shared.applied_here()
+    /// Returns a snapshot for a linearizable read after a quorum has confirmed that this member is the
+    /// leader.
+    ///
+    /// # Errors
+    ///
+    /// `NotLeader`, `Overloaded`, or `NoQuorum` at the deadline.
+    pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        let receiver = self.inbox.confirm_read()?;
+        self.read_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
     }
 
-    /// An envelope of another member. Errors: `Conflict` for a stranger, `BadRequest`, `Overloaded`, `Closed`.
+    /// Like [`Replica::confirmed_snapshot`], for threads without an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Replica::confirmed_snapshot`].
+    pub fn confirmed_snapshot_blocking(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        self.read_result(block_until(self.inbox.confirm_read()?, deadline))
+    }
+
+    fn read_result(&self, received: Option<Result<Result<()>, RecvError>>) -> Result<Arc<Snapshot<M>>> {
+        let received = received.ok_or_else(|| {
+            Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
+                .hint("run catstore status to see which members are down and how to restart them")
+        })?;
+        received.map_err(|_| self.shared.closed_error())??;
+        self.snapshot()
+    }
+
+    /// Returns the latest snapshot and, if known, a bound on its lag behind the leader in milliseconds. The
+    /// bound excludes the transit time of the leader's last message.
+    pub fn stale_snapshot(&self) -> Result<(Arc<Snapshot<M>>, Option<u64>)> {
+        self.shared.check_open()?;
+        // Computed first, so that the snapshot can only be fresher than the bound.
+        let lag = match self.shared.fresh_at.load(Ordering::Acquire) {
+            _ if self.has_lease() => Some(0),
+            0 => None,
+            at => Some(now_ms().saturating_sub(at)),
+        };
+        Ok((self.snapshot()?, lag))
+    }
+
+    /// Returns the latest snapshot, without any guarantee of freshness.
+    pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
+        self.shared.snapshot()
+    }
+
+    /// Handles an error from reading `snapshot`, and returns the error to report to the client. Corruption
+    /// and storage failures stop the replica, because other rows could be corrupt undetectably. They are
+    /// harmless in a generation that has since been replaced.
+    pub fn report_failure(&self, snapshot: &Snapshot<M>, error: &Error) -> Error {
+        if !is_fatal(error) || self.shared.fail_if_live(&snapshot.state, error) {
+            return error.clone();
+        }
+        self.shared.check_open().err().unwrap_or_else(|| {
+            Error::new(ErrorCode::Repairing, "the replica was replaced by a snapshot during the read")
+                .hint("retry in a moment")
+        })
+    }
+
+    /// Whether this member holds the lease. If so, it has applied everything that earlier leaders committed.
+    pub fn has_lease(&self) -> bool {
+        self.shared.has_lease()
+    }
+
+    /// The current group clock in Unix milliseconds. It is only an estimate unless this member is the leader.
+    pub fn clock(&self) -> u64 {
+        let offset = self.shared.clock_offset.load(Ordering::Acquire);
+        now_ms().saturating_add_signed(offset).max(self.shared.applied_clock.load(Ordering::Acquire))
+    }
+
+    /// The Raft term.
+    pub fn term(&self) -> u64 {
+        self.shared.status().term
+    }
+
+    /// The leader of the group. It is unknown while the replica thread is stuck.
+    pub fn leader(&self) -> Leader {
+        match self.shared.status().leader {
+            0 => Leader::Unknown,
+            _ if self.is_thread_stuck() => Leader::Unknown,
+            leader if leader == self.shared.id => Leader::Local,
+            leader => index_of(leader).map_or(Leader::Unknown, Leader::Remote),
+        }
+    }
+
+    /// The current status and counters.
+    pub fn stats(&self) -> ReplicaStats {
+        let (status, stalled) = (self.shared.status(), self.is_stalled());
+        let submitted = self.shared.submissions.lock().requests.len() as u64;
+        let stats = self.shared.stats.lock().clone();
+        let unrecoverable =
+            self.snapshot().map_or(0, |snapshot| snapshot.state.value_log().unrecoverable_count());
+        ReplicaStats {
+            role: if stalled { "stalled" } else { status.role.as_str() },
+            term: status.term,
+            leader: index_of(status.leader).filter(|_| !stalled),
+            incarnation: self.incarnation,
+            queue: stats.queue + submitted + self.shared.queued_reads.load(Ordering::Relaxed),
+            unrecoverable: unrecoverable as u64,
+            ..stats
+        }
+    }
+
+    /// Queues an envelope from another member.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` if the sender does not belong to this group, `BadRequest` if the envelope is malformed, or
+    /// `Overloaded`.
     pub fn receive(&self, envelope: &[u8]) -> Result<()> {
         let received = envelope::open(envelope, &self.gate)?;
         self.inbox.receive(received.sender.id, received.commit, received.messages, envelope.len())
     }
 
-    /// A chunk of the snapshot `id` that this member holds for member `peer`, behind the row `after`; none only
-    /// says that the snapshot is still needed. Blocks. Errors: `NotFound`, `Corrupt`, `Closed`.
-    pub fn chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
+    /// Reports that a message to `member` may have been lost. Never blocks.
+    pub fn peer_unreachable(&self, member: u64) {
+        self.inbox.post(Job::Unreachable(member));
+    }
+
+    /// Reads the chunk that follows row `after` in the Raft snapshot or backup `id`. `peer` is the requesting
+    /// member, or 0 for a backup. Without `after`, the call only keeps the snapshot alive. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the snapshot is not held, and any error from reading it.
+    pub fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
         self.shared.check_open()?;
         self.inbox.post(Job::SnapshotUsed { id, peer });
         let Some(after) = after else { return Ok(Vec::new()) };
-        let offer = self.shared.snapshots.lock().get(&id).cloned();
-        let missing =
-            || Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"));
-        let offer = offer.ok_or_else(missing)?;
-        // A backup is no member, and in no hurry: short chunks hold nobody up.
-        let bytes = if peer == 0 { 64 << 10 } else { super::snapshot::CHUNK_BYTES };
-        super::snapshot::encode(&offer, after, bytes).inspect_err(|error| {
-            if matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal) {
-                self.shared.suffer(&offer.state, error);
+        let offer = self.shared.offers.lock().get(&id).cloned().ok_or_else(|| {
+            Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"))
+        })?;
+        let bytes = if peer == BACKUP_PEER { BACKUP_CHUNK_BYTES } else { snapshot::CHUNK_BYTES };
+        snapshot::encode(&offer, after, bytes).inspect_err(|error| {
+            if is_fatal(error) {
+                self.shared.fail_if_live(&offer.state, error);
             }
         })
     }
 
-    /// Hands the lead over, if there is somebody to take it; returns when that is done or `patience` is over.
-    /// Blocks.
-    pub fn leave(&self, patience: Duration) {
-        self.inbox.leave(patience);
+    /// Reads a row with its value for a member whose own copy is corrupt. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` if the sender does not belong to this group, `NotFound`, and any error from reading the
+    /// row.
+    pub fn serve_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
+        self.shared.check_open()?;
+        let row = envelope::open_request(envelope, &self.gate)?;
+        let record = self.snapshot()?.state.record_at(row)?;
+        record
+            .map(Record::into_row)
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
     }
 
-    /// The copy of a snapshot into this member: under way, or the last one.
-    pub fn copying(&self) -> Option<SnapshotProgress> {
-        *self.shared.copying.lock()
+    /// Holds the rows of `snapshot`, of about `bytes`, for [`Replica::snapshot_chunk`]. The hold expires
+    /// after a minute without reads, or when this member is not the leader.
+    ///
+    /// # Errors
+    ///
+    /// `Overloaded` if too many backups are held.
+    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()> {
+        let mut offers = self.shared.offers.lock();
+        // Checked under the lock: a hold that was added after closing would never be released.
+        self.shared.check_open()?;
+        if offers.len() >= MAX_OFFERS {
+            return Err(overloaded("backups are in progress")
+                .hint("retry later; an abandoned backup expires after one minute"));
+        }
+        let name = SnapshotName { id, index: 0, term: 0 };
+        offers.insert(id, Offer { name, view: snapshot.view.clone(), state: snapshot.state.clone(), bytes });
+        drop(offers);
+        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        Ok(())
     }
 
-    /// Whether this member is receiving a snapshot, or has not yet caught up with a leader since it was opened.
+    /// Releases the rows of backup `id`. May block while files are deleted.
+    pub fn release_backup(&self, id: u64) {
+        let released = self.shared.offers.lock().remove(&id);
+        drop(released);
+    }
+
+    /// The digest for the [`super::DigestOrder`] with this id, once it has been computed.
+    pub fn digest(&self, id: u64) -> Option<Digest> {
+        let digests = self.shared.digests.lock();
+        digests.iter().find(|(order, _)| *order == id).map(|(_, digest)| digest.clone())
+    }
+
+    /// Sets the membership that the group converges to while this member is its leader.
+    pub fn set_desired_membership(&self, desired: DesiredMembership) {
+        self.inbox.post(Job::SetMembership(desired));
+    }
+
+    /// The progress of the current or most recent incoming snapshot transfer.
+    pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
+        *self.shared.transfer.lock()
+    }
+
+    /// Whether this member is receiving a snapshot, or has not yet caught up with a leader since it was
+    /// opened.
     pub fn is_catching_up(&self) -> bool {
         let never_current = self.shared.fresh_at.load(Ordering::Acquire) == 0;
-        !self.shared.leads() && (never_current || self.copying().is_some_and(|copy| !copy.done))
+        !self.shared.is_leader()
+            && (never_current || self.snapshot_progress().is_some_and(|progress| !progress.done))
     }
 
-    /// How often the folder was opened, this time included; 0 once it is closed.
-    pub fn starts(&self) -> u64 {
-        self.folder.lock().as_ref().map_or(0, |folder| folder.identity().start_count)
+    /// Whether the replica thread is stuck. Its last published role and leader are then out of date.
+    pub fn is_thread_stuck(&self) -> bool {
+        self.shared.watchdog.is_thread_stuck()
     }
 
-    /// Why the replica stopped by itself, if it did. `Corrupt` asks for exit code 5.
+    /// Whether the replica thread is stuck, or would be after the next write.
+    pub fn is_stalled(&self) -> bool {
+        self.shared.watchdog.is_stalled()
+    }
+
+    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks for as
+    /// long as the disk does; the result shows in [`Replica::is_stalled`].
+    pub fn probe_disk(&self) {
+        self.shared.watchdog.probe_disk(&self.path);
+    }
+
+    /// The error that stopped the replica, if any.
     pub fn failure(&self) -> Option<Error> {
         self.shared.failure()
     }
@@ -235,73 +418,111 @@ impl<M: Machine> Replica<M> {
         self.shared.fail(error);
     }
 
-    /// Finishes what was accepted, closes the stores cleanly and gives the folder back. Blocks. Later calls get `Closed`.
-    ///
-    /// The folder comes back even if the replica had failed.
-    pub fn close(&self) -> Result<DataDir> {
-        self.shared.closing.store(true, Ordering::Release);
-        self.shared.withdraw(&super::core::Status::default());
-        let folder = self.folder.lock().take().ok_or_else(|| self.shared.closed_error())?;
-        match self.inbox.close(CLOSE_PATIENCE)? {
-            Some((log, state)) => folder.close_stores(Stores { log, state })?,
-            None => log::warn!("unclean shutdown of the store: {}", self.shared.closed_error()),
-        }
-        Ok(folder)
+    /// Prepares for a shutdown by transferring leadership, if another member can take it. Blocks for at most
+    /// `timeout`.
+    pub fn leave(&self, timeout: Duration) {
+        self.inbox.leave(timeout);
     }
 
-    /// The incarnation of the group that it belongs to.
+    /// Finishes the accepted work, closes the stores and returns the data directory, even if the replica has
+    /// failed. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `StorageFailure` if the replica thread does not stop in time or the stores cannot be closed.
+    pub fn close(&self) -> Result<DataDir> {
+        self.shared.closing.store(true, Ordering::Release);
+        self.shared.publish_status(&Status::default());
+        let data_dir = self.data_dir.lock().take().ok_or_else(|| self.shared.closed_error())?;
+        match self.inbox.close(CLOSE_TIMEOUT)? {
+            Some((log, state)) => data_dir.close_stores(Stores { log, state })?,
+            None => log::warn!("unclean shutdown of the store: {}", self.shared.closed_error()),
+        }
+        Ok(data_dir)
+    }
+
+    /// The incarnation of the group.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// The data folder.
+    /// The incarnation that was created by promoting this member, or 0 if there is none.
+    pub fn promoted_incarnation(&self) -> u64 {
+        self.promoted_incarnation
+    }
+
+    /// The path of the data directory.
     pub fn path(&self) -> PathBuf {
         self.path.clone()
     }
 
-    /// Counts a start again that is confirmed late: [`DataDir::bump_start_count`]. Blocks for a sync.
-    pub fn count_again(&self) -> Result<Option<u64>> {
-        self.folder.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
+    /// The number of times the data directory has been opened, or 0 once the replica is closed.
+    pub fn start_count(&self) -> u64 {
+        self.data_dir.lock().as_ref().map_or(0, |data_dir| data_dir.identity().start_count)
     }
 
-    /// Notes that a master has confirmed this start: [`DataDir::confirm_start`]. Blocks for a sync.
+    /// Calls [`DataDir::bump_start_count`] unless the replica is closed. Blocks for a sync.
+    pub fn bump_start_count(&self) -> Result<Option<u64>> {
+        self.data_dir.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
+    }
+
+    /// Calls [`DataDir::confirm_start`] unless the replica is closed. Blocks for a sync.
     pub fn confirm_start(&self) -> Result<()> {
-        self.folder.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
-    }
-
-    /// The numbers that do not depend on the state machine.
-    pub fn own_numbers(&self) -> Numbers {
-        let (status, stalled) = (self.shared.status(), self.is_stalled());
-        Numbers {
-            role: if stalled { "stalled" } else { status.role.word() },
-            term: status.term,
-            leader: index_of(status.leader).filter(|_| !stalled),
-            incarnation: self.incarnation,
-            queue: self.shared.waiting.load(Ordering::Relaxed),
-            ..self.shared.numbers.lock().clone()
-        }
+        self.data_dir.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
     }
 }
 
-impl<M: Machine> Drop for Replica<M> {
-    /// A replica that nobody holds any longer ends as if it had been killed.
+impl<M: StateMachine> Drop for Replica<M> {
+    /// Stops all threads without a clean shutdown of the stores.
     fn drop(&mut self) {
-        // Its other threads end too.
         self.shared.closing.store(true, Ordering::Release);
-        if self.folder.lock().is_some() {
-            let _ = self.inbox.close(CLOSE_PATIENCE);
+        if self.data_dir.lock().is_some() {
+            let _ = self.inbox.close(CLOSE_TIMEOUT);
         }
     }
 }
 
-/// Who the member of `folder` is to the others.
-fn sender(folder: &DataDir, run: u64) -> Result<Sender> {
-    let identity = folder.identity();
+fn is_fatal(error: &Error) -> bool {
+    matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal)
+}
+
+/// Interprets what the caller of a write received. `None` is a timeout.
+fn write_result<R>(received: Option<Result<Result<R>, RecvError>>) -> Result<R> {
+    let unknown = |reason: &str| {
+        Error::new(ErrorCode::UnknownOutcome, format!("{reason}; the write may have been applied"))
+    };
+    match received {
+        Some(Ok(response)) => response,
+        Some(Err(_)) => Err(unknown("the replica stopped before replying")),
+        None => Err(unknown("timed out waiting for the commit")
+            .hint("read the key to check whether the write was applied")),
+    }
+}
+
+/// Parks the current thread until `future` completes, or returns `None` at the deadline.
+fn block_until<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut future = std::pin::pin!(tokio::task::unconstrained(future));
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        std::thread::park_timeout(deadline.checked_duration_since(Instant::now())?);
+    }
+}
+
+/// The identity under which the member in `data_dir` sends envelopes.
+fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
+    let identity = data_dir.identity();
     let missing = |what: &str| {
-        Error::new(
-            ErrorCode::StorageFailure,
-            format!("this data directory has not been assigned its {what} yet"),
-        )
+        let detail = format!("this data directory has not been assigned its {what} yet");
+        Error::new(ErrorCode::StorageFailure, detail)
     };
     let index = identity.index.ok_or_else(|| missing("index"))?;
     let group = match identity.role {
@@ -318,167 +539,13 @@ fn sender(folder: &DataDir, run: u64) -> Result<Sender> {
     })
 }
 
-fn in_folder(error: Error, path: &std::path::Path) -> Error {
+/// Adds the data directory and recovery advice to a `Corrupt` error.
+fn with_path(error: Error, path: &Path) -> Error {
     if error.code() != ErrorCode::Corrupt {
         return error;
     }
     let hint = error.hint_text().unwrap_or("restore the data directory from a backup").to_owned();
     Error::new(ErrorCode::Corrupt, format!("{}: {}", path.display(), error.detail())).hint(hint)
-}
-
-impl Replica<Keyspace> {
-    /// Another member, whose own copy is damaged, asks for a row with its value. Blocks. Errors: `Conflict` for a stranger, `NotFound`,
-    /// and those of the state.
-    pub fn give_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
-        self.shared.check_open()?;
-        let row = envelope::open_question(envelope, &self.gate)?;
-        let found = self.applied()?.state.record_at(row)?;
-        found
-            .map(Record::into_row)
-            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
-    }
-
-    /// Hands a command to the replica and waits for its reply.
-    ///
-    /// Errors: `Overloaded` (inbox full), `DiskFull`, `NoQuorum`, `Moved` (this member does not lead), `Closed`,
-    /// `StorageFailure`, `Frozen` (a promoted group does not know its slots yet): certainly not written. `UnknownOutcome`: it may
-    /// have been written; also when the deadline passes first.
-    pub async fn submit(&self, request: Request, deadline: Instant) -> Result<Reply> {
-        if request.command.is_of_client() && self.awaits()? {
-            return Err(keyspace::awaiting());
-        }
-        self.propose(request, deadline).await
-    }
-
-    /// True if the incarnation that began with this member has not adopted its slots: it serves nobody until it has, and from
-    /// then on this does not change. Errors: `Closed`, `StorageFailure`.
-    pub fn awaits(&self) -> Result<bool> {
-        if self.began == 0 || self.adopted.load(Ordering::Acquire) {
-            return Ok(false);
-        }
-        let awaits = self.applied()?.published.migrations.awaits(self.began);
-        self.adopted.store(!awaits, Ordering::Release);
-        Ok(awaits)
-    }
-
-    /// The incarnation that began with this member; 0: none did.
-    pub fn began(&self) -> u64 {
-        self.began
-    }
-
-    /// True while this member may read what is applied here without asking anybody: then that is everything that those who led
-    /// before it have proposed.
-    pub fn may_read(&self) -> bool {
-        self.shared.may_read()
-    }
-
-    /// The group's clock now, on the member that leads, in milliseconds. Errors: `Closed`, `StorageFailure`.
-    pub fn clock(&self) -> Result<u64> {
-        let ahead = self.shared.ahead.load(Ordering::Acquire);
-        Ok(now_ms().saturating_add_signed(ahead).max(self.applied()?.published.counters.clock))
-    }
-
-    /// The Raft term.
-    pub fn term(&self) -> u64 {
-        self.shared.status().term
-    }
-
-    /// A right to read linearizably, now; none if a majority must be asked first. Errors: `Closed`, `StorageFailure`.
-    pub fn reader(&self) -> Result<Option<Reader>> {
-        Ok(self.live_now()?.map(|live| self.read(live)))
-    }
-
-    /// A right to read linearizably once a majority has confirmed that this member leads. Errors: `Moved`,
-    /// `NoQuorum`, `Overloaded`, `Closed`, `StorageFailure`.
-    pub async fn reader_confirmed(&self, deadline: Instant) -> Result<Reader> {
-        let receiver = self.inbox.confirm_read()?;
-        let late = |_| {
-            Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
-                .hint("run catstore status to see which members are down and how to restart them")
-        };
-        let right = tokio::time::timeout_at(deadline.into(), receiver).await.map_err(late)?;
-        right.map_err(|_| self.shared.closed_error())??;
-        Ok(self.read(self.applied()?))
-    }
-
-    /// A right to read what is applied here, and how many milliseconds that may lag behind the leader, not counting the
-    /// way of its last message; none if nobody can tell.
-    pub fn stale_reader(&self) -> Result<(Reader, Option<u64>)> {
-        self.shared.check_open()?;
-        // Before what is applied is looked up: that may be newer then, never older.
-        let lag = match self.shared.fresh_at.load(Ordering::Acquire) {
-            _ if self.shared.may_read() => Some(0),
-            0 => None,
-            at => Some(now_ms().saturating_sub(at)),
-        };
-        Ok((self.read(self.applied()?), lag))
-    }
-
-    fn read(&self, Live { state, published }: Live<Keyspace>) -> Reader {
-        let awaits = published.migrations.awaits(self.began);
-        Reader { state, published, shared: self.shared.clone(), awaits }
-    }
-
-    /// What the topology wants of this group.
-    pub fn want(&self, wanted: DesiredMembership) {
-        self.inbox.post(Job::Want(wanted));
-    }
-
-    /// The digest of the order `id`, once it is taken here.
-    pub fn digest(&self, id: u64) -> Option<Digest> {
-        let digests = self.shared.digests.lock();
-        digests.iter().find(|(taken, _)| *taken == id).map(|(_, digest)| digest.clone())
-    }
-
-    /// Numbers for facts and metrics.
-    pub fn numbers(&self) -> Numbers {
-        let numbers = self.own_numbers();
-        let Ok(Live { state, published }) = self.applied() else { return numbers };
-        let Published { counters, slots, migrations, .. } = &published;
-        Numbers {
-            hurt: state.value_log().unrecoverable_count() as u64,
-            keys: counters.keys,
-            bytes: counters.bytes,
-            loose_bytes: counters.loose_bytes,
-            version: counters.version,
-            slots: slots.assigned_slots(),
-            migrations_done: migrations.done(),
-            awaits: migrations.awaits(self.began),
-            received: migrations.received(),
-            ..numbers
-        }
-    }
-}
-
-impl Replica<TopologyMachine> {
-    /// As that of the keyspace.
-    pub async fn submit(&self, command: TopologyCommand, deadline: Instant) -> Result<TopologyReply> {
-        self.propose(command, deadline).await
-    }
-
-    /// The topology as it is now, if this master may say so without asking; none if it must ask. Errors: `Closed`,
-    /// `StorageFailure`.
-    pub fn topology(&self) -> Result<Option<Arc<Topology>>> {
-        Ok(self.live_now()?.map(|live| live.published))
-    }
-
-    /// The topology with everything that this master has committed, if it leads: it may show that to others before it is applied
-    /// here. Blocks until it is. Errors: `Moved`, `Overloaded`, `Closed`, `StorageFailure`.
-    pub fn topology_settled(&self) -> Result<Option<Arc<Topology>>> {
-        let confirmed = self.inbox.confirm_read()?.blocking_recv();
-        confirmed.map_err(|_| self.shared.closed_error())??;
-        self.topology()
-    }
-
-    /// The topology as last applied here, however old that is. Errors: `Closed`, `StorageFailure`.
-    pub fn topology_here(&self) -> Result<Arc<Topology>> {
-        Ok(self.applied()?.published)
-    }
-
-    /// As that of the keyspace; keys and bytes are 0.
-    pub fn numbers(&self) -> Numbers {
-        self.own_numbers()
-    }
 }
 
 #[cfg(test)]

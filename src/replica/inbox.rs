@@ -1,7 +1,8 @@
-//! The way into the replica thread: commands and reads of callers, messages of other members, and what other threads
-//! finished. What waits is bounded; callers are told when it is too much, members send again.
+//! The input of the replica thread: requests and reads from callers, messages from peers, and the results of
+//! background tasks. All queues are bounded. Callers get `Overloaded`, and peers resend.
 
-use super::machine::Machine;
+use super::machine::StateMachine;
+use super::queue::{QueueLimits, overloaded};
 use super::shared::Shared;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
@@ -15,41 +16,68 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// At most so many commands and reads wait.
-pub(super) const INBOX: usize = 16384;
-/// At most so many bytes of commands wait, where there is plenty of memory.
-const COMMAND_BYTES: usize = 128 << 20;
-/// The same for messages of other members.
-const MESSAGE_BYTES: usize = 96 << 20;
+/// The maximum number of reads that wait for a quorum.
+pub(super) const MAX_PENDING_READS: usize = 16384;
+/// The maximum size of queued peer messages on a machine with enough memory.
+const MAX_MESSAGE_BYTES: usize = 96 << 20;
 
-/// A command and who waits for its reply.
-pub(super) struct Submitted<M: Machine> {
-    pub(super) command: M::Command,
-    pub(super) size: u64,
+pub(super) struct Submitted<M: StateMachine> {
+    pub(super) request: M::Request,
     pub(super) deadline: Instant,
-    pub(super) reply: oneshot::Sender<Result<M::Reply>>,
+    pub(super) responder: oneshot::Sender<Result<M::Response>>,
 }
 
-/// Commands that wait for the thread.
-pub(super) struct Commands<M: Machine> {
-    /// None once the thread has ended.
-    pub(super) submitted: Option<Vec<Submitted<M>>>,
-    /// True if the thread has nothing to do before the next one comes. While an entry is on its way, they gather and wake nobody.
-    pub(super) wanted: bool,
+/// Requests that the thread has not moved to the member's queue yet. They bypass the job channel so that they
+/// do not wake the thread while an entry is in flight.
+pub(super) struct Submissions<M: StateMachine> {
+    pub(super) requests: Vec<Submitted<M>>,
+    /// Counted separately, so that large requests cannot crowd out small ones.
+    small_bytes: usize,
+    large_bytes: usize,
+    limits: QueueLimits,
+    /// Whether the next request must wake the thread.
+    pub(super) wake: bool,
+    /// Whether the thread has exited.
+    pub(super) closed: bool,
 }
 
-impl<M: Machine> Default for Commands<M> {
-    fn default() -> Self {
-        Commands { submitted: Some(Vec::new()), wanted: false }
+impl<M: StateMachine> Submissions<M> {
+    pub(super) fn new(limits: QueueLimits) -> Submissions<M> {
+        Submissions {
+            requests: Vec::new(),
+            small_bytes: 0,
+            large_bytes: 0,
+            limits,
+            wake: false,
+            closed: false,
+        }
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<()> {
+        let (used, limit) = match bytes <= self.limits.small_request_bytes {
+            true => (&mut self.small_bytes, self.limits.max_light_bytes),
+            false => (&mut self.large_bytes, self.limits.max_heavy_bytes),
+        };
+        if self.requests.len() >= self.limits.max_requests || *used > 0 && *used + bytes > limit {
+            return Err(overloaded("writes are waiting for the disk"));
+        }
+        *used += bytes;
+        Ok(())
+    }
+
+    /// Moves all requests to `empty`, and keeps its allocation.
+    pub(super) fn take_into(&mut self, empty: &mut Vec<Submitted<M>>) {
+        (self.small_bytes, self.large_bytes) = (0, 0);
+        std::mem::swap(&mut self.requests, empty);
     }
 }
 
-/// What the thread is given. `S` is what a close gives back, `B` what a fetch builds.
+/// Work for the replica thread. `S` is the type of the stores, `B` that of a generation builder.
 pub(super) enum Job<S, B> {
-    /// Commands wait.
-    Commands,
+    /// Requests were submitted.
+    Wake,
     Read(oneshot::Sender<Result<()>>),
-    /// What member `from` sent when it had committed `commit`.
+    /// Messages that member `from` sent at commit index `commit`.
     Messages {
         from: u64,
         commit: u64,
@@ -62,97 +90,92 @@ pub(super) enum Job<S, B> {
         peer: u64,
     },
     Fetched(u64, Option<B>),
-    /// How a flush of that generation ended: up to which index all is in tables.
+    /// The result of flushing a generation: the index up to which it is durable.
     Flushed(Weak<dyn State>, Result<u64>),
-    /// Values were written anew; the sender is told once rows name them there.
+    /// Values were copied. The sender is notified once the rows point to the copies.
     Relocate(Vec<Relocation>, Sender<()>),
-    Want(DesiredMembership),
-    /// Hand over what can be; the sender is told when nothing is left to hand over.
+    SetMembership(DesiredMembership),
+    /// Transfers leadership, and then notifies the sender.
     Leave(Sender<()>),
     Close(Sender<S>),
 }
 
-/// The way in. All clones lead to the same thread.
-pub struct Inbox<M: Machine, S, B> {
+/// The sending side of the replica thread's queues.
+pub(super) struct Inbox<M: StateMachine, S, B> {
     pub(super) jobs: Sender<Job<S, B>>,
     pub(super) shared: Arc<Shared<M>>,
 }
 
-impl<M: Machine, S, B> Clone for Inbox<M, S, B> {
+impl<M: StateMachine, S, B> Clone for Inbox<M, S, B> {
     fn clone(&self) -> Self {
         Inbox { jobs: self.jobs.clone(), shared: self.shared.clone() }
     }
 }
 
-impl<M: Machine, S, B> Inbox<M, S, B> {
-    /// Puts a command into the inbox; its reply arrives at the receiver, which is dropped without one only if the
-    /// thread died: an unknown outcome.
-    ///
-    /// Errors: `Overloaded`, `Closed`, `StorageFailure`: certainly not written.
-    pub fn send(
+impl<M: StateMachine, S, B> Inbox<M, S, B> {
+    /// Submits a request. An error means that nothing was written. If the channel closes without a response,
+    /// the outcome is unknown.
+    pub(super) fn submit(
         &self,
-        command: M::Command,
+        request: M::Request,
         deadline: Instant,
-    ) -> Result<oneshot::Receiver<Result<M::Reply>>> {
+    ) -> Result<oneshot::Receiver<Result<M::Response>>> {
         self.shared.check_open()?;
-        let (size, what) = (M::size(&command) as u64, "writes are waiting for the disk");
-        reserve(&self.shared.command_bytes, size, scale_to_memory(COMMAND_BYTES), what)?;
-        reserve(&self.shared.waiting, 1, INBOX, what).inspect_err(|_| {
-            self.shared.command_bytes.fetch_sub(size, Ordering::Relaxed);
-        })?;
-        let (reply, receiver) = oneshot::channel();
-        let mut commands = self.shared.commands.lock();
-        let Some(submitted) = &mut commands.submitted else { return Err(self.shared.closed_error()) };
-        submitted.push(Submitted { command, size, deadline, reply });
-        let wanted = std::mem::take(&mut commands.wanted);
-        drop(commands);
-        if wanted {
-            self.post(Job::Commands);
+        let bytes = M::classify(&request).bytes;
+        let (responder, receiver) = oneshot::channel();
+        let mut submissions = self.shared.submissions.lock();
+        if submissions.closed {
+            return Err(self.shared.closed_error());
+        }
+        submissions.reserve(bytes)?;
+        submissions.requests.push(Submitted { request, deadline, responder });
+        let wake = std::mem::take(&mut submissions.wake);
+        drop(submissions);
+        if wake {
+            self.post(Job::Wake);
         }
         Ok(receiver)
     }
 
-    /// Asks for the right to one read: `Ok` once every write that was acknowledged before is applied here.
-    /// Errors: `Overloaded`, `Closed`, `StorageFailure`; at the receiver also `Moved`.
-    pub fn confirm_read(&self) -> Result<oneshot::Receiver<Result<()>>> {
+    /// Requests a read-index round. The channel yields `Ok` once every write that was acknowledged before
+    /// this call is published.
+    pub(super) fn confirm_read(&self) -> Result<oneshot::Receiver<Result<()>>> {
         self.shared.check_open()?;
-        reserve(&self.shared.waiting, 1, INBOX, "reads are waiting for a quorum")?;
-        let (reply, receiver) = oneshot::channel();
-        self.jobs.send(Job::Read(reply)).map_err(|_| self.shared.closed_error())?;
+        reserve(&self.shared.queued_reads, 1, MAX_PENDING_READS, "reads are waiting for a quorum")?;
+        let (responder, receiver) = oneshot::channel();
+        self.jobs.send(Job::Read(responder)).map_err(|_| self.shared.closed_error())?;
         Ok(receiver)
     }
 
-    /// Messages that member `from` sent when it had committed `commit`; `bytes` is their size. They are dropped, with
-    /// `Overloaded`, while too many wait.
-    pub fn receive(&self, from: u64, commit: u64, messages: Vec<Message>, bytes: usize) -> Result<()> {
+    /// Queues messages of `bytes` in total that member `from` sent at commit index `commit`.
+    pub(super) fn receive(&self, from: u64, commit: u64, messages: Vec<Message>, bytes: usize) -> Result<()> {
         self.shared.check_open()?;
-        let bytes = bytes as u64;
-        let waiting = &self.shared.message_bytes;
-        reserve(waiting, bytes, scale_to_memory(MESSAGE_BYTES), "messages from other members are queued")?;
+        let (bytes, limit) = (bytes as u64, scale_to_memory(MAX_MESSAGE_BYTES));
+        reserve(&self.shared.message_bytes, bytes, limit, "messages from other members are queued")?;
         self.post(Job::Messages { from, commit, messages, bytes });
         Ok(())
     }
 
-    /// A job for a thread that may have ended.
+    /// Queues a job, or drops it if the thread has exited.
     pub(super) fn post(&self, job: Job<S, B>) {
         let _ = self.jobs.send(job);
     }
 
-    /// Hands over what can be; returns when that is done, or after `patience`.
-    pub fn leave(&self, patience: Duration) {
+    /// Transfers leadership, and waits for at most `timeout`.
+    pub(super) fn leave(&self, timeout: Duration) {
         let (sender, receiver) = channel();
         self.post(Job::Leave(sender));
-        // Without an answer in time the others elect somebody.
-        let _ = receiver.recv_timeout(patience);
+        // After a timeout the group falls back to an election.
+        let _ = receiver.recv_timeout(timeout);
     }
 
-    /// Lets the thread finish what was accepted before this call and end; waits for what it gives back. None if it had ended by
-    /// itself. Errors: `StorageFailure` if it still runs after `patience`.
-    pub fn close(&self, patience: Duration) -> Result<Option<S>> {
+    /// Stops the thread after the work that it has accepted. Returns the stores, or `None` if the thread had
+    /// already failed.
+    pub(super) fn close(&self, timeout: Duration) -> Result<Option<S>> {
         let (sender, receiver) = channel();
         self.post(Job::Close(sender));
-        match receiver.recv_timeout(patience) {
-            Ok(given) => Ok(Some(given)),
+        match receiver.recv_timeout(timeout) {
+            Ok(stores) => Ok(Some(stores)),
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => {
                 Err(Error::new(ErrorCode::StorageFailure, "timed out waiting for the replica to stop"))
@@ -161,17 +184,12 @@ impl<M: Machine, S, B> Inbox<M, S, B> {
     }
 }
 
-/// Counts `amount` to what waits, unless that is more than `limit` then. What comes alone may be larger.
-fn reserve(waiting: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result<()> {
-    let before = waiting.fetch_add(amount, Ordering::Relaxed);
+/// Adds `amount` to `used` unless the sum exceeds `limit`. A single item may exceed it.
+fn reserve(used: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result<()> {
+    let before = used.fetch_add(amount, Ordering::Relaxed);
     if before > 0 && before + amount > limit as u64 {
-        waiting.fetch_sub(amount, Ordering::Relaxed);
+        used.fetch_sub(amount, Ordering::Relaxed);
         return Err(overloaded(what));
     }
     Ok(())
-}
-
-/// Too many `what`.
-pub(super) fn overloaded(what: &str) -> Error {
-    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("retry later")
 }

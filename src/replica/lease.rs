@@ -1,36 +1,36 @@
-//! The lease of a leader: rounds of heartbeats that were sent and answered, and how long the last answered one allows
-//! to read without asking. No clock of its own: `now` is that of [`super::core`].
+//! The leader's lease, derived from rounds of heartbeats that a quorum has confirmed. Times are as in
+//! [`super::core`].
 
 use super::core::LEASE_MS;
 use std::collections::VecDeque;
 
-/// Rounds that are remembered; older ones are no longer worth anything.
-const ROUNDS: usize = 64;
+/// Older rounds would yield a lease that has already expired.
+const MAX_ROUNDS: usize = 64;
 
-/// Rounds and the lease that they gave.
+/// The rounds in flight and the current lease.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// Rounds under way: term, number, when it was sent.
+    /// The term, number and start time of each round in flight.
     rounds: VecDeque<(u64, u64, u64)>,
     next: u64,
-    /// Term and end of the lease.
+    /// The term and expiry time of the lease.
     held: (u64, u64),
-    /// No lease in this term any more.
+    /// A term in which no lease may be held.
     forfeited: Option<u64>,
 }
 
 impl Lease {
-    /// A round of `term` is sent at `now`. Returns its number.
+    /// Records that a round starts at `now`, and returns its number.
     pub fn begin(&mut self, term: u64, now: u64) -> u64 {
         self.next += 1;
-        if self.rounds.len() >= ROUNDS {
+        if self.rounds.len() >= MAX_ROUNDS {
             self.rounds.pop_front();
         }
         self.rounds.push_back((term, self.next, now));
         self.next
     }
 
-    /// A majority has answered round `number` of `term`, and with it every earlier one.
+    /// Records that a quorum has confirmed round `number`, and discards all earlier rounds.
     pub fn confirm(&mut self, term: u64, number: u64) {
         while let Some((sent_in, round, sent)) = self.rounds.front().copied() {
             if sent_in == term && round > number {
@@ -44,18 +44,18 @@ impl Lease {
         }
     }
 
-    /// Until when the leader of `term` may read; 0 if it may not.
+    /// When the lease for `term` expires, or 0 if there is none.
     pub fn until(&self, term: u64) -> u64 {
         if self.held.0 == term && self.forfeited != Some(term) { self.held.1 } else { 0 }
     }
 
-    /// Forgets the lease and every round under way: another configuration decides from now on.
+    /// Discards the lease and all rounds, for example because the quorum has changed.
     pub fn drop_all(&mut self) {
         self.rounds.clear();
         self.held = (0, 0);
     }
 
-    /// No lease in `term` any more.
+    /// Gives up the lease for the rest of `term`.
     pub fn forfeit(&mut self, term: u64) {
         self.forfeited = Some(term);
         self.drop_all();
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_counts_from_the_sending_and_never_shrinks() {
+    fn lease_starts_when_the_round_is_sent_and_never_shrinks() {
         let mut lease = Lease::default();
         let (one, two) = (lease.begin(3, 1000), lease.begin(3, 1200));
         assert_eq!(lease.until(3), 0);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_were_dropped_give_nothing() {
+    fn discarded_rounds_grant_no_lease() {
         let mut lease = Lease::default();
         let round = lease.begin(3, 1000);
         lease.drop_all();
@@ -103,6 +103,6 @@ mod tests {
         for now in 0..1000 {
             lease.begin(1, now);
         }
-        assert_eq!(lease.rounds.len(), ROUNDS);
+        assert_eq!(lease.rounds.len(), MAX_ROUNDS);
     }
 }

@@ -1,146 +1,226 @@
-//! What a deterministic state machine is to the member that applies entries to it: the [`super::keyspace`] on
-//! workers, the [`super::topology`] on masters. A machine reads the state and returns what to write; it does no
-//! I/O of its own and knows no clock but the one in the entries.
+//! The interface between a Raft member and the state machine that it replicates.
 //!
-//! An entry's payload: one byte that names the machine and format, the leader's clock (u64 little-endian,
-//! milliseconds since 1970), and the machine's commands. A byte that a machine does not know stops the node: an
-//! entry is never skipped.
+//! Only the leader runs request logic. It *evaluates* a batch of requests against its applied state, which
+//! yields the responses and a payload that describes their effects. Every member then *applies* that payload,
+//! which only writes rows. A state machine does no I/O except through the state that it is given, and reads
+//! no clock.
+//!
+//! A payload consists of a format byte, the group clock (u64, little-endian, Unix milliseconds) and a body
+//! defined by the state machine. An unknown format stops the node, because an entry must never be skipped.
 
+pub use super::space::DiskAdmission;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::state::{Batch, State};
+use crate::store::state::{Batch, State, View};
 use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
+use std::sync::Arc;
 
-/// Where an entry stands in the log.
+/// The position of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
-    /// Its index.
+    /// The log index.
     pub index: u64,
-    /// Its term.
+    /// The term in which the entry was proposed.
     pub term: u64,
 }
 
-/// What an entry carries.
+/// The data of a log entry.
 #[derive(Debug, Clone, Default)]
 pub struct Payload {
-    /// Its bytes.
+    /// The encoded data.
     pub bytes: Bytes,
-    /// Where they are in the log. Rows may name long values there.
-    pub place: Option<ValuePointer>,
+    /// The location of `bytes` in the local log. Rows can point there instead of copying large values.
+    pub pointer: Option<ValuePointer>,
 }
 
 impl From<Vec<u8>> for Payload {
     fn from(bytes: Vec<u8>) -> Payload {
-        Payload { bytes: bytes.into(), place: None }
+        Payload { bytes: bytes.into(), pointer: None }
     }
 }
 
-/// What applying an entry does to the rows.
+/// How an entry changes the rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Changes rows of the live generation.
     Write(Batch),
-    /// Replaces every row by these: a new generation.
+    /// Replaces the live generation with one that holds only these rows.
     Replace(Batch),
 }
 
 /// The result of applying one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied<R> {
-    /// What happens to the rows; it includes the new position, so that both change together.
+pub struct Applied {
+    /// The row changes. They must include the new position, so that both change atomically.
     pub effect: Effect,
-    /// One reply per command of the entry, in order.
-    pub replies: Vec<R>,
-    /// Members that are to take a digest of their rows as this entry leaves them.
+    /// A digest to compute over the rows as of this entry.
     pub digest: Option<DigestOrder>,
-    /// True if readers must look again at what they may read before the rows are written.
-    pub shifts: bool,
-    /// True if many rows are gone whose space should come back soon.
+    /// Whether many rows were deleted, so that their space should be reclaimed soon.
     pub frees: bool,
-    /// Bytes of stored values that were read or rewritten. A replay repeats this work.
-    pub work: u64,
 }
 
-/// Asks members for a digest of their rows.
+/// Instructs members to compute a digest of their rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DigestOrder {
-    /// Tells it from others.
+    /// The id under which the result can be retrieved.
     pub id: u64,
-    /// The Raft ids of those that take it.
+    /// The Raft ids of the members that compute it.
     pub members: Vec<u64>,
 }
 
-/// A deterministic state machine over rows. After an error of [`Machine::apply`] the member stops: the machine's
-/// memory may then be ahead of its rows.
-pub trait Machine: Send + Sized + 'static {
-    /// One write as a client means it.
-    type Command: Send + 'static;
-    /// The answer to one command.
-    type Reply: Send + 'static;
-    /// What readers on other threads need of the machine besides its rows.
-    type Published: Clone + Send + Sync + 'static;
+/// The properties of a request that determine how it is queued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RequestClass {
+    /// The unit of fairness, normally a token. Flow 0 is the administrator, who may use the entire queue.
+    pub flow: u64,
+    /// The approximate size of the request in memory.
+    pub bytes: usize,
+    /// Whether the request needs a batch of its own.
+    pub exclusive: bool,
+    /// Whether the request comes from the cluster itself and takes priority over clients.
+    pub internal: bool,
+}
 
-    /// Reads the machine's memory from its rows.
-    fn load(state: &dyn State) -> Result<Self>;
+/// The inputs of evaluation other than the rows.
+#[derive(Clone, Copy)]
+pub struct BatchContext<'a> {
+    /// The leader's term. Leader-local hints from another term are invalid.
+    pub term: u64,
+    /// The group clock, in Unix milliseconds. It can be behind [`StateMachine::clock`] only if
+    /// [`StateMachine::uses_clock`] is false.
+    pub clock: u64,
+    /// The leader's wall clock, in Unix milliseconds.
+    pub wall_clock: u64,
+    /// A copy of the disk admission state. The member charges the final payload to the original.
+    pub space: DiskAdmission,
+    /// Returns the microseconds since the batch began. Constant in the simulator.
+    pub elapsed_us: &'a dyn Fn() -> u64,
+}
 
-    /// The last applied entry.
+/// How much work the evaluation of a request may take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    /// A small budget. A request that exceeds it is evaluated again later with [`Effort::Full`].
+    Light,
+    /// The regular budget. A request that exceeds it fails.
+    Full,
+}
+
+/// The effects of an evaluated batch.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Proposal {
+    /// The payload of the log entry. It may be empty if `must_log` is false.
+    pub payload: Vec<u8>,
+    /// Whether the responses depend on `payload` being committed. If not, a leader with a valid lease skips
+    /// the log.
+    pub must_log: bool,
+}
+
+/// Evaluates the requests of one batch, each seeing the effects of those before it.
+pub trait Evaluator<M: StateMachine> {
+    /// Evaluates a request. Returns `None`, and changes nothing, if it is too expensive for
+    /// [`Effort::Light`]. Must return a response for [`Effort::Full`].
+    fn evaluate(&mut self, request: &M::Request, effort: Effort) -> Option<M::Response>;
+
+    /// Whether the batch is large or old enough to be closed. Checked after every call to
+    /// [`Evaluator::evaluate`].
+    fn is_full(&self) -> bool;
+
+    /// Closes the batch. The proposal is not guaranteed to be committed, or even proposed.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure during evaluation, which stops the member.
+    fn finish(self) -> Result<Proposal>;
+}
+
+/// A replicated state machine over rows.
+pub trait StateMachine: Send + Sized + 'static {
+    /// Local settings, such as limits. They may affect evaluation, but never [`StateMachine::apply`].
+    type Config: Clone + Send + Sync + 'static;
+    /// A request that the leader evaluates.
+    type Request: Send + 'static;
+    /// The response to a request.
+    type Response: Send + 'static;
+    /// The in-memory state that readers need in addition to the rows.
+    type Published: Send + Sync + 'static;
+    /// A batch that is being evaluated.
+    type Batch<'a>: Evaluator<Self>
+    where
+        Self: 'a;
+
+    /// Restores the in-memory state from the rows.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if a required row is missing or invalid, and any error of `state`.
+    fn load(state: &dyn State, config: &Self::Config) -> Result<Self>;
+
+    /// The position of the last applied entry.
     fn position(&self) -> Position;
 
-    /// The group's clock at the last applied entry, milliseconds.
+    /// The group clock as of the last applied entry, in Unix milliseconds.
     fn clock(&self) -> u64;
 
-    /// True while something in the state goes by the group's clock, which must not jump then.
+    /// Whether any state depends on the group clock, which must then not jump.
     fn uses_clock(&self) -> bool {
         false
     }
 
-    /// About how many bytes a command takes in an entry.
-    fn size(command: &Self::Command) -> usize;
+    /// Classifies a request for queueing.
+    fn classify(request: &Self::Request) -> RequestClass;
 
-    /// The number of keys that a command accesses. Bounds the time it takes to apply an entry.
-    fn keys(_command: &Self::Command) -> usize {
-        1
-    }
+    /// Starts evaluating a batch. `view` reflects every entry in the leader's log. Evaluation may change only
+    /// leader-local hints in `self`.
+    fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Self::Batch<'a>;
 
-    /// True if the command must have an entry for itself.
-    fn alone(command: &Self::Command) -> bool;
+    /// Applies a committed entry deterministically. An empty payload only advances the position.
+    ///
+    /// # Errors
+    ///
+    /// Any error stops the member, because the in-memory state may be ahead of the rows.
+    fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied>;
 
-    /// True if the command is refused while the disk is nearly full; one that frees space is not.
-    fn needs_space(command: &Self::Command) -> bool;
-
-    /// Encodes commands as the payload of an entry.
-    fn encode(clock: u64, commands: &[Self::Command]) -> Result<Vec<u8>>;
-
-    /// Applies an entry. An empty payload (a new leader's first entry) only moves the position.
-    fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied<Self::Reply>>;
-
-    /// A command that the leader should propose by itself at `now` milliseconds, if one is due.
-    fn due(&self, now: u64) -> Option<Self::Command>;
-
-    /// What this machine itself says of who should be a member of the group that it runs in; the topology does.
-    fn wanted(&self) -> Option<DesiredMembership> {
+    /// Returns the background work that is due at `clock`, if any. The leader asks at most once per tick.
+    fn due(&self, _clock: u64) -> Option<Self::Request> {
         None
     }
 
-    /// Keys, and bytes of all that is stored for them.
+    /// The membership that this state machine prescribes for its own group, if it does so.
+    fn desired_membership(&self) -> Option<DesiredMembership> {
+        None
+    }
+
+    /// The approximate size of the stored data, in bytes.
     fn size_of_state(&self) -> u64 {
         0
     }
 
-    /// Counts the entries that changed what the group serves, since the first machine of this member was loaded.
-    fn shifts(&self) -> u64 {
-        0
-    }
-
-    /// This one takes the place of `former`, of which there are readers yet.
+    /// Takes over local state from `former`, which this instance replaces after a Raft snapshot was
+    /// installed.
     fn succeed(&mut self, _former: &Self) {}
 
-    /// What readers need.
+    /// Returns the state for readers. Called for every applied entry and every tick, so it must be cheap.
     fn publish(&self) -> Self::Published;
 }
 
-/// Splits a payload into clock and commands after checking its first byte.
+/// An immutable view of a state machine at one applied index. It pins the value log, so it should not be held
+/// for long.
+pub struct Snapshot<M: StateMachine> {
+    /// The rows.
+    pub view: Arc<dyn View>,
+    /// The generation that `view` was taken from. Reads through it see later writes.
+    pub state: Arc<dyn State>,
+    /// The in-memory state.
+    pub published: M::Published,
+}
+
+/// Checks the format byte of a payload, and returns its clock and body.
+///
+/// # Errors
+///
+/// `IncompatibleDataDir` for another format, `Corrupt` for a truncated payload.
 pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     let unknown = |what: String| {
         Error::new(ErrorCode::IncompatibleDataDir, what)
@@ -156,7 +236,7 @@ pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     Ok((u64::from_le_bytes(*clock), rest))
 }
 
-/// The beginning of a payload, with room for commands of about `size` bytes.
+/// Starts a payload, with capacity for a body of about `size` bytes.
 pub fn begin_payload(format: u8, clock: u64, size: usize) -> Vec<u8> {
     let mut payload = Vec::with_capacity(256 + size);
     payload.push(format);

@@ -1,6 +1,8 @@
-//! What a member is opened with, and what it gives back to whoever steps it: the thread in production, the simulation.
+//! The interface between a [`super::member::Member`] and its host: the replica thread in production, or the
+//! simulator.
 
 use super::core::Status;
+use super::queue::{QueueLimits, Ticket};
 use super::snapshot::{Fetch, Offer};
 use crate::error::Result;
 use crate::store::memtable::{Memtable, SpawnFn};
@@ -9,133 +11,145 @@ use crate::system::{scale_to_memory, spawn};
 use raft::eraftpb::Message;
 use std::sync::Arc;
 
-/// Names a waiting caller. [`NOBODY`] waits for nothing.
-pub type Ticket = u64;
-/// The ticket of commands that the member proposes by itself.
-pub const NOBODY: Ticket = 0;
+/// The size of the memtable on a machine with enough memory.
+const MEMTABLE_BYTES: usize = 4 << 20;
 
-/// Bytes of rows that wait in memory for the index, where there is plenty.
-const MEMTABLE: usize = 4 << 20;
-
-/// How a member is opened.
+/// The settings and initial conditions of a member.
 #[derive(Debug, Clone, Copy)]
-pub struct Setup {
-    /// Its Raft id: index + 1.
+pub struct MemberConfig {
+    /// The Raft id, which is the node index plus one.
     pub id: u64,
-    /// The incarnation of its group.
+    /// The incarnation of the group.
     pub incarnation: u64,
-    /// Random, another one for each run.
+    /// A random seed that differs for each run.
     pub seed: u64,
-    /// Milliseconds of a clock that goes on while the machine sleeps.
+    /// The current time in milliseconds, on a monotonic clock that keeps running while the machine is
+    /// suspended.
     pub now: u64,
-    /// The time of day in milliseconds, as far as it is to be believed; 0 if it is not.
-    pub day: u64,
-    /// The state is flushed into tables, and the log cut, once a restart would have so many bytes to do again.
+    /// The wall clock in Unix milliseconds, or 0 if it is not trustworthy.
+    pub wall_clock: u64,
+    /// The estimated replay cost, in bytes, at which the state is flushed and the log is truncated.
     pub flush_bytes: u64,
-    /// A log of more bytes is cut even if a live member still needs it: that one gets a snapshot.
-    pub keep_bytes: u64,
-    /// So many bytes of rows wait in memory for the index.
+    /// A larger log is truncated even if a live member still needs it. That member then receives a snapshot.
+    pub retained_log_bytes: u64,
+    /// The size at which the memtable is drained.
     pub memtable_bytes: usize,
-    /// How the index gets them.
+    /// Runs the task that drains the memtable.
     pub spawn: SpawnFn,
+    /// Whether to confirm leadership with a quorum even while the lease is valid.
+    pub quorum_reads: bool,
+    /// The capacity of the request queue.
+    pub queue: QueueLimits,
 }
 
-impl Setup {
-    /// The sizes of production.
-    pub fn new(id: u64, incarnation: u64, seed: u64, now: u64) -> Setup {
-        Setup {
+impl MemberConfig {
+    /// Returns the production settings.
+    pub fn new(id: u64, incarnation: u64, seed: u64, now: u64) -> MemberConfig {
+        MemberConfig {
             id,
             incarnation,
             seed,
             now,
-            day: 0,
+            wall_clock: 0,
             flush_bytes: 32 << 20,
-            keep_bytes: 512 << 20,
-            memtable_bytes: scale_to_memory(MEMTABLE),
+            retained_log_bytes: 512 << 20,
+            memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
             spawn: |work| spawn("index", work),
+            quorum_reads: false,
+            queue: QueueLimits::default(),
         }
     }
 
-    /// `state` with what is written last in memory before it.
-    pub(super) fn before(&self, state: Arc<dyn State>) -> Arc<dyn State> {
+    pub(super) fn with_memtable(&self, state: Arc<dyn State>) -> Arc<dyn State> {
         Memtable::new(state, self.memtable_bytes, self.spawn)
     }
 }
 
-/// Whoever runs a member: what it does to the world while it runs, in order.
+/// The environment that a member calls during a round.
 pub trait Host {
-    /// Others must see this before what is sent next leaves.
+    /// Publishes a new status. Readers must see it before any later message is sent.
     fn publish(&mut self, status: &Status);
-    /// Messages to other members.
+
+    /// Sends messages to other members.
     fn send(&mut self, messages: Vec<Message>);
-    /// An entry is about to change which slots the group serves: whoever reads beside this thread must look again.
-    /// Nobody does where a member is stepped in one piece.
-    fn shift(&mut self) {}
+
+    /// Whether the caller with this ticket has stopped waiting.
+    fn is_cancelled(&self, _ticket: Ticket) -> bool {
+        false
+    }
+
+    /// A monotonic time in microseconds, used only for the time budgets of evaluation.
+    fn now_us(&self) -> u64 {
+        0
+    }
+
+    /// The CPU time of the calling thread in microseconds, used like [`Host::now_us`].
+    fn cpu_time_us(&self) -> u64 {
+        0
+    }
 }
 
-/// Asks for [`State::flush`] on another thread; [`super::member::Member::flushed`] takes the answer.
-pub struct Flush {
+/// Asks the host to run [`State::flush`] in the background and then call [`super::member::Member::flushed`].
+pub struct FlushTask {
     /// The generation to flush.
     pub state: Arc<dyn State>,
-    /// What is applied now, and will be in tables then.
+    /// The last applied index, which is durable after the flush.
     pub index: u64,
 }
 
-/// Asks for a digest of the rows, on another thread.
-pub struct Look {
-    /// Which one.
+/// Asks the host to compute a digest in the background.
+pub struct DigestTask {
+    /// The id of the [`super::DigestOrder`].
     pub id: u64,
-    /// The last entry that the rows hold.
+    /// The last entry that `view` reflects.
     pub index: u64,
     /// The rows.
     pub view: Arc<dyn View>,
-    /// The generation that they belong to.
+    /// The generation that `view` was taken from.
     pub state: Arc<dyn State>,
 }
 
-/// What came out of a step.
+/// The results of a round. The host must publish the member's snapshot before it delivers `responses` and
+/// `reads`.
 pub struct Outputs<R, B> {
-    /// Replies to waiting callers.
-    pub replies: Vec<(Ticket, Result<R>)>,
-    /// Reads that may go on, or must ask elsewhere (`Moved`).
+    /// Responses and rejections for submitted requests.
+    pub responses: Vec<(Ticket, Result<R>)>,
+    /// Reads that may proceed, or that were rejected with `NotLeader`.
     pub reads: Vec<(Ticket, Result<()>)>,
-    /// A flush to do.
-    pub flush: Option<Flush>,
-    /// Snapshots to hold for others.
+    /// A flush to start.
+    pub flush: Option<FlushTask>,
+    /// Raft snapshots to hold for other members.
     pub offers: Vec<Offer>,
-    /// Snapshots that need not be held any longer, by id.
+    /// The ids of Raft snapshots that are no longer needed.
     pub released: Vec<u64>,
-    /// A snapshot to pull; whatever is being pulled is no longer wanted.
+    /// A Raft snapshot to fetch. It supersedes any transfer in progress.
     pub fetch: Option<Fetch<B>>,
-    /// Digests to take.
-    pub looks: Vec<Look>,
-    /// How many entries were applied.
+    /// Digests to compute.
+    pub digests: Vec<DigestTask>,
+    /// The number of entries that were applied.
     pub entries: u64,
-    /// How many commands they held.
+    /// The number of requests to this member that those entries committed.
     pub commands: u64,
-    /// True if a snapshot replaced the state.
+    /// Whether a Raft snapshot replaced the state.
     pub installed: bool,
-    /// True if many rows are gone whose space should come back soon.
+    /// Whether many rows were deleted, so that their space should be reclaimed soon.
     pub frees: bool,
-    /// Bytes of computed values that were written to the value log.
-    pub spilled_bytes: u64,
 }
 
 impl<R, B> Default for Outputs<R, B> {
     fn default() -> Self {
         Outputs {
-            replies: Vec::new(),
+            responses: Vec::new(),
             reads: Vec::new(),
             flush: None,
             offers: Vec::new(),
             released: Vec::new(),
             fetch: None,
-            looks: Vec::new(),
+            digests: Vec::new(),
             entries: 0,
             commands: 0,
             installed: false,
             frees: false,
-            spilled_bytes: 0,
         }
     }
 }

@@ -1,12 +1,13 @@
-//! What the replica thread and its handles share: what readers see, numbers, and why it stopped.
+//! The state that the replica thread shares with other threads: the published snapshot, the lease, statistics
+//! and failures.
 
 use super::core::{RaftRole, Status};
 use super::digest::Digest;
-use super::inbox::Commands;
-use super::machine::Machine;
+use super::inbox::Submissions;
+use super::machine::{Snapshot, StateMachine};
+use super::queue::QueueLimits;
 use super::snapshot::Offer;
 use super::watchdog::Watchdog;
-use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
@@ -16,171 +17,139 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-/// No number of changes of what a group serves.
-pub(super) const SHIFTING: u64 = u64::MAX;
-/// So many digests are remembered.
-const DIGESTS: usize = 16;
+/// The number of recent digests that are kept.
+const MAX_DIGESTS: usize = 16;
 
-/// What readers on other threads see of a running replica.
-pub struct Live<M: Machine> {
-    /// The live generation.
-    pub state: Arc<dyn State>,
-    /// What the machine published after the last applied entry.
-    pub published: M::Published,
-}
-
-impl<M: Machine> Clone for Live<M> {
-    fn clone(&self) -> Self {
-        Live { state: self.state.clone(), published: self.published.clone() }
-    }
-}
-
-/// Plain numbers of a replica, for facts and metrics.
+/// The status and counters of a replica. Members are given as node indices, and counters start when the
+/// replica is opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Numbers {
-    /// `leader`, `follower`, `candidate` or `learner`; `stalled` while the replica makes no progress.
+pub struct ReplicaStats {
+    /// The [`RaftRole`] as a string, or `stalled` while the replica makes no progress.
     pub role: &'static str,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// The index of the member that leads, as far as this one knows.
+    /// The leader, if known.
     pub leader: Option<u32>,
-    /// The indices of those who vote.
+    /// The voters.
     pub voters: Vec<u32>,
-    /// The indices of the outgoing voters of a joint configuration.
+    /// The outgoing voters of a joint configuration.
     pub outgoing: Vec<u32>,
-    /// The indices of those who stand by.
+    /// The learners.
     pub learners: Vec<u32>,
+    /// On a leader, the peers from which it has recently received a message.
+    pub active: Vec<u32>,
     /// The incarnation of the group.
     pub incarnation: u64,
-    /// Index of the last applied entry.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// Snapshots installed since it was opened.
-    pub snapshots: u64,
-    /// Index of the last entry of the log.
-    pub last: u64,
-    /// Its term.
+    /// The index of the last entry in the log.
+    pub last_index: u64,
+    /// The term of the last entry in the log.
     pub last_term: u64,
-    /// The indices of the others that this member, which leads, has heard of lately.
-    pub active: Vec<u32>,
-    /// Keys stored.
-    pub keys: u64,
-    /// Bytes of keys and values.
-    pub bytes: u64,
-    /// Bytes of values that are not complete yet, or gone and not swept.
-    pub loose_bytes: u64,
-    /// The version counter.
-    pub version: u64,
-    /// The slots that the group owns.
-    pub slots: SlotSet,
-    /// The last migration that the group has done with as its source.
-    pub migrations_done: u64,
-    /// The last migration by which the group was to take slots, if it did.
-    pub received: Option<u64>,
-    /// True if its group does not know yet which slots are its own.
-    pub awaits: bool,
-    /// Log syncs since it was opened.
+    /// Raft snapshots installed.
+    pub snapshots: u64,
+    /// Log syncs.
     pub syncs: u64,
-    /// Entries applied since it was opened.
+    /// Entries applied.
     pub entries: u64,
-    /// Commands applied since it was opened.
+    /// Requests that this member has evaluated and committed.
     pub commands: u64,
-    /// Commands and reads waiting in the inbox now.
+    /// Requests and reads that are currently queued.
     pub queue: u64,
-    /// Bytes of the Raft log on disk.
+    /// The size of the Raft log on disk.
     pub log_bytes: u64,
-    /// Damaged values that another member gave, since it was opened.
-    pub mended: u64,
-    /// Damaged values that no member gave.
-    pub hurt: u64,
+    /// Corrupt values that were repaired from another member.
+    pub repaired: u64,
+    /// Corrupt values that no member could supply.
+    pub unrecoverable: u64,
 }
 
-/// What the thread and its handles share.
-pub struct Shared<M: Machine> {
+pub(super) struct Shared<M: StateMachine> {
     pub(super) id: u64,
-    pub(super) live: RwLock<Option<Live<M>>>,
-    /// Until when this member may read its own state; see [`Status::lease`].
+    /// `None` once the replica has stopped.
+    pub(super) snapshot: RwLock<Option<Arc<Snapshot<M>>>>,
+    /// See [`Status::lease`]. Extended only after `snapshot` is up to date.
     pub(super) lease: AtomicU64,
-    pub(super) status: RwLock<Status>,
-    /// As far as the thread knows them.
-    pub(super) numbers: Mutex<Numbers>,
-    /// True once the thread has done everything that its log asked for at the start.
+    status: RwLock<Status>,
+    pub(super) stats: Mutex<ReplicaStats>,
+    /// Set once the committed part of the log has been replayed.
     pub(super) started: AtomicBool,
     pub(super) closing: AtomicBool,
-    /// [`Machine::shifts`] as published; [`SHIFTING`] while an entry changes them.
-    pub(super) shifts: AtomicU64,
-    pub(super) failure: Mutex<Option<Error>>,
-    pub(super) commands: Mutex<Commands<M>>,
-    /// Commands and reads in the inbox.
-    pub(super) waiting: AtomicU64,
-    /// Bytes of commands that are not answered yet.
-    pub(super) command_bytes: AtomicU64,
-    /// Bytes of messages in the inbox.
+    failure: Mutex<Option<Error>>,
+    pub(super) submissions: Mutex<Submissions<M>>,
+    /// The number of reads in the job channel.
+    pub(super) queued_reads: AtomicU64,
+    /// The size of the peer messages in the job channel.
     pub(super) message_bytes: AtomicU64,
-    /// When this member was last known to have everything that its leader had; 0 never.
+    /// When this member last had everything that its leader had committed, or 0 if it never had.
     pub(super) fresh_at: AtomicU64,
-    /// By how many milliseconds the group's clock is ahead of `now_ms`, while this member leads.
-    pub(super) ahead: AtomicI64,
-    /// The snapshots that this member holds for others, by id.
-    pub(super) snapshots: Mutex<HashMap<u64, Offer>>,
-    /// The copy of a snapshot into this member: under way, or the last one.
-    pub(super) copying: Mutex<Option<SnapshotProgress>>,
-    /// The digests that were taken last, with the ids of their orders.
+    /// The group clock minus [`now_ms`].
+    pub(super) clock_offset: AtomicI64,
+    /// The group clock as of the last applied entry.
+    pub(super) applied_clock: AtomicU64,
+    /// The Raft snapshots and backups that this member holds, by id.
+    pub(super) offers: Mutex<HashMap<u64, Offer>>,
+    /// The current or most recent incoming snapshot transfer.
+    pub(super) transfer: Mutex<Option<SnapshotProgress>>,
+    /// The most recent digests, with the ids of their orders.
     pub(super) digests: Mutex<VecDeque<(u64, Digest)>>,
     pub(super) watchdog: Watchdog,
 }
 
-impl<M: Machine> Shared<M> {
-    /// What a thread begins with.
-    pub fn new(id: u64, live: Live<M>) -> Shared<M> {
+impl<M: StateMachine> Shared<M> {
+    pub(super) fn new(id: u64, snapshot: Arc<Snapshot<M>>, limits: QueueLimits) -> Shared<M> {
         Shared {
             id,
-            live: RwLock::new(Some(live)),
+            snapshot: RwLock::new(Some(snapshot)),
             lease: AtomicU64::default(),
             status: RwLock::default(),
-            numbers: Mutex::default(),
+            stats: Mutex::default(),
             started: AtomicBool::default(),
             closing: AtomicBool::default(),
-            shifts: AtomicU64::default(),
             failure: Mutex::default(),
-            commands: Mutex::default(),
-            waiting: AtomicU64::default(),
-            command_bytes: AtomicU64::default(),
+            submissions: Mutex::new(Submissions::new(limits)),
+            queued_reads: AtomicU64::default(),
             message_bytes: AtomicU64::default(),
             fresh_at: AtomicU64::default(),
-            ahead: AtomicI64::default(),
-            snapshots: Mutex::default(),
-            copying: Mutex::default(),
+            clock_offset: AtomicI64::default(),
+            applied_clock: AtomicU64::default(),
+            offers: Mutex::default(),
+            transfer: Mutex::default(),
             digests: Mutex::default(),
             watchdog: Watchdog::new(),
         }
     }
 
-    /// `Closed` or the failure, if this replica does not take requests.
-    pub fn check_open(&self) -> Result<()> {
+    /// Fails with `Closed` or `StorageFailure` if the replica no longer accepts requests.
+    pub(super) fn check_open(&self) -> Result<()> {
         if self.closing.load(Ordering::Acquire) { Err(self.closed_error()) } else { Ok(()) }
     }
 
-    /// What is applied here, however old that is. Errors: `Closed`, `StorageFailure`.
-    pub(super) fn applied_here(&self) -> Result<Live<M>> {
-        let live = self.live.read().clone();
-        // After a failure the replica thread may publish once more what it had begun.
+    /// The published snapshot, however stale.
+    pub(super) fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
+        let snapshot = self.snapshot.read().clone();
+        // The replica thread may still publish after another thread has reported a failure.
         let has_failed = || self.closing.load(Ordering::Acquire) && self.failure().is_some();
-        live.filter(|_| !has_failed()).ok_or_else(|| self.closed_error())
+        snapshot.filter(|_| !has_failed()).ok_or_else(|| self.closed_error())
     }
 
-    /// True if readers find this state, and no other that replaced it.
+    pub(super) fn publish_snapshot(&self, snapshot: Option<Arc<Snapshot<M>>>) {
+        let previous = std::mem::replace(&mut *self.snapshot.write(), snapshot);
+        // Dropped outside of the lock, because the last reference closes its generation.
+        drop(previous);
+    }
+
+    /// Whether `state` is the generation that readers see.
     fn is_live(&self, state: &Arc<dyn State>) -> bool {
-        let live = self.live.read();
-        live.as_ref().is_some_and(|live| Arc::ptr_eq(&live.state, state))
+        self.snapshot.read().as_ref().is_some_and(|snapshot| Arc::ptr_eq(&snapshot.state, state))
     }
 
-    /// True while the node is open and readers find this state.
-    pub(super) fn serves(&self, state: &Arc<dyn State>) -> bool {
+    /// Whether the replica is open and `state` is the generation that readers see.
+    pub(super) fn is_serving(&self, state: &Arc<dyn State>) -> bool {
         self.is_live(state) && !self.closing.load(Ordering::Relaxed)
     }
 
-    /// True if this member may read its own state now without asking anybody.
-    pub fn may_read(&self) -> bool {
+    pub(super) fn has_lease(&self) -> bool {
         match self.lease.load(Ordering::Acquire) {
             0 => false,
             u64::MAX => true,
@@ -188,58 +157,57 @@ impl<M: Machine> Shared<M> {
         }
     }
 
-    /// True if this member may read because nobody else votes.
-    pub fn reads_alone(&self) -> bool {
+    /// Whether this member holds an unlimited lease because it is the only voter.
+    pub(super) fn is_sole_leader(&self) -> bool {
         self.lease.load(Ordering::Acquire) == u64::MAX
     }
 
-    /// What is known of this member's place in its group.
-    pub fn status(&self) -> Status {
+    pub(super) fn status(&self) -> Status {
         *self.status.read()
     }
 
-    /// What changed while the member runs: a lease may end here. It begins only after readers see what was applied meanwhile.
-    pub(super) fn withdraw(&self, status: &Status) {
+    /// Publishes a status during a round. This can shorten the lease but never extends it.
+    pub(super) fn publish_status(&self, status: &Status) {
         self.lease.fetch_min(status.lease, Ordering::AcqRel);
         *self.status.write() = *status;
     }
 
-    /// True if this member leads.
-    pub fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.status().role == RaftRole::Leader
     }
 
-    /// Remembers the digest that the order `id` asked for.
-    pub(super) fn note_digest(&self, id: u64, digest: Digest) {
+    pub(super) fn record_digest(&self, id: u64, digest: Digest) {
         let mut digests = self.digests.lock();
         digests.push_back((id, digest));
-        if digests.len() > DIGESTS {
+        if digests.len() > MAX_DIGESTS {
             digests.pop_front();
         }
     }
 
-    /// Why the thread stopped by itself.
-    pub fn failure(&self) -> Option<Error> {
+    pub(super) fn failure(&self) -> Option<Error> {
         self.failure.lock().clone()
     }
 
+    /// The error for requests to a replica that has stopped.
     pub(super) fn closed_error(&self) -> Error {
-        self.failure()
-            .map_or_else(|| Error::new(ErrorCode::Closed, "this node is closed"), |error| as_refusal(&error))
+        let Some(failure) = self.failure() else {
+            return Error::new(ErrorCode::Closed, "this node is closed");
+        };
+        Error::new(ErrorCode::StorageFailure, format!("this node has stopped serving: {}", failure.detail()))
+            .hint("check the node's log, disk and data directory")
     }
 
-    /// Nobody reads at all from here on.
+    /// Revokes the lease and releases all views.
     pub(super) fn stop_reads(&self) {
-        self.withdraw(&Status::default());
-        *self.live.write() = None;
-        // Dropped outside of the lock: it may close a generation.
-        let snapshots = std::mem::take(&mut *self.snapshots.lock());
-        drop(snapshots);
+        self.publish_status(&Status::default());
+        self.publish_snapshot(None);
+        let offers = std::mem::take(&mut *self.offers.lock());
+        drop(offers);
     }
 
-    /// `state` gave an error: stops serving. False, and nothing is done, if readers do not find that state any longer: what is wrong
-    /// with it matters to nobody.
-    pub(super) fn suffer(&self, state: &Arc<dyn State>, error: &Error) -> bool {
+    /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns
+    /// whether it was live.
+    pub(super) fn fail_if_live(&self, state: &Arc<dyn State>, error: &Error) -> bool {
         let is_live = self.is_live(state);
         if is_live {
             self.fail(error.clone());
@@ -247,7 +215,7 @@ impl<M: Machine> Shared<M> {
         is_live
     }
 
-    /// Stops serving because of `error`; the first one counts.
+    /// Stops serving. Only the first error is kept.
     pub(super) fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
             log::error!("fatal error, so this node stops serving: {error}");
@@ -256,10 +224,4 @@ impl<M: Machine> Shared<M> {
         self.closing.store(true, Ordering::Release);
         self.stop_reads();
     }
-}
-
-/// What a request is told after the node stopped: the failure is the node's, whatever its kind.
-pub(super) fn as_refusal(error: &Error) -> Error {
-    Error::new(ErrorCode::StorageFailure, format!("this node has stopped serving: {}", error.detail()))
-        .hint("check the node's log, disk and data directory")
 }

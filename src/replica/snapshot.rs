@@ -1,12 +1,11 @@
-//! Snapshots: how a member that lacks too much of its leader's log gets all rows. The leader names one, holds a view of its rows, and gives
-//! them in chunks to whoever asks ([`super::fetch`]).
+//! Raft snapshots: their names, the views that a leader holds for them, and the chunks in which they are
+//! transferred.
 //!
-//! A chunk, sealed as envelopes are: version u8 (2), then as postcard writes them whether it is the last one, the bytes of the whole
-//! snapshot (about: for progress), and rows with their values. It begins behind a row that the request names, so that whoever lost its
-//! connection goes on where it was.
+//! A chunk consists of a version byte; a flag for the last chunk, the approximate total size and the rows
+//! with their values, in postcard; and a CRC-32. Each request names the last row received, so a transfer can
+//! be resumed.
 
 use super::envelope::{seal, unseal};
-use super::keyspace;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use crate::store::record;
@@ -18,20 +17,20 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// A chunk ends after so many bytes of rows, or holds one larger row.
+/// The target size of a chunk. A single row may be larger.
 pub const CHUNK_BYTES: usize = 6 << 20;
 const VERSION: u8 = 2;
-/// A member that did not pull from its snapshot for so long is taken for gone, in milliseconds.
-const IDLE_MS: u64 = 15_000;
-/// A snapshot that nobody pulled from for so long is given up: a backup may write slowly.
-const HELD_MS: u64 = 60_000;
+/// A transfer has failed if the peer sends no request for this long.
+const PEER_IDLE_MS: u64 = 15_000;
+/// An unused view is released after this time. It is longer because a backup may be written slowly.
+const OFFER_IDLE_MS: u64 = 60_000;
 
-/// Names a snapshot: what a leader's message carries instead of the rows.
+/// Identifies a snapshot. Raft's message carries this instead of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotName {
-    /// Random: another run of the leader gives another one.
+    /// A pseudorandom id that differs between runs of the leader.
     pub id: u64,
-    /// The last entry that it holds.
+    /// The index of the last entry that the snapshot reflects.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
@@ -43,7 +42,7 @@ impl SnapshotName {
         [self.id, self.index, self.term].iter().flat_map(|number| number.to_be_bytes()).collect()
     }
 
-    /// None if `bytes` are not those of a name.
+    /// Returns `None` if `bytes` has the wrong length.
     pub fn decode(bytes: &[u8]) -> Option<SnapshotName> {
         let (&[id, index, term], []) = bytes.as_chunks::<8>() else { return None };
         let [id, index, term] = [id, index, term].map(u64::from_be_bytes);
@@ -56,30 +55,30 @@ impl SnapshotName {
     }
 }
 
-/// A snapshot that a leader holds ready.
+/// A snapshot that the leader holds for transfer.
 #[derive(Clone)]
 pub struct Offer {
     /// Its name.
     pub name: SnapshotName,
     /// Its rows.
     pub view: Arc<dyn View>,
-    /// The generation that they belong to.
+    /// The generation that `view` was taken from.
     pub state: Arc<dyn State>,
-    /// Bytes of keys and values in it, about.
+    /// The approximate size of its keys and values.
     pub bytes: u64,
 }
 
-/// A snapshot that a member has to pull from `from` and write to `building`.
+/// Asks the host to fetch a snapshot and then call [`super::member::Member::fetched`].
 pub struct Fetch<B> {
     /// The Raft id of the leader that has it.
     pub from: u64,
-    /// Which one.
+    /// The snapshot to fetch.
     pub name: SnapshotName,
-    /// Where its rows go.
-    pub building: B,
+    /// The generation that receives the rows.
+    pub builder: B,
 }
 
-/// What a leader has offered.
+/// Tracks when each offered snapshot, and each peer that was sent one, was last active.
 #[derive(Debug, Default)]
 pub struct Offers {
     held: BTreeMap<u64, u64>,
@@ -87,36 +86,36 @@ pub struct Offers {
 }
 
 impl Offers {
-    /// A snapshot is held from `now` on.
+    /// Records that snapshot `id` is held.
     pub fn hold(&mut self, id: u64, now: u64) {
         self.held.insert(id, now);
     }
 
-    /// A snapshot was named to `peer`.
+    /// Records that a snapshot message was sent to `peer`.
     pub fn sent(&mut self, peer: u64, now: u64) {
         self.sent.insert(peer, now);
     }
 
-    /// `peer` pulls from snapshot `id`.
+    /// Records a request from `peer` for snapshot `id`.
     pub fn used(&mut self, id: u64, peer: u64, now: u64) {
-        // A backup is held from its first use on.
+        // This also starts the tracking of a backup.
         self.held.insert(id, now);
         if let Some(last) = self.sent.get_mut(&peer) {
             *last = now;
         }
     }
 
-    /// The snapshots to give up.
+    /// Removes and returns the ids of idle snapshots.
     pub fn expire_held(&mut self, now: u64) -> Vec<u64> {
-        expire(&mut self.held, now, HELD_MS)
+        expire(&mut self.held, now, OFFER_IDLE_MS)
     }
 
-    /// The peers that did not take theirs.
+    /// Removes and returns the peers whose transfer has timed out.
     pub fn expire_sent(&mut self, now: u64) -> Vec<u64> {
-        expire(&mut self.sent, now, IDLE_MS)
+        expire(&mut self.sent, now, PEER_IDLE_MS)
     }
 
-    /// All snapshots, given up: this member does not lead any longer.
+    /// Removes and returns the ids of all snapshots.
     pub fn clear(&mut self) -> Vec<u64> {
         self.sent.clear();
         std::mem::take(&mut self.held).into_keys().collect()
@@ -124,29 +123,31 @@ impl Offers {
 }
 
 fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
-    let stays = |last: u64| now.saturating_sub(last) <= idle;
-    let (stay, gone): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) =
-        std::mem::take(map).into_iter().partition(|(_, last)| stays(*last));
-    *map = stay;
-    gone.into_keys().collect()
+    let is_active = |last: u64| now.saturating_sub(last) <= idle;
+    let (active, expired): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) =
+        std::mem::take(map).into_iter().partition(|(_, last)| is_active(*last));
+    *map = active;
+    expired.into_keys().collect()
 }
 
-/// A chunk, decoded.
+/// A decoded chunk.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
     /// Its rows.
     pub rows: Batch,
-    /// The last row, to name in the next request.
+    /// The last row, after which the next chunk starts.
     pub end: Option<Vec<u8>>,
-    /// True if no rows follow.
+    /// Whether this is the last chunk.
     pub last: bool,
-    /// Bytes of the whole snapshot.
+    /// The approximate size of the entire snapshot.
     pub bytes: u64,
 }
 
-/// Reads the chunk behind the row `after`, of about `size` bytes, or one larger row. Rows that belong to one folder only stay there.
+/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows.
 ///
-/// Errors: those of the state, `Corrupt` if a stored value does not match its checksum: a rotten value is not copied.
+/// # Errors
+///
+/// Those of the state, or `Corrupt` if a value does not match its checksum.
 pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     let (mut rows, mut bytes, mut last): (Vec<(ByteBuf, ByteBuf)>, _, _) = (Vec::new(), 0, true);
     let from = if after.is_empty() { Vec::new() } else { [after, &[0]].concat() };
@@ -158,11 +159,11 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
                 return Ok(ControlFlow::Break(()));
             }
             if !keys::is_local(row) {
-                let whole = offer.view.value_log().resolve(row, value);
-                let whole = whole.or_else(|error| mended(offer, row, value).ok_or(error))?;
-                keyspace::check(row, &whole)?;
-                bytes += row.len() + whole.len();
-                rows.push((ByteBuf::from(row), ByteBuf::from(whole.into_owned())));
+                let resolved = offer.view.value_log().resolve(row, value);
+                let resolved = resolved.or_else(|error| repaired_value(offer, row, value).ok_or(error))?;
+                verify_value(row, &resolved)?;
+                bytes += row.len() + resolved.len();
+                rows.push((ByteBuf::from(row), ByteBuf::from(resolved.into_owned())));
             }
             Ok(ControlFlow::Continue(()))
         },
@@ -172,24 +173,36 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     Ok(seal(chunk))
 }
 
-/// A value that was damaged when the view was taken, and that another member has given since.
-fn mended(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
+fn verify_value(row: &[u8], value: &[u8]) -> Result<()> {
+    if !keys::holds_value(row) {
+        return Ok(());
+    }
+    let (meta, offset) = record::decode_meta(value)?;
+    record::verify_checksum(value, &meta, offset)
+}
+
+/// Returns a value that is corrupt in the view but has been repaired since.
+fn repaired_value(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
     let now = offer.state.record_at(row).ok()??.into_row();
     record::is_same_record(value, &now).then_some(Cow::Owned(now))
 }
 
-/// Decodes a chunk. Errors: `Corrupt` if it was changed on its way, or has another form.
+/// Decodes a chunk.
+///
+/// # Errors
+///
+/// `Corrupt` if it is malformed or fails its checksum.
 pub fn decode(chunk: &[u8]) -> Result<Chunk> {
-    let damaged = |what: &str| Error::new(ErrorCode::Corrupt, format!("a snapshot chunk {what}"));
-    let body = unseal(chunk).ok_or_else(|| damaged("failed its checksum"))?;
+    let corrupt = |what: &str| Error::new(ErrorCode::Corrupt, format!("a snapshot chunk {what}"));
+    let body = unseal(chunk).ok_or_else(|| corrupt("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
-        return Err(damaged("has an unsupported version"));
+        return Err(corrupt("has an unsupported version"));
     };
     let (last, bytes, rows): (bool, u64, Vec<(ByteBuf, ByteBuf)>) =
-        postcard::from_bytes(body).map_err(|error| damaged("cannot be decoded").cause(error))?;
+        postcard::from_bytes(body).map_err(|error| corrupt("cannot be decoded").cause(error))?;
     let end = rows.last().map(|(row, _)| row.to_vec());
     if end.is_none() && !last {
-        return Err(damaged("is empty but is not the last chunk"));
+        return Err(corrupt("is empty but is not the last chunk"));
     }
     let changes = rows.into_iter().map(|(row, value)| (row.into_vec(), Some(value.into_vec()))).collect();
     Ok(Chunk { rows: Batch { changes }, end, last, bytes })
@@ -237,14 +250,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_stays() {
+    fn offers_expire_unless_used() {
         let mut offers = Offers::default();
         offers.hold(7, 0);
         offers.hold(8, 0);
         offers.sent(2, 0);
-        offers.used(7, 2, IDLE_MS);
-        assert_eq!((offers.expire_held(HELD_MS + 1), offers.expire_sent(IDLE_MS + 1)), (vec![8], vec![]));
-        let at = HELD_MS + IDLE_MS + 1;
+        offers.used(7, 2, PEER_IDLE_MS);
+        assert_eq!(
+            (offers.expire_held(OFFER_IDLE_MS + 1), offers.expire_sent(PEER_IDLE_MS + 1)),
+            (vec![8], vec![])
+        );
+        let at = OFFER_IDLE_MS + PEER_IDLE_MS + 1;
         assert_eq!((offers.expire_held(at), offers.expire_sent(at)), (vec![7], vec![2]));
         assert_eq!((offers.expire_held(u64::MAX), offers.expire_sent(u64::MAX)), (vec![], vec![]));
     }
@@ -263,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotten_value_does_not_leave() {
+    fn corrupt_value_is_not_sent() {
         let mut rows = Batch::default();
         let (row, value) = record_row("cat", b"picture", 1);
         rows.put(row, value);
@@ -271,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_one_folder_stay_there() {
+    fn local_rows_are_not_sent() {
         let mut rows = Batch::default();
         rows.put(keys::FLUSH_ROW.to_vec(), vec![1]);
         assert_eq!(collect(&offer(&rows)), Batch::default());
@@ -279,7 +295,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_flipped_bit_is_found(position: prop::sample::Index, bit in 0u8..8) {
+        fn flipped_bit_is_detected(position: prop::sample::Index, bit in 0u8..8) {
             let mut rows = Batch::default();
             rows.put(vec![4, 1, 2], vec![3; 20]);
             let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES).unwrap();

@@ -1,60 +1,62 @@
-//! Room on the disk: what may still be accepted. No I/O: the free bytes come from outside.
+//! Disk admission and log retention, based on the measured free space. No I/O.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::data_dir::FreeSpace;
 
-/// Free bytes below which every command is refused, at most: a quarter of the reserve if that is less. What LevelDB's two
-/// memtables hold (`store/leveldb.rs`: 16 MiB each) is written to tables when a node that was killed starts again, and needs room.
+/// Even deletions are rejected below this many free bytes, or below a quarter of the reserve if that is less.
+/// The space is needed to write LevelDB's two memtables to tables during crash recovery.
 const LAST_RESERVE: u64 = 48 << 20;
 
-/// The least and the most bytes of the log that are kept for members that lack them. Who starts again reads all of it first.
-const KEPT_LOG: (u64, u64) = (512 << 20, 16 << 30);
+/// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
+const RETAINED_LOG_RANGE: (u64, u64) = (512 << 20, 16 << 30);
 
-/// How many bytes of the log are kept for members that lack them, where `free` bytes are left on the disk: a quarter of those. A copy of all
-/// rows takes its time, and who has made one needs what was written meanwhile; if that is gone, it begins again. A small reserve tells of a
-/// small disk: there it is at least half of that.
-pub fn log_to_keep(free: Option<u64>, reserve: u64) -> u64 {
-    let least = KEPT_LOG.0.min(reserve / 2);
-    free.map_or(least, |free| (free / 4).clamp(least, KEPT_LOG.1))
+/// The maximum size of the log that is retained for lagging members: a quarter of the `free` space. A small
+/// `reserve` indicates a small disk, and lowers the minimum.
+pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
+    let minimum = RETAINED_LOG_RANGE.0.min(reserve / 2);
+    free.map_or(minimum, |free| (free / 4).clamp(minimum, RETAINED_LOG_RANGE.1))
 }
 
-/// True if so few bytes are `free` that commands are refused, while the log has `bytes` that could be among them; but enough to flush
-/// what is in memory, without which the log cannot be cut.
-pub fn is_log_in_the_way(free: Option<u64>, reserve: u64, bytes: u64) -> bool {
-    let refuses = free.is_some_and(|free| (LAST_RESERVE..reserve).contains(&free));
-    refuses && bytes > log_to_keep(free, reserve)
+/// Whether writes are being rejected while the log holds `bytes` that could be freed, and there is still
+/// enough space for the flush that must precede truncation.
+pub fn should_truncate_for_space(free: Option<u64>, reserve: u64, bytes: u64) -> bool {
+    let rejects_writes = free.is_some_and(|free| (LAST_RESERVE..reserve).contains(&free));
+    rejects_writes && bytes > retained_log_bytes(free, reserve)
 }
 
-/// The free space of the disk as it was at the last tick. What was accepted since counts against it as often as it will
-/// be written: to the log, to LevelDB's own log, and to a table.
-pub struct Space {
+/// Admits writes against the free space that was last measured. Admitted bytes count three times: for the
+/// Raft log, LevelDB's write-ahead log, and a table. The default admits everything.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskAdmission {
     free: Option<FreeSpace>,
     reserve: u64,
-    accepted: u64,
+    admitted: u64,
 }
 
-impl Space {
-    /// What is `free`, or none if nobody can tell; below `reserve` free bytes, commands that need space are refused.
-    pub fn new(free: Option<FreeSpace>, reserve: u64) -> Space {
-        Space { free, reserve, accepted: 0 }
+impl DiskAdmission {
+    /// `free` is `None` if it is unknown. Writes that grow the data are rejected below `reserve` free bytes.
+    pub fn new(free: Option<FreeSpace>, reserve: u64) -> DiskAdmission {
+        DiskAdmission { free, reserve, admitted: 0 }
     }
 
-    /// Accounts for `bytes` that were written since the free space was measured, in addition to the admitted commands.
-    pub fn consume(&mut self, bytes: u64) {
-        if let Some(free) = &mut self.free {
-            free.bytes = free.bytes.saturating_sub(bytes);
-        }
+    /// Counts `bytes` against the free space unconditionally.
+    pub(super) fn charge(&mut self, bytes: u64) {
+        self.admitted += bytes;
     }
 
-    /// Accepts a command of `size` bytes. Errors with `DiskFull`.
-    pub fn admit(&mut self, size: u64, needs_space: bool) -> Result<()> {
-        const WRITTEN_TIMES: u64 = 3;
+    /// Admits a write of `bytes`. One that frees space (`grows` is false) may use most of the reserve.
+    ///
+    /// # Errors
+    ///
+    /// `DiskFull`.
+    pub fn admit(&mut self, bytes: u64, grows: bool) -> Result<()> {
+        const WRITE_AMPLIFICATION: u64 = 3;
         let Some(free) = self.free else { return Ok(()) };
-        free.check_inodes(!needs_space)?;
-        let free = free.bytes.saturating_sub(WRITTEN_TIMES * self.accepted);
+        free.check_inodes(!grows)?;
+        let free = free.bytes.saturating_sub(WRITE_AMPLIFICATION * self.admitted);
         let last_reserve = LAST_RESERVE.min(self.reserve / 4);
-        if free >= if needs_space { self.reserve } else { last_reserve } {
-            self.accepted += size;
+        if free >= if grows { self.reserve } else { last_reserve } {
+            self.admitted += bytes;
             return Ok(());
         }
         let reserves = format!(
@@ -73,36 +75,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quarter_of_the_free_disk_is_for_the_log() {
-        let kept = |free| log_to_keep(free, 1 << 30);
+    fn log_may_use_a_quarter_of_the_free_space() {
+        let kept = |free| retained_log_bytes(free, 1 << 30);
         assert_eq!((kept(None), kept(Some(0)), kept(Some(8 << 30))), (512 << 20, 512 << 20, 2 << 30));
         assert_eq!(kept(Some(1 << 50)), 16 << 30);
-        assert_eq!(log_to_keep(Some(50 << 20), 64 << 20), 32 << 20, "the disk is small");
+        assert_eq!(retained_log_bytes(Some(50 << 20), 64 << 20), 32 << 20, "the disk is small");
     }
 
     #[test]
-    fn a_long_log_goes_before_commands_are_refused_for_long() {
-        assert!(is_log_in_the_way(Some(1 << 29), 1 << 30, 600 << 20));
-        assert!(!is_log_in_the_way(Some(1 << 29), 1 << 30, 500 << 20), "hardly anything would come free");
-        assert!(!is_log_in_the_way(Some(2 << 30), 1 << 30, 3 << 30), "nothing is refused");
-        assert!(!is_log_in_the_way(Some(1 << 20), 1 << 30, 3 << 30), "a flush would fail");
-        assert!(!is_log_in_the_way(None, 1 << 30, 3 << 30));
+    fn long_log_is_truncated_when_writes_are_rejected() {
+        assert!(should_truncate_for_space(Some(1 << 29), 1 << 30, 600 << 20));
+        assert!(!should_truncate_for_space(Some(1 << 29), 1 << 30, 500 << 20), "little would be freed");
+        assert!(!should_truncate_for_space(Some(2 << 30), 1 << 30, 3 << 30), "nothing is rejected");
+        assert!(!should_truncate_for_space(Some(1 << 20), 1 << 30, 3 << 30), "a flush would fail");
+        assert!(!should_truncate_for_space(None, 1 << 30, 3 << 30));
     }
 
     #[test]
-    fn what_was_accepted_counts_against_the_free_space() {
+    fn admitted_bytes_count_against_the_free_space() {
         const RESERVE: u64 = 64 << 20;
         let free = FreeSpace { bytes: RESERVE + (20 << 20), inodes: 100 };
-        let mut space = Space::new(Some(free), RESERVE);
+        let mut space = DiskAdmission::new(Some(free), RESERVE);
         assert!(space.admit(8 << 20, true).is_ok());
         assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
-        assert!(space.admit(1, false).is_ok(), "a delete may use the last of it");
-        let mut space = Space::new(Some(FreeSpace { inodes: 20, ..free }), RESERVE);
+        assert!(space.admit(1, false).is_ok(), "a delete may use the reserve");
+        let mut space = DiskAdmission::new(Some(FreeSpace { inodes: 20, ..free }), RESERVE);
         assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
-        assert!(space.admit(1, false).is_ok(), "and the last files");
+        assert!(space.admit(1, false).is_ok(), "a delete may use the last inodes");
         assert!(
-            Space::new(None, RESERVE).admit(u64::MAX, true).is_ok(),
-            "a disk that does not tell is not full"
+            DiskAdmission::new(None, RESERVE).admit(u64::MAX, true).is_ok(),
+            "unknown free space admits everything"
         );
     }
 }

@@ -1,8 +1,7 @@
-//! What Raft reads of the log: a [`RaftLog`] behind raft-rs's `Storage` trait. raft-rs panics where a read of the
-//! log fails; the error is kept, so that whoever catches the panic can say what it was.
+//! Adapts a [`RaftLog`] to the `Storage` trait of raft-rs.
 //!
-//! The rows that a group was founded with are in no entry, so that a member that starts with nothing cannot be built
-//! from the log alone: the log counts as cut behind its first entry, and such a member gets a snapshot.
+//! The initial rows of a group are not in any entry, so an empty member cannot be built from the log. The log
+//! is therefore reported as truncated after its first entry, which forces a snapshot.
 
 use crate::error::Error;
 use crate::store::log::RaftLog;
@@ -10,33 +9,33 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::{Cell, RefCell};
 
-/// The log as Raft sees it.
+/// The `Storage` of one member.
 pub struct LogStorage<L> {
-    /// The log itself.
+    /// The underlying log.
     pub log: L,
     commit: u64,
-    /// The machine has applied up to this index.
+    /// The last applied index.
     pub applied: u64,
-    /// The snapshot to hand to Raft from now on.
+    /// The snapshot that is currently offered.
     pub offered: Option<Snapshot>,
-    /// True after Raft asked for a snapshot that was not there.
+    /// Set when Raft has requested a snapshot and none was suitable.
     pub requested: Cell<bool>,
-    /// The error of a read that made Raft give up.
+    /// The last read error. raft-rs panics on it, and the panic handler reports this instead.
     pub error: RefCell<Option<Error>>,
 }
 
 impl<L: RaftLog> LogStorage<L> {
-    /// Wraps `log`. The log's note of the commit index lags behind. It is raised to `applied`, since raft-rs takes an applied
-    /// index beyond it for a fault, and the state only ever holds committed entries; and to the entry of the membership, which
-    /// was synced when that took effect: others may need to hear that it is committed, and who left is not there to tell.
+    /// Wraps `log`, whose stored commit index may lag. It is raised to `applied`, because raft-rs rejects a
+    /// higher applied index. It is also raised to the entry of the current membership, because other members
+    /// may need to learn that this entry is committed after the former leader has left.
     pub fn new(log: L, applied: u64) -> LogStorage<L> {
-        let made_at = log.membership().1.min(log.last_index());
-        let commit = log.hard_state().commit.max(applied).max(made_at);
+        let membership_index = log.membership().1.min(log.last_index());
+        let commit = log.hard_state().commit.max(applied).max(membership_index);
         let (requested, error) = (Cell::default(), RefCell::default());
         LogStorage { log, commit, applied, offered: None, requested, error }
     }
 
-    /// The commit index that Raft starts from.
+    /// The hard state that Raft starts with.
     pub fn initial_hard_state(&self) -> HardState {
         let mut hard_state = self.log.hard_state();
         hard_state.commit = self.commit;
@@ -49,8 +48,8 @@ impl<L: RaftLog> LogStorage<L> {
         raft::Error::Store(StorageError::Other(text.into()))
     }
 
-    /// The index before the first one that may be sent to others.
-    fn cut(&self) -> u64 {
+    /// The last index that counts as truncated.
+    fn truncated_index(&self) -> u64 {
         self.log.truncated().0.max(self.applied.min(1))
     }
 }
@@ -67,7 +66,7 @@ impl<L: RaftLog> Storage for LogStorage<L> {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.cut() {
+        if low <= self.truncated_index() {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         let max_bytes = max_size.into().unwrap_or(u64::MAX);
@@ -84,22 +83,23 @@ impl<L: RaftLog> Storage for LogStorage<L> {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.cut() + 1)
+        Ok(self.truncated_index() + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
         Ok(self.log.last_index())
     }
 
-    /// A snapshot serves member `to` if it holds `request_index`, reaches the log, and knows that member.
+    /// The offered snapshot is suitable if it includes `request_index`, connects to the log, and lists member
+    /// `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |snapshot: &&Snapshot| {
             let meta = snapshot.get_metadata();
             let membership = meta.get_conf_state();
-            let knows = [&membership.voters, &membership.learners, &membership.voters_outgoing]
+            let lists_member = [&membership.voters, &membership.learners, &membership.voters_outgoing]
                 .iter()
                 .any(|ids| ids.contains(&to));
-            meta.index >= request_index && meta.index >= self.cut() && knows
+            meta.index >= request_index && meta.index >= self.truncated_index() && lists_member
         };
         match self.offered.as_ref().filter(fits) {
             Some(snapshot) => Ok(snapshot.clone()),
@@ -120,7 +120,7 @@ mod tests {
     use raft::eraftpb::ConfState;
 
     #[test]
-    fn what_made_the_membership_is_known_to_be_committed() {
+    fn membership_entry_counts_as_committed() {
         let membership = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
         let disk = SimDisk::new(1, membership.clone(), &Batch::default());
         let mut log = disk.open().0;

@@ -3,8 +3,6 @@
 //! A blocked thread cannot report its own state, so it leaves timestamps that other threads check. A replica
 //! without writes never touches its disk, so a separate probe covers that case.
 
-use super::handle::Replica;
-use super::machine::Machine;
 use crate::store::clock::now_ms;
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, fsync, futimens, open};
 use rustix::io::Errno;
@@ -46,32 +44,26 @@ impl Watchdog {
             self.probing_since.store(NEVER, Relaxed);
         }
     }
-}
 
-impl<M: Machine> Replica<M> {
-    /// Whether the replica thread is stuck. Its last published role and leader are then out of date.
-    pub fn is_thread_stuck(&self) -> bool {
-        now_ms().saturating_sub(self.shared.watchdog.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
+    pub(super) fn is_thread_stuck(&self) -> bool {
+        now_ms().saturating_sub(self.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
     }
 
-    /// Whether the replica thread is stuck, or would be after the next write.
-    pub fn is_stalled(&self) -> bool {
-        let probing_since = self.shared.watchdog.probing_since.load(Relaxed);
+    pub(super) fn is_stalled(&self) -> bool {
+        let probing_since = self.probing_since.load(Relaxed);
         self.is_thread_stuck() || now_ms().saturating_sub(probing_since) > DISK_TIMEOUT_MS
     }
 
-    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks for as
-    /// long as the disk does; the result shows in [`Replica::is_stalled`].
-    pub fn probe_disk(&self) {
-        let watchdog = &self.shared.watchdog;
-        let syncs = watchdog.syncs.load(Relaxed);
-        if watchdog.syncs_at_probe.swap(syncs, Relaxed) != syncs {
+    /// See [`super::Replica::probe_disk`].
+    pub(super) fn probe_disk(&self, directory: &Path) {
+        let syncs = self.syncs.load(Relaxed);
+        if self.syncs_at_probe.swap(syncs, Relaxed) != syncs {
             return;
         }
-        watchdog.probing_since.fetch_min(now_ms(), Relaxed);
+        self.probing_since.fetch_min(now_ms(), Relaxed);
         // Other errors, such as a lack of file descriptors, say nothing about the disk.
-        if !matches!(touch(&self.path()), Err(Errno::IO | Errno::ROFS)) {
-            watchdog.probing_since.store(NEVER, Relaxed);
+        if !matches!(touch(directory), Err(Errno::IO | Errno::ROFS)) {
+            self.probing_since.store(NEVER, Relaxed);
         }
     }
 }

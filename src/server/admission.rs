@@ -3,15 +3,14 @@
 //! A new connection is *pending*. Its first authenticated request *admits* it (without a token file, every
 //! request is authenticated). An admitted connection owns a slot and is never closed to make room.
 //!
-//! Clients can take only part of the slots. The rest is reserved for forwarded requests, for Raft and
-//! heartbeats, and for pending connections, so the node can always read one more request and find out who
-//! sent it. Health checks are answered without a slot.
+//! Clients can take only part of the slots. The rest is reserved for the rpc connections of other nodes and for
+//! pending connections, so the node can always read one more request and find out who sent it. Health checks
+//! are answered without a slot.
 //!
 //! Pending connections are closed when they miss the authentication deadline, and evicted when there are too
 //! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
 //! that reconnects in a loop mainly displaces itself.
 
-use super::read_ahead::ReadAhead;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
@@ -28,7 +27,7 @@ use tokio::sync::Notify;
 
 /// Memory for all pending connections together, on a machine with plenty of it.
 const PENDING_MEMORY: usize = 128 << 20;
-/// The most that one pending connection is charged. Neither protocol buffers more before authentication.
+/// Maximum charge of one pending connection. No protocol buffers more before authentication.
 const MAX_PENDING_CHARGE: usize = 256 << 10;
 /// A pending connection is not evicted before it has had this long to send its first request. New connections
 /// wait in the listen backlog meanwhile.
@@ -42,28 +41,11 @@ const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
 /// A read or write token may hold this many slots for each one that is still free: 7/8 of them if it is alone.
 const TOKEN_SLOT_RATIO: usize = 7;
 
-/// Who asks for a slot.
-#[derive(Debug, Clone, Copy)]
-pub enum Caller {
-    /// A client, with the id of its token unless that is an admin token.
-    Client(Option<u64>),
-    /// Another node that forwards a client's request, with the id of that client's token.
-    Forwarder(Option<u64>),
-    /// Another node that sends Raft messages, heartbeats or snapshots.
-    Peer,
-}
-
 /// The kinds of slots, which are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pool {
     Clients,
-    Forwarders,
     Peers,
-}
-
-/// The number of slots for forwarded requests on a node with `client_slots`.
-pub fn forwarder_slots(client_slots: usize) -> usize {
-    client_slots / 2
 }
 
 /// The connections of one node.
@@ -85,7 +67,7 @@ struct Table {
     pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
     pending_bytes: usize,
     /// Indexed by [`Pool`].
-    admitted: [usize; 3],
+    admitted: [usize; 2],
     admitted_by_token: HashMap<u64, usize>,
     /// When the last client slot was taken, if none has been freed since.
     full_since: Option<Instant>,
@@ -99,11 +81,10 @@ enum State {
 
 /// One accepted connection, shared by the task that serves it and those that may end it.
 pub struct Connection {
+    /// Unique within this process.
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
-    /// Limits reading if the connection speaks HTTP.
-    pub read_ahead: Arc<ReadAhead>,
     source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
@@ -114,12 +95,6 @@ pub struct Connection {
     busy: AtomicBool,
     /// Whether there was an HTTP request since the last idle check.
     used: AtomicBool,
-    /// Whether the connection carries forwarded requests, and so belongs to another node's pool.
-    forwards: AtomicBool,
-    /// Calls of [`Connection::close_if_unused_by_forwarder`] since the last HTTP request.
-    idle_checks: AtomicU32,
-    /// Whether a forwarder has borrowed a client slot for one request.
-    borrowed_slot: AtomicBool,
     input_closed: AtomicBool,
     aborted: AtomicBool,
     /// The task that serves the connection; registered by [`Connection::aborted`].
@@ -127,6 +102,7 @@ pub struct Connection {
 }
 
 impl Admission {
+    /// Creates an empty table. `auth_timeout` is `None` if the node requires no token.
     pub fn new(client_slots: usize, auth_timeout: Option<Duration>) -> Admission {
         Admission {
             client_slots,
@@ -139,14 +115,17 @@ impl Admission {
 
     /// The number of open connections above which pending ones are evicted.
     pub fn capacity(&self) -> usize {
-        self.client_slots * 13 / 10 + forwarder_slots(self.client_slots)
+        self.client_slots * 12 / 10 + self.peer_slots()
+    }
+
+    fn peer_slots(&self) -> usize {
+        self.client_slots * 6 / 10
     }
 
     fn free_slots(&self, table: &Table, pool: Pool) -> usize {
         let slots = match pool {
             Pool::Clients => self.client_slots,
-            Pool::Forwarders => forwarder_slots(self.client_slots),
-            Pool::Peers => self.client_slots / 10,
+            Pool::Peers => self.peer_slots(),
         };
         slots.saturating_sub(table.admitted[pool as usize])
     }
@@ -156,7 +135,6 @@ impl Admission {
         let connection = Arc::new(Connection {
             id: self.next_id.fetch_add(1, Relaxed),
             address,
-            read_ahead: Arc::default(),
             source: source_of(address.ip()),
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
@@ -164,9 +142,6 @@ impl Admission {
             requests_without_slot: AtomicU32::new(0),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
-            forwards: AtomicBool::new(false),
-            idle_checks: AtomicU32::new(0),
-            borrowed_slot: AtomicBool::new(false),
             input_closed: AtomicBool::new(false),
             aborted: AtomicBool::new(false),
             task: AtomicWaker::new(),
@@ -308,34 +283,32 @@ impl Connection {
         self.admitted.load(Relaxed)
     }
 
-    /// Whether the connection may stay open after the current HTTP response.
-    pub fn may_stay_open(&self) -> bool {
-        self.is_admitted() && !self.borrowed_slot.load(Relaxed)
-    }
-
     /// Records the token that the connection has authenticated with.
-    pub fn set_token(&self, token: Vec<u8>) {
-        *self.token.lock() = token;
+    pub fn set_token(&self, token: &[u8]) {
+        token.clone_into(&mut self.token.lock());
     }
 
-    /// Takes a slot, unless the connection already has one.
+    /// Takes a client slot, unless the connection already has one. `token_id` is `None` for an admin.
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Overloaded`] if no slot is left for `caller`.
-    pub fn admit(&self, caller: Caller) -> Result<()> {
-        if self.is_admitted() {
-            return Ok(());
-        }
+    /// [`ErrorCode::Overloaded`] if no slot is left, or the token holds too many.
+    pub fn admit_client(&self, token_id: Option<u64>) -> Result<()> {
+        if self.is_admitted() { Ok(()) } else { self.admit(Pool::Clients, token_id) }
+    }
+
+    /// Takes a slot for an authenticated rpc connection: a reserved one if possible, otherwise a client's.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Overloaded`] if no slot of either kind is left.
+    pub fn admit_peer(&self) -> Result<()> {
+        self.admit(Pool::Peers, None)
+    }
+
+    fn admit(&self, preferred: Pool, token: Option<u64>) -> Result<()> {
         let mut table = self.admission.table.lock();
-        let has_free = |pool| self.admission.free_slots(&table, pool) > 0;
-        let (pool, token) = match caller {
-            Caller::Peer if has_free(Pool::Peers) => (Pool::Peers, None),
-            Caller::Peer | Caller::Forwarder(_) if has_free(Pool::Forwarders) => (Pool::Forwarders, None),
-            Caller::Peer => (Pool::Clients, None),
-            // Several nodes together can fill the forwarder slots. The excess counts as the client's own connections.
-            Caller::Client(token) | Caller::Forwarder(token) => (Pool::Clients, token),
-        };
+        let pool = if self.admission.free_slots(&table, preferred) > 0 { preferred } else { Pool::Clients };
         let free = self.admission.free_slots(&table, pool);
         let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
         if held < TOKEN_SLOT_RATIO * free
@@ -345,8 +318,6 @@ impl Connection {
             if pool == Pool::Clients && free == 1 {
                 table.full_since = Some(Instant::now());
             }
-            self.borrowed_slot
-                .store(pool == Pool::Clients && matches!(caller, Caller::Forwarder(_)), Relaxed);
             return Ok(());
         }
         let slots = self.admission.client_slots;
@@ -413,22 +384,6 @@ impl Connection {
     pub fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Relaxed);
         self.used.store(true, Relaxed);
-        self.idle_checks.store(0, Relaxed);
-    }
-
-    /// Records that another node forwards requests over this connection.
-    pub fn mark_as_forwarder(&self) {
-        self.forwards.store(true, Relaxed);
-    }
-
-    /// Ends the input of a forwarder's connection once it has been idle for more than `checks` calls in a row.
-    pub fn close_if_unused_by_forwarder(&self, checks: u32) {
-        if self.forwards.load(Relaxed)
-            && !self.read_ahead.is_serving()
-            && self.idle_checks.fetch_add(1, Relaxed) >= checks
-        {
-            self.close_if_idle(true);
-        }
     }
 
     /// Ends the input if no request is in flight and, unless `force` is set, none arrived since the last
@@ -467,5 +422,24 @@ fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_cannot_use_up_the_peer_slots() {
+        let admission = Arc::new(Admission::new(10, None));
+        let connect = || admission.register(([127, 0, 0, 1], 1).into());
+        let clients: Vec<_> = (0..10).map(|_| connect()).collect();
+        clients.iter().for_each(|client| client.admit_client(None).unwrap());
+        assert_eq!(connect().admit_client(None).unwrap_err().code(), ErrorCode::Overloaded);
+
+        (0..admission.peer_slots()).for_each(|_| connect().admit_peer().unwrap());
+        assert!(connect().admit_peer().is_err());
+        clients[0].release();
+        connect().admit_peer().expect("a peer may take a free client slot");
     }
 }

@@ -1,159 +1,46 @@
-//! An accepted connection, plain or under TLS, and the certificate that a node shows. A node speaks one of the two, never both.
+//! An accepted connection, with or without TLS, and the limit on how far HTTP may read ahead.
 
 use super::admission::Connection;
-use crate::error::{Error, ErrorCode, Result};
-use crate::reload::Reloadable;
-use crate::tls::{CaBundle, crypto_provider, handshake_error};
-use actix_web::rt::net::TcpStream;
-use rustls::ServerConfig;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use futures_util::task::AtomicWaker;
+use std::cell::Cell;
 use std::io;
-use std::path::Path;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio_rustls::{Accept, TlsAcceptor};
 
-/// How long a new certificate must remain valid to replace a good one.
-const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
+/// Bytes that are read between requests before actix gets to parse them. It parses all requests in a step, and each takes
+/// several KiB however short it is, so this keeps a connection within the memory that its slot stands for.
+const HEAD_STEP: usize = 1 << 10;
+/// Bytes that are read each time a handler waits for a body of unknown length.
+const BODY_STEP: usize = 16 << 10;
 
-/// What a node speaks TLS with.
-#[derive(Debug)]
-pub struct NodeTls {
-    /// Its certificate with those that lead to an authority, and what accepts connections with them.
-    certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
-    /// Who vouches for the other nodes.
-    pub authorities: Arc<CaBundle>,
-}
-
-impl NodeTls {
-    /// Reads three PEM files. Errors: `Usage`, also if the key is not that of the certificate.
-    pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<Arc<NodeTls>> {
-        let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse_certificate)?;
-        Ok(Arc::new(NodeTls { certificate, authorities: CaBundle::open(ca)? }))
-    }
-
-    /// Errors: why others would refuse this node under the name `host`, so many `days` from now.
-    pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
-        self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
-    }
-
-    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is about
-    /// to expire and the current one is not. Switches to changed authorities if they verify the node's certificate.
-    pub(super) fn reload(&self, host: &str) {
-        self.reload_certificate(host);
-        self.authorities.reload_checked(|new| {
-            // When all files are replaced together, the new certificate is still waiting for its authority.
-            let verifies_next = self.certificate.has_rejected(|(chain, _)| {
-                [Duration::ZERO, MIN_REMAINING_VALIDITY]
-                    .iter()
-                    .all(|delay| Self::verify_with(new, chain, host, *delay).is_ok())
-            });
-            if verifies_next {
-                return Ok(());
-            }
-            Self::verify_with(new, &self.certificate.get().0, host, Duration::ZERO)
-                .map_err(|error| error.context("the new authorities would reject this node"))
-        });
-        self.reload_certificate(host);
-    }
-
-    fn reload_certificate(&self, host: &str) {
-        let lasts = |chain: &[CertificateDer<'_>]| self.verify(chain, host, MIN_REMAINING_VALIDITY).is_ok();
-        self.certificate.reload_checked(|(chain, _)| {
-            self.verify(chain, host, Duration::ZERO)?;
-            if !lasts(chain) && lasts(&self.certificate.get().0) {
-                let detail = format!("the certificate will have expired in {MIN_REMAINING_VALIDITY:?}");
-                return Err(Error::new(ErrorCode::Usage, detail).hint("issue one that is valid for longer"));
-            }
-            Ok(())
-        });
-    }
-
-    /// Verifies `chain` as another node would after `delay`.
-    fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
-        Self::verify_with(&*self.authorities, chain, host, delay)
-    }
-
-    fn verify_with(
-        authorities: &dyn ServerCertVerifier,
-        chain: &[CertificateDer<'_>],
-        host: &str,
-        delay: Duration,
-    ) -> Result<()> {
-        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
-        let name = host
-            .try_into()
-            .map_err(|_| Error::new(ErrorCode::Usage, "the host is not a valid name for a certificate"))?;
-        // rustls took the chain, so it is not empty.
-        let verified = authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
-        verified.map(drop).map_err(|error| handshake_error(&error))
-    }
-
-    pub(super) fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
-        self.certificate.get().1.accept(tcp)
-    }
-}
-
-/// Parses a certificate chain and its private key from PEM text.
-fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcceptor)> {
-    let usage = |detail: &str, hint: &str| Error::new(ErrorCode::Usage, detail).hint(hint);
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
-    if chain.is_empty() {
-        return Err(usage("no PEM certificate found", "--tls-cert needs a BEGIN CERTIFICATE block"));
-    }
-    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
-        if text.contains("ENCRYPTED") {
-            usage("encrypted private keys are not supported", "decrypt it with `openssl pkey -in FILE`")
-        } else {
-            usage("no PEM private key found", "--tls-key needs a BEGIN PRIVATE KEY block")
-        }
-    })?;
-    crypto_provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
-        usage(
-            "the private key is malformed or of an unsupported type",
-            "use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
-        )
-    })?;
-    let config = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
-    let config =
-        config.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), key));
-    let config = config.map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => usage(
-            "the certificate and its key do not match",
-            "use the key that it was issued for, and put the node's certificate first in the file",
-        ),
-        error => {
-            let reason = handshake_error(&error);
-            usage(reason.detail(), reason.hint_text().unwrap_or_default())
-        }
-    })?;
-    Ok((chain, Arc::new(config).into()))
-}
-
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite {}
 
 impl<T: AsyncRead + AsyncWrite> Duplex for T {}
 
-/// What HTTP and the Redis protocol read and write. What is written has left only once it is flushed.
+/// The stream that a protocol adapter reads and writes. TLS buffers output, so writes must be flushed.
 pub struct Socket {
     stream: Pin<Box<dyn Duplex>>,
+    /// The connection's entry in the admission table.
     pub connection: Arc<Connection>,
-    /// Whether reading pauses while the client is not accepting output.
-    backpressure: bool,
+    /// Set for HTTP only. The other protocols limit their own buffers.
+    pub read_ahead: Option<Rc<ReadAhead>>,
     write_blocked: bool,
 }
 
 impl Socket {
-    /// HTTP needs `backpressure`: actix buffers any number of pipelined responses that have no body. The Redis
-    /// protocol must keep reading, and limits its own output.
-    pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<Connection>, backpressure: bool) -> Socket {
-        Socket { stream, connection, backpressure, write_blocked: false }
+    /// Wraps a stream that is read whenever its owner wants to.
+    pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<Connection>) -> Socket {
+        Socket { stream, connection, read_ahead: None, write_blocked: false }
+    }
+
+    /// Limits reading with a [`ReadAhead`], and pauses it while the client is not accepting output. HTTP needs
+    /// this because actix buffers any number of pipelined requests, and of responses that have no body.
+    pub fn with_backpressure(self) -> Socket {
+        Socket { read_ahead: Some(Rc::default()), ..self }
     }
 }
 
@@ -164,17 +51,19 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = to.filled().len();
-        let read = if self.backpressure {
-            let allowance = ready!(self.connection.read_ahead.poll_allowance(cx));
-            let read = pin!(self.stream.as_mut().take(allowance as u64)).poll_read(cx, to);
-            self.connection.read_ahead.consume(to.filled().len() - before);
-            read
-        } else {
-            self.stream.as_mut().poll_read(cx, to)
+        let Socket { stream, read_ahead, .. } = &mut *self;
+        let read = match read_ahead {
+            Some(read_ahead) => {
+                let allowance = ready!(read_ahead.poll_allowance(cx));
+                let read = pin!(stream.as_mut().take(allowance as u64)).poll_read(cx, to);
+                read_ahead.consume(to.filled().len() - before);
+                read
+            }
+            None => stream.as_mut().poll_read(cx, to),
         };
         match read {
-            // An end without TLS' close_notify must not break off the answers that are under way. Both
-            // protocols notice by themselves when a request was cut.
+            // A missing TLS close_notify must not abort the responses in flight. Every protocol detects a
+            // truncated request by itself.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             Poll::Pending if self.connection.is_input_closed() => Poll::Ready(Ok(())),
             Poll::Ready(Ok(())) => {
@@ -192,7 +81,7 @@ impl AsyncWrite for Socket {
         if self.write_blocked && written.is_ready() {
             cx.waker().wake_by_ref();
         }
-        self.write_blocked = self.backpressure && written.is_pending();
+        self.write_blocked = self.read_ahead.is_some() && written.is_pending();
         written
     }
 
@@ -202,5 +91,65 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
         self.stream.as_mut().poll_shutdown(cx)
+    }
+}
+
+/// Limits how far an HTTP connection is read beyond the request that is being served.
+///
+/// actix reads and parses pipelined requests while an earlier one is in progress, and no budget covers them. So
+/// while a request is served only its body may be read, and between requests the input is read in small steps.
+#[derive(Default)]
+pub struct ReadAhead {
+    /// Bytes that may still be read.
+    allowance: Cell<usize>,
+    serving: Cell<bool>,
+    paused: AtomicWaker,
+}
+
+/// Marks a request as being served until it is dropped.
+pub struct ServingGuard(Rc<ReadAhead>);
+
+impl ReadAhead {
+    /// Starts to serve a request whose body has `content_length` bytes.
+    pub fn begin_request(self: &Rc<ReadAhead>, content_length: usize) -> ServingGuard {
+        self.serving.set(true);
+        // One more byte keeps the socket polled, so that a reset is noticed.
+        self.allow(content_length.saturating_add(1));
+        ServingGuard(Rc::clone(self))
+    }
+
+    /// Allows the next piece of a body of unknown length to be read.
+    pub fn allow_more_body(&self) {
+        self.allow(BODY_STEP);
+    }
+
+    /// Returns how many bytes may be read now, at least one.
+    fn poll_allowance(&self, context: &Context<'_>) -> Poll<usize> {
+        match self.allowance.get() {
+            0 => self.paused.register(context.waker()),
+            allowance => return Poll::Ready(allowance),
+        }
+        if !self.serving.get() {
+            self.allow(HEAD_STEP);
+        }
+        Poll::Pending
+    }
+
+    /// Records that `bytes` of the allowance were read.
+    fn consume(&self, bytes: usize) {
+        self.allowance.set(self.allowance.get() - bytes);
+    }
+
+    fn allow(&self, bytes: usize) {
+        self.allowance.set(bytes);
+        self.paused.wake();
+    }
+}
+
+impl Drop for ServingGuard {
+    fn drop(&mut self) {
+        self.0.serving.set(false);
+        // A larger allowance is the rest of a rejected body, which actix discards.
+        self.0.allow(self.0.allowance.get().max(HEAD_STEP));
     }
 }

@@ -7,9 +7,9 @@
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until
 //! the new copy is synced, and a file is deleted only after the rows that stopped referencing it are flushed.
 
-use super::state::{Batch, State};
+use super::record;
+use super::state::{Batch, State, scan_kinds};
 use super::value_log::ValuePointer;
-use super::{keys, record};
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -197,8 +197,8 @@ pub fn collect(
 /// Counts the bytes that rows reference in each file.
 fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
     let (mut live_bytes, mut seen) = (BTreeMap::new(), BTreeSet::new());
-    let (from, to) = keys::VALUES;
-    state.scan(from, to, &mut |_, value| {
+    // One view must cover all kinds of rows: a pointer can be copied to a row that the scan has already passed.
+    scan_kinds(&*state.view()?, |kind| kind.holds_value, &[], &mut |_, value| {
         if let Some((pointer, _, length)) = record::decode_pointer(value)
             && !seen.contains(&pointer)
         {
@@ -221,13 +221,12 @@ fn relocate_files(
 ) -> Result<bool> {
     // A corrupt value is skipped, which keeps its file alive until the value is repaired.
     let (values, mut copied) = (state.value_log(), false);
-    let (mut writer, (first, to)) = (values.writer(), keys::VALUES);
-    let mut from = first.to_vec();
+    let (mut writer, mut from) = (values.writer(), Vec::new());
     // Old and new pointers. The live bytes of `files`, about `BYTES_PER_ROUND`, bound its size.
     let mut relocated = BTreeMap::new();
     loop {
         let (mut found, mut buffered, mut next, _pin) = (Vec::new(), 0, None, values.pin());
-        state.scan(&from, to, &mut |row, value| {
+        scan_kinds(&*state.view()?, |kind| kind.holds_value, &from, &mut |row, value| {
             let pointer = record::decode_pointer(value).filter(|(pointer, ..)| files.contains(&pointer.file));
             if let Some((pointer, _, length)) = pointer {
                 found.push((pointer, length, row.to_vec(), value.to_vec()));
@@ -287,20 +286,11 @@ fn relocate_files(
 
 /// Builds the batch that applies `relocations`, skipping rows that have changed in the meantime.
 pub fn relocation_batch(state: &dyn State, relocations: &[Relocation]) -> Result<Batch> {
-    relocation_batch_with(state, relocations, false)
-}
-
-/// Like [`relocation_batch`]. Tests set `overwrite_newer` to inject a bug that also updates changed rows.
-pub(super) fn relocation_batch_with(
-    state: &dyn State,
-    relocations: &[Relocation],
-    overwrite_newer: bool,
-) -> Result<Batch> {
     let mut batch = Batch::default();
     for Relocation { row, from, to } in relocations {
         let Some(value) = state.get(row)? else { continue };
         if let Some((_, header_length, length)) =
-            record::decode_pointer(&value).filter(|(pointer, ..)| overwrite_newer || pointer == from)
+            record::decode_pointer(&value).filter(|(pointer, ..)| pointer == from)
         {
             batch.put(row.clone(), record::encode_indirect(&value[..header_length], *to, length));
         }

@@ -3,6 +3,7 @@
 
 use super::fs_util;
 use crate::error::{Error, ErrorCode, Result};
+use crate::system::random_u64;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use std::path::Path;
 pub const FILE_NAME: &str = "identity.json";
 
 /// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
 
 /// The incarnation of a group in which no member has ever been promoted.
 pub const FIRST_INCARNATION: u64 = 1;
@@ -102,12 +103,6 @@ impl Identity {
             boot_time_ms: 0,
         })
     }
-}
-
-/// Returns a number from the operating system's random source.
-pub fn random_u64() -> Result<u64> {
-    getrandom::u64()
-        .map_err(|cause| Error::new(ErrorCode::Io, format!("cannot generate random bytes: {cause}")))
 }
 
 /// Returns 32 random hexadecimal digits.

@@ -22,8 +22,10 @@
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
 //!
-//! Records sort by user key, so a key prefix maps to a contiguous range of rows. The rows that migrate with a
-//! slot (`02` to `07`) are contiguous as well. All ranges in this module are half-open: `from <= row < to`.
+//! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
+//! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
+
+use crate::cluster::slots::{self, DATABASE_COUNT, DATABASE_MARKER};
 
 /// The prefix of the state machine's metadata rows.
 const META: u8 = 1;
@@ -38,6 +40,8 @@ const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
+const UPLOAD_COUNT: u8 = b'u';
+const SWEEP_CURSOR: u8 = b'w';
 
 /// The row that holds the state machine's counters.
 pub const COUNTERS_ROW: [u8; 2] = [META, b'c'];
@@ -61,26 +65,152 @@ pub const ALL: RowRange = (&[], END);
 pub const KEY_COUNTS: RowRange = (&[META, KEY_COUNT], &[META, KEY_COUNT + 1]);
 /// Records.
 pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
-/// The rows that can hold a value: records and chunks.
-pub const VALUES: RowRange = (&[RECORD], &[CHUNK + 1]);
 /// Uploads in progress.
 pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
 /// Markers for chunks that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
-/// The rows that migrate with their slot. Sessions sort last.
-pub const MIGRATED_ROWS: RowRange = (&[RECORD], &[SESSION + 1]);
-/// [`MIGRATED_ROWS`] without the sessions.
-pub const SLOT_DATA: RowRange = (&[RECORD], &[GARBAGE + 1]);
-/// The rows that survive a `clear`: sessions, their counts and their ages.
-pub const KEPT_ON_CLEAR: [RowRange; 3] = [
-    (&[META, SESSION_COUNT], &[META, SESSION_COUNT + 1]),
-    (&[SESSION], &[SESSION + 1]),
-    (&[SESSION_AGE], &[SESSION_AGE + 1]),
+
+/// Where the slot of a row is found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlotSource {
+    /// The row belongs to the group as a whole.
+    None,
+    /// The row's key contains a user key, which hashes to the slot.
+    UserKey,
+    /// The slot follows the kind's prefix in the row's key.
+    RowKey,
+    /// The state machine stores the slots in the row's value.
+    Value,
+}
+
+/// The properties of all rows that share a prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RowKind {
+    /// The name used in the module documentation.
+    pub name: &'static str,
+    /// The rows of this kind. The lower bound is their common prefix.
+    pub range: RowRange,
+    /// The value is a [record](super::record), so it may point into the value log.
+    pub holds_value: bool,
+    /// Where the row's slot is found.
+    pub slot: SlotSource,
+    /// The row is copied when its slot migrates. Rows that are derived from others are rebuilt instead.
+    pub migrates: bool,
+    /// The row is deleted when the group purges a slot that it does not own.
+    pub purged: bool,
+    /// The row survives a `clear`.
+    pub kept_on_clear: bool,
+    /// The row is local to one replica. Snapshots and digests skip it.
+    pub local: bool,
+    /// The row is part of a backup.
+    pub in_backups: bool,
+}
+
+impl RowKind {
+    /// A replicated row of the group as a whole.
+    const fn group(name: &'static str, range: RowRange) -> RowKind {
+        RowKind {
+            name,
+            range,
+            holds_value: false,
+            slot: SlotSource::None,
+            migrates: false,
+            purged: false,
+            kept_on_clear: false,
+            local: false,
+            in_backups: false,
+        }
+    }
+
+    /// A row that moves with its slot.
+    const fn slotted(name: &'static str, range: RowRange, slot: SlotSource) -> RowKind {
+        RowKind { slot, migrates: true, purged: true, ..RowKind::group(name, range) }
+    }
+
+    /// A row that holds a client's data.
+    const fn data(name: &'static str, range: RowRange, slot: SlotSource) -> RowKind {
+        RowKind { holds_value: true, in_backups: true, ..RowKind::slotted(name, range, slot) }
+    }
+}
+
+/// The range of rows that start with the given bytes.
+macro_rules! prefixed {
+    ($first:expr) => {
+        (&[$first], &[$first + 1])
+    };
+    ($first:expr, $second:expr) => {
+        (&[$first, $second], &[$first, $second + 1])
+    };
+}
+
+/// Every kind of row, in key order. Value-log GC, migration, purging, digests, `clear` and backups select their
+/// rows from this table, so a new kind needs only an entry here.
+pub static ROW_KINDS: [RowKind; 17] = [
+    RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
+    RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
+    RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
+    RowKind { local: true, ..RowKind::group("flush marker", prefixed!(META, FLUSH_ROW[1])) },
+    RowKind { kept_on_clear: true, ..RowKind::group("session count", prefixed!(META, SESSION_COUNT)) },
+    RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
+    RowKind::group("upload count", prefixed!(META, UPLOAD_COUNT)),
+    RowKind::group("migrations", prefixed!(META, MIGRATIONS_ROW[1])),
+    RowKind::group("sweep cursor", prefixed!(META, SWEEP_CURSOR)),
+    RowKind::data("record", RECORDS, SlotSource::UserKey),
+    RowKind::data("chunk", prefixed!(CHUNK), SlotSource::RowKey),
+    RowKind::slotted("upload", UPLOADS, SlotSource::RowKey),
+    RowKind::slotted("garbage", GARBAGE_ROWS, SlotSource::RowKey),
+    RowKind {
+        purged: false,
+        kept_on_clear: true,
+        ..RowKind::slotted("session", prefixed!(SESSION), SlotSource::Value)
+    },
+    RowKind { slot: SlotSource::UserKey, ..RowKind::group("expiry", prefixed!(EXPIRY)) },
+    RowKind { kept_on_clear: true, ..RowKind::group("session age", prefixed!(SESSION_AGE)) },
+    RowKind::group("outbox", prefixed!(OUTBOX)),
 ];
+
+/// Selects kinds of rows, for example `|kind| kind.migrates`.
+pub type KindFilter = fn(&RowKind) -> bool;
+
+/// The kind of `row`, or `None` if its prefix is unknown.
+pub fn kind_of(row: &[u8]) -> Option<&'static RowKind> {
+    let first = row.first()?;
+    ROW_KINDS.iter().find(|kind| match kind.range.0 {
+        [prefix] => prefix == first,
+        prefix => *first == META && row.starts_with(prefix),
+    })
+}
+
+/// The ranges of the kinds that match `filter`, in ascending order. Adjacent ranges are merged.
+pub fn ranges(filter: KindFilter) -> Vec<RowRange> {
+    let mut ranges: Vec<RowRange> = Vec::new();
+    for kind in ROW_KINDS.iter().filter(|kind| filter(kind)) {
+        match ranges.last_mut() {
+            Some((_, end)) if *end == kind.range.0 => *end = kind.range.1,
+            _ => ranges.push(kind.range),
+        }
+    }
+    ranges
+}
+
+/// Like [`ranges`], but without the rows before `from`. Used to resume a scan.
+pub fn ranges_from(filter: KindFilter, from: &[u8]) -> Vec<(&[u8], &'static [u8])> {
+    let clipped = ranges(filter).into_iter().map(|(start, end)| (from.max(start), end));
+    clipped.filter(|(start, end)| start < end).collect()
+}
+
+/// The slot of a row, if its key determines one.
+pub fn slot_of(row: &[u8]) -> Option<u16> {
+    match kind_of(row)?.slot {
+        SlotSource::UserKey => record_key(row).or_else(|| Some(decode_expiry(row)?.1)).map(slots::slot),
+        SlotSource::RowKey => decode_slot(row),
+        SlotSource::None | SlotSource::Value => None,
+    }
+}
 
 /// Whether `row` is local to this replica. Snapshots and digests skip such rows.
 pub fn is_local(row: &[u8]) -> bool {
-    row == FLUSH_ROW
+    kind_of(row).is_some_and(|kind| kind.local)
 }
 
 /// Decodes the (index, term) of the last applied entry: the two little-endian u64 at the start of the value
@@ -110,7 +240,7 @@ pub fn record_key(row: &[u8]) -> Option<&[u8]> {
 
 /// Whether `row` uses the record format, and so may point into the value log.
 pub fn holds_value(row: &[u8]) -> bool {
-    matches!(row.first(), Some(&(RECORD | CHUNK)))
+    kind_of(row).is_some_and(|kind| kind.holds_value)
 }
 
 /// The row of an upload's chunk. Chunks are numbered from 0.
@@ -136,7 +266,7 @@ pub fn upload_name(row: &[u8]) -> Option<&[u8; 16]> {
 
 /// The row that counts the unfinished uploads of `tenant`.
 pub fn upload_count(tenant: u64) -> Vec<u8> {
-    with_prefix(META, &[b"u", &tenant.to_be_bytes()])
+    with_prefix(META, &[&[UPLOAD_COUNT], &tenant.to_be_bytes()])
 }
 
 /// The row that counts the sessions of `tenant`.
@@ -146,7 +276,7 @@ pub fn session_count(tenant: u64) -> Vec<u8> {
 
 /// The row that stores where the next sweep of `rows` resumes.
 pub fn sweep_cursor(rows: RowRange) -> Vec<u8> {
-    with_prefix(META, &[b"w", rows.0])
+    with_prefix(META, &[&[SWEEP_CURSOR], rows.0])
 }
 
 /// Whether `row` is an upload row.
@@ -165,26 +295,10 @@ pub fn decode_garbage(row: &[u8]) -> Option<(u16, u64)> {
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(upload.try_into().ok()?)))
 }
 
-/// Extracts the slot from a chunk, upload or garbage row. These rows do not contain the user key, so they
-/// store its slot instead.
+/// Extracts the slot from a row whose kind has [`SlotSource::RowKey`], such as a chunk.
 pub fn decode_slot(row: &[u8]) -> Option<u16> {
-    let (kind, rest) = row.split_first()?;
-    (CHUNK..=GARBAGE).contains(kind).then(|| rest.first_chunk().map(|slot| u16::from_be_bytes(*slot)))?
-}
-
-/// Keys in Redis databases 1 to 15 start with this marker and the database number. All other keys belong to
-/// database 0. The marker is invalid UTF-8, so it cannot collide with a text key.
-pub const DATABASE_MARKER: [u8; 2] = [0xff, 0xdb];
-
-/// The number of Redis databases.
-pub const DATABASE_COUNT: u8 = 16;
-
-/// The Redis database that a stored key belongs to.
-pub fn database_of(key: &[u8]) -> u8 {
-    match key.strip_prefix(&DATABASE_MARKER) {
-        Some([database, ..]) if *database < DATABASE_COUNT => *database,
-        _ => 0,
-    }
+    let kind = kind_of(row).filter(|kind| kind.slot == SlotSource::RowKey)?;
+    row[kind.range.0.len()..].first_chunk().map(|slot| u16::from_be_bytes(*slot))
 }
 
 /// The row that counts the keys of `database` in `slot`.
@@ -196,11 +310,6 @@ pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
 pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
     let [META, KEY_COUNT, high, low, database] = *row else { return None };
     (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
-}
-
-/// The key prefix of a Redis database. Empty for database 0.
-pub fn database_prefix(database: u8) -> Vec<u8> {
-    if database == 0 { Vec::new() } else { [&DATABASE_MARKER[..], &[database]].concat() }
 }
 
 /// The ranges of record rows that make up Redis database `database` (0 to 15).
@@ -327,17 +436,49 @@ mod tests {
         assert_eq!(session_count(258), [0x01, 0x72, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(sweep_cursor(UPLOADS), [0x01, 0x77, 0x04]);
-        assert_eq!(
-            KEPT_ON_CLEAR,
-            [(&[0x01, 0x72][..], &[0x01, 0x73][..]), (&[0x07], &[0x08]), (&[0x0a], &[0x0b])]
-        );
-        assert_eq!([MIGRATED_ROWS, VALUES], [(&[0x02][..], &[0x08][..]), (&[0x02], &[0x04])]);
         assert_eq!(decode_applied(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
         assert!(decode_applied(&[0; 15]).is_err());
         for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7)] {
             assert_eq!(decode_slot(&row), Some(259));
         }
         assert_eq!((decode_slot(&record(b"AB")), decode_slot(&session(&session_id))), (None, None));
+    }
+
+    #[test]
+    fn row_kinds_are_sorted_and_cover_every_row() {
+        assert!(ROW_KINDS.windows(2).all(|pair| pair[0].range.1 <= pair[1].range.0));
+        let id = [7; 16];
+        let rows = [
+            COUNTERS_ROW.to_vec(),
+            TOPOLOGY_ROW.to_vec(),
+            key_count(259, 3),
+            FLUSH_ROW.to_vec(),
+            session_count(1),
+            SLOTS_ROW.to_vec(),
+            upload_count(1),
+            MIGRATIONS_ROW.to_vec(),
+            sweep_cursor(UPLOADS),
+            record(b"k"),
+            chunk(259, 1, 2),
+            upload(259, &id),
+            garbage(259, 1),
+            session(&id),
+            expiry(1, b"k"),
+            session_age(1, &id),
+            outbox(1),
+        ];
+        assert_eq!(rows.len(), ROW_KINDS.len());
+        for (row, kind) in rows.iter().zip(&ROW_KINDS) {
+            assert_eq!(kind_of(row), Some(kind));
+            let slot = match kind.slot {
+                SlotSource::UserKey => Some(slots::slot(b"k")),
+                SlotSource::RowKey => Some(259),
+                SlotSource::None | SlotSource::Value => None,
+            };
+            assert_eq!(slot_of(row), slot, "{}", kind.name);
+        }
+        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8])]);
+        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..])]);
     }
 
     #[test]
@@ -358,7 +499,7 @@ mod tests {
             (b"\xff\xff", 0),
         ] {
             assert_eq!(databases_containing(key), [number], "{key:?}");
-            assert_eq!(database_of(key), number, "{key:?}");
+            assert_eq!(slots::split_database(key).0, number, "{key:?}");
         }
     }
 

@@ -5,7 +5,7 @@
 //! be unreadable later.
 
 use super::bloom::BloomFilter;
-use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor};
+use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys};
 use crate::error::{Error, ErrorCode, Result};
@@ -309,9 +309,8 @@ impl LevelDbState {
     }
 
     fn put(&self, batch: &Batch, sync: bool) -> Result<()> {
-        let (mut changes, mut bytes) = (Writebatch::new(), 0);
+        let mut changes = Writebatch::new();
         for (row, value) in &batch.changes {
-            bytes += row.len() + value.as_ref().map_or(TYPICAL_ROW_SIZE, Vec::len);
             match value {
                 Some(value) => {
                     self.filter.insert(row);
@@ -321,14 +320,13 @@ impl LevelDbState {
             }
         }
         self.check_latch()?;
-        self.changed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.call_with_retry("write to", true, || self.database.write(WriteOptions { sync }, &changes))
     }
 
-    fn read(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, Row>>) -> Result<Option<Vec<u8>>> {
         let key = Row(row.to_vec());
         let value =
-            self.call_with_retry("read", false, || self.database.get_bytes(read_options(None), &key))?;
+            self.call_with_retry("read", false, || self.database.get_bytes(read_options(snapshot), &key))?;
         Ok(value.map(Vec::from))
     }
 
@@ -398,12 +396,88 @@ impl LevelDbState {
             next.clear();
             next.extend_from_slice(row);
             next.push(0);
-            if visit(row, value).is_break() {
+            // Stepping beyond the last possible row could mean skipping many tombstones.
+            if visit(row, value).is_break() || is_successor(row, to) {
                 return Ok(());
             }
             step_started = Instant::now();
             cursor.next();
         }
+    }
+
+    fn scan_reverse_at(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        snapshot: &Snapshot<'_, Row>,
+        visit: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let (started, mut end) = (Instant::now(), to.to_vec());
+        loop {
+            match self.resume_reverse_scan(from, &mut end, snapshot, visit) {
+                Ok(()) => return Ok(()),
+                Err(message) if wait_before_retry(&message, started) => {}
+                Err(message) => return Err(self.handle_error("read", &message, false)),
+            }
+        }
+    }
+
+    /// Like [`LevelDbState::resume_scan`], but descends from just below `end` and lowers it to each visited row.
+    fn resume_reverse_scan(
+        &self,
+        from: &[u8],
+        end: &mut Vec<u8>,
+        snapshot: &Snapshot<'_, Row>,
+        visit: &mut Visitor<'_>,
+    ) -> std::result::Result<(), String> {
+        let mut step_started = Instant::now();
+        let iterator = self.database.iter(read_options(Some(snapshot)));
+        let mut cursor = Cursor { iterator: iterator.raw_iterator(), owner: &iterator };
+        // If the bound names the last row, seek to that row rather than over the tombstones that follow it.
+        cursor.seek(end.strip_suffix(&[0]).unwrap_or(end));
+        if let Some(message) = cursor.error() {
+            return Err(message);
+        }
+        // The first step includes the seek, which ended here.
+        let mut step_end = Some(cursor.row().map_or(keys::END, |(row, _)| row).to_vec());
+        match cursor.row() {
+            Some((row, _)) if row < &end[..] => {}
+            Some(_) => cursor.previous(),
+            None => cursor.seek_to_last(),
+        }
+        loop {
+            if let Some(message) = cursor.error() {
+                return Err(message);
+            }
+            let seek_end = step_end.take();
+            if step_started.elapsed() > SLOW_STEP_THRESHOLD {
+                let after_row = cursor.row().map_or(Vec::new(), |(row, _)| [row, &[0]].concat());
+                self.compact_tombstones(after_row, seek_end.unwrap_or_else(|| end.clone()));
+            }
+            let Some((row, value)) = cursor.row().filter(|(row, _)| *row >= from) else { return Ok(()) };
+            end.clear();
+            end.extend_from_slice(row);
+            if visit(row, value).is_break() || row == from {
+                return Ok(());
+            }
+            step_started = Instant::now();
+            cursor.previous();
+        }
+    }
+
+    fn open_view(&self, pin: Option<ValueLogPin>) -> Result<Arc<dyn View>> {
+        let closing = || Error::new(ErrorCode::StorageFailure, "this generation is being closed");
+        let state = self.this.upgrade().ok_or_else(closing)?;
+        // SAFETY: the snapshot borrows the database in `state`, which does not move. `LevelDbView` holds
+        // `state` and drops it after the snapshot.
+        let snapshot = unsafe {
+            std::mem::transmute::<Snapshot<'_, Row>, Snapshot<'static, Row>>(state.database.snapshot())
+        };
+        let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
+        let mut views = self.views.lock();
+        views.retain(|view| view.strong_count() > 0);
+        views.push(Arc::downgrade(&taken_at));
+        Ok(Arc::new(LevelDbView { snapshot, state, _pin: pin, _taken_at: taken_at }))
     }
 
     /// Compacts away the tombstones between two adjacent rows, in the background. LevelDB might otherwise
@@ -441,9 +515,9 @@ impl State for LevelDbState {
         }
         match self.cache.get_value_or_guard(&InlineKey::from_slice(row), None) {
             GuardResult::Value(value) => Ok(Some(value)),
-            GuardResult::Timeout => self.read(row),
+            GuardResult::Timeout => self.read(row, None),
             GuardResult::Guard(guard) => {
-                let found = self.read(row)?;
+                let found = self.read(row, None)?;
                 if let Some(value) = &found {
                     // A concurrent write invalidates the guard, so a stale value is never cached.
                     let _ = guard.insert(value.clone());
@@ -463,6 +537,10 @@ impl State for LevelDbState {
     }
 
     fn write_owned(&self, batch: Batch) -> Result<()> {
+        let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
+            row.len() + value.as_ref().map_or(TYPICAL_ROW_SIZE, Vec::len)
+        };
+        self.changed_bytes.fetch_add(batch.changes.iter().map(size).sum::<usize>() as u64, Ordering::Relaxed);
         self.put(&batch, false)?;
         for (row, value) in batch.changes {
             let row = InlineKey::from_slice(&row);
@@ -539,18 +617,11 @@ impl State for LevelDbState {
     }
 
     fn view(&self) -> Result<Arc<dyn View>> {
-        let closing = || Error::new(ErrorCode::StorageFailure, "this generation is being closed");
-        let (state, pin) = (self.this.upgrade().ok_or_else(closing)?, self.context.value_log.pin());
-        // SAFETY: the snapshot borrows the database in `state`, which does not move. `LevelDbView` holds
-        // `state` and drops it after the snapshot.
-        let snapshot = unsafe {
-            std::mem::transmute::<Snapshot<'_, Row>, Snapshot<'static, Row>>(state.database.snapshot())
-        };
-        let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
-        let mut views = self.views.lock();
-        views.retain(|view| view.strong_count() > 0);
-        views.push(Arc::downgrade(&taken_at));
-        Ok(Arc::new(LevelDbView { snapshot, state, _pin: pin, _taken_at: taken_at }))
+        self.open_view(Some(self.context.value_log.pin()))
+    }
+
+    fn unpinned_view(&self) -> Result<Arc<dyn View>> {
+        self.open_view(None)
     }
 
     fn failure(&self) -> Option<Error> {
@@ -566,7 +637,7 @@ impl State for LevelDbState {
 struct LevelDbView {
     snapshot: Snapshot<'static, Row>,
     state: Arc<LevelDbState>,
-    _pin: ValueLogPin,
+    _pin: Option<ValueLogPin>,
     _taken_at: Arc<u64>,
 }
 
@@ -577,6 +648,15 @@ unsafe impl Send for LevelDbView {}
 unsafe impl Sync for LevelDbView {}
 
 impl View for LevelDbView {
+    /// Bypasses the row cache and the filter, which describe the current rows.
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.state.read(row, Some(&self.snapshot))
+    }
+
+    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.state.scan_reverse_at(from, to, &self.snapshot, visit)
+    }
+
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.state.scan_at(from, to, &self.snapshot, visit)
     }
@@ -720,6 +800,16 @@ impl<T> Cursor<'_, T> {
         let _ = self.owner;
         // SAFETY: as above; `next` is only called after `row` returned a row, so the iterator is valid.
         unsafe { sys::leveldb_iter_next(self.iterator) }
+    }
+
+    fn previous(&mut self) {
+        // SAFETY: as for `next`.
+        unsafe { sys::leveldb_iter_prev(self.iterator) }
+    }
+
+    fn seek_to_last(&mut self) {
+        // SAFETY: `owner` keeps the iterator alive.
+        unsafe { sys::leveldb_iter_seek_to_last(self.iterator) }
     }
 
     /// The current key and value. They are valid until the cursor moves.

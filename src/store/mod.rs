@@ -40,8 +40,8 @@
 //! - **Write**: the replica appends entries to the [`log::RaftLog`] in one synced write. Once they are
 //!   committed, it applies them as one unsynced [`state::Batch`] that contains the records, the counters, and
 //!   the applied index and term.
-//! - **Read**: [`state::State::get`] runs on the caller's thread. Large values take a second read, from the
-//!   value log.
+//! - **Read**: lookups and scans run on the caller's thread, usually on a point-in-time [`state::View`] that
+//!   merges the [`memtable`] with LevelDB. Large values take a second read, from the value log.
 //! - **Snapshot**: the leader reads a point-in-time [`state::View`]. The follower fills a
 //!   [`state::GenerationBuilder`] next to its live generation, then switches to it with one log frame.
 //!

@@ -5,6 +5,7 @@
 //! | Field | Type | Notes |
 //! |---|---|---|
 //! | format | u8 | see below |
+//! | type | u8 | a [`ValueType`] |
 //! | version | u64 | |
 //! | modified | u64 | milliseconds since the Unix epoch |
 //! | expires | u64 | milliseconds on the group's clock; 0 means never |
@@ -23,6 +24,7 @@ use super::keys;
 use super::value_log::{ValueLog, ValuePointer};
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Buf as _;
+use serde::{Deserialize, Serialize};
 
 const FORMAT_INLINE: u8 = 1;
 const FORMAT_CHUNKED: u8 = 2;
@@ -32,13 +34,35 @@ const POINTER_SIZE: usize = 12;
 /// Encoded size of a value's size, upload number and chunk size.
 const CHUNK_LAYOUT_SIZE: usize = 20;
 /// Size of the header without the content type's text.
-const HEADER_SIZE: usize = 1 + 8 + 8 + 8 + 4 + 2;
+const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
 
 /// Maximum chunk size in bytes. Larger values are split into chunks.
 pub const CHUNK_SIZE: usize = 1 << 20;
 
+/// The data type of a key. The discriminant is the tag in the record header.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(u8)]
+pub enum ValueType {
+    /// A byte string. Chunks have this type too.
+    #[default]
+    String = 0,
+}
+
+impl ValueType {
+    /// The name that the Redis `TYPE` command reports.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ValueType::String => "string",
+        }
+    }
+
+    fn from_tag(tag: u8) -> Option<ValueType> {
+        [ValueType::String].into_iter().find(|value_type| *value_type as u8 == tag)
+    }
+}
+
 /// How a large value is split into chunks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkLayout {
     /// The number of the upload that wrote the chunks. Unique within a slot.
     pub upload: u64,
@@ -47,8 +71,10 @@ pub struct ChunkLayout {
 }
 
 /// The metadata of a record.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
+    /// The data type of the key.
+    pub value_type: ValueType,
     /// The group's version counter at the time of the write.
     pub version: u64,
     /// The time of the write on the group's clock, in milliseconds since the Unix epoch.
@@ -101,6 +127,7 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
         Meta { chunks: Some(_), .. } => FORMAT_CHUNKED,
         _ => FORMAT_INLINE,
     });
+    row.push(meta.value_type as u8);
     row.extend_from_slice(&meta.version.to_le_bytes());
     row.extend_from_slice(&meta.modified.to_le_bytes());
     row.extend_from_slice(&meta.expires.unwrap_or(0).to_le_bytes());
@@ -202,7 +229,7 @@ pub fn decode_meta(row: &[u8]) -> Result<(Meta, usize)> {
 
 fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let (mut header, rest) = row.split_at_checked(HEADER_SIZE)?;
-    let format = header.get_u8();
+    let (format, value_type) = (header.get_u8(), ValueType::from_tag(header.get_u8())?);
     let (version, modified, expires) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
     let (checksum, length) = (header.get_u32_le(), header.get_u16_le());
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
@@ -217,6 +244,7 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
         _ => return None,
     };
     let meta = Meta {
+        value_type,
         version,
         modified,
         expires: (expires != 0).then_some(expires),
@@ -311,6 +339,7 @@ mod tests {
 
     fn meta(value: &[u8]) -> Meta {
         Meta {
+            value_type: ValueType::String,
             version: 7,
             modified: 0x0102_0304,
             expires: Some(9),
@@ -326,7 +355,7 @@ mod tests {
     fn golden_record() {
         assert_eq!(checksum(b"123456789"), 0xCBF4_3926);
         let row = encode(&meta(b"happy"), b"happy");
-        let mut golden = vec![1, 7, 0, 0, 0, 0, 0, 0, 0, 4, 3, 2, 1, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0];
+        let mut golden = vec![1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 4, 3, 2, 1, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&checksum(b"happy").to_le_bytes());
         golden.extend_from_slice(&[3, 0, b'a', b'/', b'b']);
         golden.extend_from_slice(b"happy");
@@ -364,6 +393,7 @@ mod tests {
             value: Vec<u8>
         ) {
             let meta = Meta {
+                value_type: ValueType::String,
                 version,
                 modified,
                 expires,

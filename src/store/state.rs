@@ -1,7 +1,7 @@
 //! The storage interface of the state machine: an ordered map of rows. It is implemented by LevelDB in
 //! production and in memory in the simulator.
 
-use super::keys;
+use super::keys::{self, KindFilter};
 use super::log::{LogWrite, RaftLog};
 use super::record::Record;
 use super::value_log::ValueLog;
@@ -31,9 +31,6 @@ impl Batch {
 /// A row key for in-memory hash tables. Short keys are stored inline, which saves a cache miss per lookup.
 pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
 
-/// The values of several rows, in the order they were requested; `None` for a row that does not exist.
-pub type RowValues = Vec<Option<Vec<u8>>>;
-
 /// The callback that a scan invokes with each row's key and value. Returning `Break` ends the scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
@@ -52,22 +49,38 @@ pub fn try_scan(
     result
 }
 
-/// Looks up each of `rows` with `get`. Returns `None` as soon as the values exceed `max_bytes` in total.
-pub(super) fn get_each(
-    rows: &[Vec<u8>],
-    max_bytes: usize,
-    mut get: impl FnMut(usize, &[u8]) -> Result<Option<Vec<u8>>>,
-) -> Result<Option<RowValues>> {
-    let (mut values, mut bytes) = (Vec::with_capacity(rows.len()), 0);
-    for (index, row) in rows.iter().enumerate() {
-        let value = get(index, row)?;
-        bytes += value.as_ref().map_or(0, Vec::len);
-        if bytes > max_bytes {
-            return Ok(None);
+/// Scans the rows from `from` on whose kind matches `filter`, in ascending order.
+///
+/// # Errors
+///
+/// Those of [`View::scan`].
+pub fn scan_kinds(view: &dyn View, filter: KindFilter, from: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+    let mut flow = ControlFlow::Continue(());
+    for (from, to) in keys::ranges_from(filter, from) {
+        view.scan(from, to, &mut |row, value| {
+            flow = visit(row, value);
+            flow
+        })?;
+        if flow.is_break() {
+            break;
         }
-        values.push(value);
     }
-    Ok(Some(values))
+    Ok(())
+}
+
+/// Whether `next` immediately follows `row`, so that no row sorts between them.
+pub(super) fn is_successor(row: &[u8], next: &[u8]) -> bool {
+    next.strip_suffix(&[0]) == Some(row)
+}
+
+/// Collects the keys of the first `limit` rows of a scan.
+fn collect_keys(scan: impl FnOnce(&mut Visitor<'_>) -> Result<()>, limit: usize) -> Result<Vec<Vec<u8>>> {
+    let mut rows = Vec::new();
+    scan(&mut |row, _| {
+        rows.push(row.to_vec());
+        if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(rows)
 }
 
 /// The disk usage of an index.
@@ -95,24 +108,13 @@ pub trait State: Send + Sync {
     /// Returns the value of `row`, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Reads `rows` atomically: no batch is partly visible. Returns `None` if their values exceed `max_bytes`
-    /// in total.
-    fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
-        self.view()?.get_many(rows, max_bytes)
-    }
-
     /// Visits the rows with `from <= row < to` in byte order, as of one point in time. The value log is
     /// pinned during the scan. After an error, the rows visited so far are valid but incomplete.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
     /// Returns the keys of up to `limit` rows with `from <= row < to`.
     fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
-        let mut rows = Vec::new();
-        self.scan(from, to, &mut |row, _| {
-            rows.push(row.to_vec());
-            if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        Ok(rows)
+        collect_keys(|visit| self.scan(from, to, visit), limit)
     }
 
     /// Applies a batch atomically, without fsync.
@@ -140,6 +142,12 @@ pub trait State: Send + Sync {
 
     /// Takes a point-in-time view of all rows.
     fn view(&self) -> Result<Arc<dyn View>>;
+
+    /// Like [`State::view`], but need not pin the value log. The caller must hold its own pin to follow a
+    /// pointer, and may only follow pointers that were still live when it took that pin.
+    fn unpinned_view(&self) -> Result<Arc<dyn View>> {
+        self.view()
+    }
 
     /// The latched error, if this state no longer accepts writes.
     fn failure(&self) -> Option<crate::error::Error>;
@@ -176,22 +184,32 @@ pub trait State: Send + Sync {
 /// A view keeps its generation open even after it has been replaced, and prevents the space of the rows it
 /// sees from being reclaimed. Closing the store waits for all views to be dropped.
 pub trait View: Send + Sync {
-    /// Visits rows like [`State::scan`].
+    /// Returns the value of `row`, if it exists.
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// Reads `rows` like [`State::get_many`].
-    fn get_many(&self, rows: &[Vec<u8>], max_bytes: usize) -> Result<Option<RowValues>> {
-        get_each(rows, max_bytes, |_, row| {
-            let mut found = None;
-            self.scan(row, &[row, &[0]].concat(), &mut |_, value| {
-                found = Some(value.to_vec());
-                ControlFlow::Break(())
-            })?;
-            Ok(found)
-        })
+    /// Visits the same rows as [`View::scan`], in descending order.
+    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
+
+    /// Returns the keys of up to `limit` rows with `from <= row < to`.
+    fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {
+        collect_keys(|visit| self.scan(from, to, visit), limit)
     }
 
-    /// The value log, which stays pinned for the lifetime of the view.
+    /// Reads a record or chunk like [`State::record_at`].
+    fn record_at(&self, row: &[u8]) -> Result<Option<Record>> {
+        let Some(found) = self.get(row)? else { return Ok(None) };
+        let record = Record::decode(found)?;
+        if !record.meta.indirect {
+            return Ok(Some(record));
+        }
+        Record::decode_unverified(self.value_log().resolve(row, record.row())?.into_owned()).map(Some)
+    }
+
+    /// The value log. It stays pinned for the lifetime of the view, unless the view came from
+    /// [`State::unpinned_view`].
     fn value_log(&self) -> &Arc<ValueLog>;
 }
 

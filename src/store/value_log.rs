@@ -1,9 +1,8 @@
 //! The value log: storage for values that are too large to keep in the index.
 //!
-//! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot,
-//! are computed at apply time ([`SpillWriter`]) or are relocated by [garbage collection](super::gc) go into
-//! *value files* (`NNNNNNNN.values`), which are plain concatenations of values. The record in the index
-//! holds the file number, offset, length and checksum.
+//! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot or
+//! are relocated by [garbage collection](super::gc) go into *value files* (`NNNNNNNN.values`), which are
+//! plain concatenations of values. The record in the index holds the file number, offset, length and checksum.
 //!
 //! A value that fails its checksum is never returned. Its row is queued ([`ValueLog::rows_to_repair`]), and
 //! the replica fetches a good copy from a peer.
@@ -13,10 +12,6 @@
 //! - A row points to a value only after that value is synced.
 //! - A file is deleted only when no flushed row references it and every reader that may have seen such a row
 //!   has finished ([`ValueLog::pin`]).
-
-mod spill;
-
-pub use spill::SpillWriter;
 
 use super::disk::{Disk, DiskFile, disk_error};
 use super::{fs_util, record};
@@ -505,7 +500,7 @@ impl Drop for ValueLogWriter {
 mod tests {
     use super::*;
     use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
-    use crate::store::gc::{GcOptions, Relocation, collect, relocation_batch_with};
+    use crate::store::gc::{GcOptions, Relocation, collect, relocation_batch};
     use crate::store::keys;
     use crate::store::log::{LogWrite, RaftLog as _, SegmentLog, injected_bugs};
     use crate::store::record::{Meta, Record, checksum, encode, encode_indirect};
@@ -680,9 +675,13 @@ mod tests {
                 };
                 let mut relocate = |relocations: Vec<Relocation>| {
                     relocated_count += relocations.len() as u64;
+                    let outdated = relocation_batch(&*state, &relocations)?;
                     // Simulate a write that races with the relocation.
                     write(&mut log, &mut model, &mut random)?;
-                    state.write(&relocation_batch_with(&*state, &relocations, bug == Bug::OverwritesNewer)?)
+                    match bug {
+                        Bug::OverwritesNewer => state.write(&outdated),
+                        _ => state.write(&relocation_batch(&*state, &relocations)?),
+                    }
                 };
                 collect(gc_state, options, &mut relocate, &|| false).map(drop)
             };

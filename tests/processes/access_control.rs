@@ -1,10 +1,7 @@
-//! Access control: token checks, cross-origin and prefetch requests, `put_file` confinement, listening on
-//! public addresses, and forged node-to-node messages.
+//! Access control: token checks, cross-origin and prefetch requests, `put_file` confinement, and listening on
+//! public addresses.
 
-use crate::common::{
-    BINARY, Cluster, Node, TestEnv, free_port, listed_keys, percent_encode, run_command, wait_until,
-};
-use serde_json::json;
+use crate::common::{BINARY, Cluster, TestEnv, free_port, listed_keys, percent_encode, run_command};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -35,7 +32,7 @@ fn requests_without_a_valid_token_are_rejected() {
     let master = env.start("master", &["--token-file", &file]);
     let port = master.port.to_string();
     let worker = env.start("worker", &["--master", &port, "--token-file", &file]);
-    let reads = ["/kv/A", "/kv", "/cluster", "/metrics", "/internal/facts"].map(|path| ("GET", path));
+    let reads = ["/kv/A", "/kv", "/cluster", "/metrics", "/admin/backups/1"].map(|path| ("GET", path));
     for node in [&worker, &master] {
         for value in ["", "Bearer ", "Bearer cat", &format!("Bearer {content}x"), &content] {
             for (method, path) in reads.iter().chain(&MUTATING_REQUESTS) {
@@ -162,47 +159,4 @@ fn put_file_is_confined_to_the_files_directory() {
     // Services start in `/`, which must not expose the entire file system.
     let service = env.node_spec("worker", free_port(), &["--master", &port]).cwd("/".as_ref()).spawn();
     service.get("/put_file/A/etc/passwd").assert_problem(403, "forbidden");
-}
-
-/// Forged heartbeats and recovery notices must not stop a node or change the cluster's incarnation.
-#[test]
-fn forged_internal_messages_have_no_effect() {
-    const HUGE: u64 = 1 << 60;
-    let mut cluster = Cluster::start();
-    let post = |node: &Node, path: &str, document: &serde_json::Value| {
-        let headers = [("Content-Type", "application/json")];
-        node.request("POST", path, &headers, Some(document.to_string().as_bytes()));
-    };
-    let mut routes = cluster.worker.get("/cluster").json();
-    (routes["incarnation"], routes["epoch"]) = (json!(HUGE), json!(HUGE));
-    let recovery_report = cluster.worker.get("/internal/facts").json();
-    for round in 0..2 {
-        post(&cluster.worker, "/internal/recovered", &routes);
-        for (epoch, incarnation) in [(HUGE, 1), (1, HUGE), (1, 1)] {
-            let mut report = recovery_report["report"].clone();
-            report["incarnation"] = json!(HUGE);
-            let heartbeat = json!({
-                "run_id": recovery_report["run_id"],
-                "report": report,
-                "epoch": epoch,
-                "incarnation": incarnation,
-            });
-            post(&cluster.master, "/internal/heartbeat", &heartbeat);
-        }
-        // Repeat while the master is down and cannot contradict the message.
-        cluster.master.kill();
-        wait_until("the worker's heartbeat fails", || {
-            cluster.worker.get("/worker").json()["heartbeat"]["last_error"].is_string().then_some(())
-        });
-        post(&cluster.worker, "/internal/recovered", &routes);
-        cluster.master.restart();
-        wait_until("the master reports the worker as alive", || {
-            (cluster.master.get("/master").json()["workers"][0]["alive"] == true).then_some(())
-        });
-        for node in [&cluster.master, &cluster.worker] {
-            assert_eq!(node.get("/cluster").json()["incarnation"], 1, "round {round}");
-            node.put("A", round.to_string());
-        }
-        assert_eq!(cluster.master.exit_code(), None, "{}", cluster.master.log());
-    }
 }

@@ -45,11 +45,15 @@ fn every_http_endpoint_enforces_its_role() {
             methods.as_object().expect("methods").keys().map(|method| (method.to_uppercase(), &path[..])),
         );
     }
-    for row in include_str!("../../src/server/route.rs").split("internal(\"").skip(1) {
+    // These are not in the OpenAPI document.
+    for row in include_str!("../../src/server/http/endpoint.rs").split("unstable(\"").skip(1) {
         let parts: Vec<&str> = row.split('"').collect();
         endpoints.push((parts[0].to_owned(), parts[2]));
     }
-    assert!(endpoints.len() > 60, "{endpoints:?}");
+    assert!(
+        endpoints.len() > 50 && endpoints.iter().any(|(_, path)| path.starts_with("/admin/")),
+        "{endpoints:?}"
+    );
     endpoints.sort_by_key(|(_, path)| path.starts_with("/close"));
     for (method, template) in endpoints {
         let name = template.split('/').nth(1).expect("a path");
@@ -59,13 +63,13 @@ fn every_http_endpoint_enforces_its_role() {
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),
-            ("put_file" | "close" | "verify" | "internal", _) => (2, false),
+            ("put_file" | "close" | "verify" | "admin", _) => (2, false),
             _ => panic!("no expected role for {method} {template}"),
         };
         for (node, key) in [worker, master].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
             let path = if template == "/kv" { "/kv?prefix={key}" } else { template };
             let path = path.replace("{key}", &key.replace('/', "%2F")).replace("{index}", "0");
-            let path = path.replace("{value}", "x").replace("{path}", "x");
+            let path = path.replace("{value}", "x").replace("{path}", "x").replace("{id}", "1");
             let body = format!(r#"{{"ops":[{{"op":"delete","key":"{key}"}}]}}"#);
             node.request(&method, &path, &[], None).assert_status(401);
             request_as(node, "wrong", &method, &path, &body).assert_status(401);

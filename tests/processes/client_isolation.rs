@@ -3,7 +3,7 @@
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
-use crate::common::{Cluster, Node, NodeSpec, Session, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
+use crate::common::{Cluster, Node, NodeSpec, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ fn queued_pipelined_requests_use_little_memory() {
     });
 }
 
-/// Starts a worker that may open 240 files, which gives it 80 client slots and 40 forwarder slots.
+/// Starts a worker that may open 240 files, which gives it 80 client slots and 48 peer slots.
 fn start_with_few_slots() -> TenantCluster {
     TenantCluster::start_with(1, |_, mut spec: NodeSpec| {
         let program = std::mem::replace(&mut spec.program, "prlimit".into());
@@ -109,20 +109,13 @@ fn forwarded_requests_leave_slots_for_other_clients() {
     for node in [worker, master] {
         BYSTANDER.get(node, "/kv/b/absent").assert_status(404);
     }
-    assert!(metric(master, "catstore_forwarded_requests_in_flight") >= 30.0);
     drop((direct, downloads));
-
-    let mut pooled = connect(worker.port).unwrap();
-    pooled.write_all(&get_request(worker, ADMIN, "/kv/absent", &[("Catstore-Forwarded", "1")])).unwrap();
-    pooled.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    std::io::copy(&mut pooled, &mut std::io::sink()).expect("the node closes an idle forwarder's connection");
 }
 
 #[test]
-fn client_cannot_impersonate_a_forwarding_node() {
+fn forwarded_request_is_counted_only_where_it_arrived() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];
-    // This metric counts only client requests. The per-tenant write limit uses the same check.
     let client_puts = || {
         let page = ADMIN.get(worker, "/metrics").text();
         let lines = page
@@ -130,10 +123,7 @@ fn client_cannot_impersonate_a_forwarding_node() {
             .filter(|line| line.starts_with("catstore_requests_total") && line.contains("\"put\""));
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
-    let forged = [("Catstore-Forwarded", "1"), ("Catstore-Protocol", "2")];
-    BYSTANDER
-        .request(&mut Session::new(worker.port), "PUT", "/kv/b/1", &forged, Some(b"x"))
-        .assert_status(201);
+    BYSTANDER.put(worker, "/kv/b/1", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
     BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
@@ -150,10 +140,8 @@ fn node_without_a_free_client_slot_is_not_ready() {
     });
     ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
     worker.get("/livez").assert_status(200);
-    let as_node = [("Catstore-Protocol", "2")];
-    ADMIN
-        .request(&mut Session::new(worker.port), "GET", "/internal/ready", &as_node, None)
-        .assert_status(200);
+    // Other nodes are still served.
+    ADMIN.get(&cluster.master, "/health").assert_status(200);
     ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
     held.pop();
     wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));

@@ -27,7 +27,7 @@ const FORGED: [Headers; 7] = [
     &[BROWSER, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "document")],
 ];
 
-const REQUESTS: [(&str, &str); 14] = [
+const REQUESTS: [(&str, &str); 15] = [
     ("GET", "/put/A/evil"),
     ("POST", "/put/A/evil"),
     ("GET", "/put_file/A/cat.jpg"),
@@ -40,8 +40,9 @@ const REQUESTS: [(&str, &str); 14] = [
     ("POST", "/kv/A?upload=1&size=0"),
     ("POST", "/verify/0"),
     ("GET", "/verify/0"),
-    ("GET", "/internal/backup?group=0"),
-    ("POST", "/internal/drain"),
+    ("POST", "/admin/backups?group=0"),
+    ("GET", "/admin/backups/1"),
+    ("POST", "/admin/drain"),
 ];
 
 #[test]
@@ -87,9 +88,9 @@ fn other_clients_and_the_nodes_own_page_can_write() {
 }
 
 #[test]
-fn dns_rebinding_cannot_read_internal_endpoints() {
+fn dns_rebinding_cannot_read_admin_endpoints() {
     let cluster = Cluster::start();
-    for path in ["/internal/facts", "/internal/snapshot/1/1", "/verify/0"] {
+    for path in ["/admin/backups/1", "/verify/0"] {
         cluster.worker.request("GET", path, &[("Host", "evil.example")], None).assert_status(403);
     }
 }

@@ -135,6 +135,9 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
     for number in 0..272 {
         worker.put(format!("key {number}"), value(number));
     }
+    let sets: Vec<String> = (0..2000).map(|number| format!("SET small{number} x")).collect();
+    common::redis_client::Redis::connect(worker.port).unwrap().pipeline(&sets);
+    let mut deleted = 0;
     let path = disk.path.join("ballast");
     let mut ballast = File::create(&path).expect("create the ballast file");
     let rejected = [80, 56, 44, 28, 20, 15, 12].into_iter().find(|left| {
@@ -143,11 +146,12 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
         // Give the node time to check its free space.
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
-            let reply = worker.request("DELETE", &kv("absent"), &[], None);
+            deleted += 1;
+            let reply = worker.request("DELETE", &kv(format!("small{deleted}")), &[], None);
             if reply.status == 507 {
                 return true;
             }
-            assert_eq!(reply.status, 404, "{}", reply.text());
+            assert_eq!(reply.status, 204, "{}", reply.text());
             common::sleep_ms(20);
         }
         false

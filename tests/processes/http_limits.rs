@@ -37,10 +37,10 @@ fn every_value_that_a_batch_accepts_can_be_listed_through_any_node() {
 
 #[test]
 fn large_batches_do_not_share_a_log_entry() {
-    const BATCHES: u64 = 24;
+    const BATCHES: u64 = 8;
     let cluster = Cluster::start();
-    let operations: Vec<Value> =
-        (0..10_000).map(|number| json!({"op": "delete", "key": format!("{{t}}{number}")})).collect();
+    let put = |number| json!({"op": "put", "key": format!("{{t}}{number}"), "value": "v".repeat(5000)});
+    let operations: Vec<Value> = (0..1000).map(put).collect();
     let (port, body) = (cluster.worker.port, json!({"ops": operations}).to_string());
     let last_index = || worker_status(&cluster.worker)["last_index"].as_u64().unwrap();
     let before = last_index();
@@ -90,7 +90,7 @@ fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
 }
 
 #[test]
-fn header_too_long_to_forward_is_rejected() {
+fn oversized_conditional_header_is_rejected() {
     let cluster = Cluster::start();
     cluster.worker.put("A", "happy");
     let tags = "\"0\",".repeat(10_000);

@@ -255,7 +255,6 @@ fn expensive_arguments_are_rejected() {
         (vec!["CLIENT", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["HELLO", "2", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {long}")], "exceeds 65536 bytes"),
-        ([&["EVAL", RELEASE_LOCK, "100"], &["key"; 100][..], &[&long]].concat(), "pass fewer keys"),
         ([&["COMMAND", "INFO"], &["get"; 2000][..]].concat(), "at most 1024 arguments"),
     ] {
         assert_error(call(&mut redis, &command), error);

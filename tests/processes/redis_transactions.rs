@@ -2,7 +2,7 @@
 //! execute a command.
 
 use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, TestEnv, counter, slot_counts, wait_until};
+use crate::common::{Cluster, Node, TestEnv, counter, slot_counts, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn bulk(text: &str) -> Value {
@@ -97,8 +97,6 @@ fn partial_write_is_reported_as_an_unknown_outcome() {
     let mut client = Redis::connect(first.port).unwrap();
     client.query("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
     client.query("DEL a b").unwrap().assert_error("ERR outcome");
-    let Value::Array(replies) = client.transaction(&["SET a 1", "SET b 2"]) else { panic!("EXEC failed") };
-    replies[0].assert_error("ERR outcome");
     client.query("SET a 1").unwrap().assert_error("LOADING nothing was done");
 
     // The results of a failed command must not be mistaken for those of the next one.
@@ -118,4 +116,51 @@ fn metrics_count_failed_commands() {
         counter(&metrics, &format!("catstore_requests_total{{route=\"redis\",status=\"{status}\"}}"))
     };
     assert_eq!((count(200), count(400)), (2.0, 3.0));
+}
+
+/// Starts two groups that share the slots evenly. The key `b` belongs to the first, and `a` to the second.
+fn start_two_groups(env: &TestEnv, master_arguments: &[&str]) -> [Node; 3] {
+    let master = env.start("master", master_arguments);
+    let (first, second) = (env.worker(&master), env.worker(&master));
+    for node in [&master, &first] {
+        wait_until("both groups own slots", || {
+            (slot_counts(node.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        });
+    }
+    [master, first, second]
+}
+
+#[test]
+fn multi_across_groups_is_rejected_except_within_databases_1_to_15() {
+    let env = TestEnv::new();
+    let nodes = start_two_groups(&env, &[]);
+    for node in &nodes[..2] {
+        let mut client = Redis::connect(node.port).unwrap();
+        let reply = client.transaction(&["SET a 1", "SET b 2"]);
+        reply.assert_error("CROSSSLOT");
+        reply.assert_error("--cross-group-multi");
+        assert_eq!(client.query("EXISTS a b").unwrap(), Value::Integer(0));
+        assert_eq!(client.pipeline(&["MSET a 1 b 2", "DEL a b"]), [Value::ok(), Value::Integer(2)]);
+        for database in 1..=15 {
+            client.query(&format!("SELECT {database}")).unwrap();
+            let replies = client.transaction(&["SET a 1", "RENAME a b"]);
+            assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok()]));
+        }
+    }
+}
+
+#[test]
+fn multi_across_groups_can_be_split_per_group() {
+    let env = TestEnv::new();
+    let [_master, first, mut second] = start_two_groups(&env, &["--cross-group-multi", "split"]);
+    let mut client = Redis::connect(first.port).unwrap();
+    let replies = client.transaction(&["SET a 1", "SET b 2", "MGET a b"]);
+    assert_eq!(
+        replies,
+        Value::Array(vec![Value::ok(), Value::ok(), Value::Array(vec![bulk("1"), bulk("2")])])
+    );
+    client.query("WATCH b").unwrap();
+    client.transaction(&["SET a 3"]).assert_error("CROSSSLOT");
+    second.kill();
+    client.transaction(&["SET a 1", "SET b 2"]).assert_error("ERR outcome");
 }

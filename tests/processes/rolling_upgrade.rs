@@ -42,6 +42,4 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     println!("{count} writes while {previous_bin} was replaced");
     nodes.iter().for_each(|node| node.assert_value("count", count.to_string()));
     env.run_at(&nodes[0], &["verify"]).assert_exit(0);
-    let rejected = nodes[0].request("POST", "/internal/register", &[("Catstore-Protocol", "1")], Some(b"{}"));
-    assert!(rejected.assert_problem(409, "conflict").text().contains("uses node protocol 2, not 1"));
 }

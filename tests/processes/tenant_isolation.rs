@@ -36,9 +36,7 @@ fn put_once(token: Token, node: &Node, key: &str, id: &str) -> Reply {
 
 fn start_uploads(token: Token, node: &Node, count: usize) -> usize {
     flood(node, count, |session, number| {
-        // Only admin tokens may name another tenant.
-        let headers = [("Catstore-Tenant", &number.to_string()[..])];
-        token.request(session, "PUT", &format!("/kv/t/{number}?upload=u&part=0"), &headers, Some(b"x"))
+        token.request(session, "PUT", &format!("/kv/t/{number}?upload=u&part=0"), &[], Some(b"x"))
     })
 }
 

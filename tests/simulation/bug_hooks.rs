@@ -3,17 +3,18 @@
 
 use crate::injected_bugs::Bug;
 use crate::keys;
-use crate::world::{Caller, World};
-use catstore::cluster::slots::slot;
-use catstore::replica::command::{Command, Condition, Request};
-use catstore::replica::keyspace::expired;
-use catstore::replica::migrations::{Import, MigratedRow, MigrationStep, TransferPosition as Position};
+use crate::world::World;
+use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
+use catstore::cluster::slots::{SLOT_COUNT, slot};
+use catstore::kv::migration::{Import, MigratedRow, Step, TransferPosition as Position};
+use catstore::kv::{self, InternalCommand, KeyCommand, Transaction};
 use catstore::store::keys::{RECORDS, chunk, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
 use catstore::store::record::decode_meta;
 use raft::eraftpb::{ConfState, Message, MessageType};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 /// Returns a log's last index, hard state and membership.
 pub fn log_metadata(log: &dyn RaftLog) -> (u64, LogWrite) {
@@ -67,6 +68,15 @@ pub fn forge_messages(bug: Bug, membership: &ConfState, last: u64, mut message: 
     [vec![message], forged].concat()
 }
 
+/// [`Bug::ReadMigratedSlot`]: makes a reader believe that its group serves every slot.
+pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
+    if bug == Bug::ReadMigratedSlot {
+        let all = SlotSet::from_spans([SlotSpan { first: 0, last: SLOT_COUNT - 1 }]);
+        Arc::make_mut(&mut snapshot.published.slots).assign(&all, group);
+        snapshot.published.migrations = Arc::default();
+    }
+}
+
 /// Alters an import before it reaches the target. `sent` holds the rows of the copy phase by migration ID.
 pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, import: &mut Import) {
     let catching_up = matches!(import.at, Position::Changes(_));
@@ -84,10 +94,10 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
 /// Changes the version of a migrated record.
 fn reassign_version(migrated: &mut MigratedRow) {
     let is_record = record_key(&migrated.row).is_some();
-    // The version follows the format byte.
-    if let Some(value) = migrated.value.as_mut().filter(|value| is_record && value.len() > 9) {
+    // The version follows the format and the type.
+    if let Some(value) = migrated.value.as_mut().filter(|value| is_record && value.len() > 10) {
         let mut forged = value.to_vec();
-        forged[1] = forged[1].wrapping_add(1);
+        forged[2] = forged[2].wrapping_add(1);
         *value = forged.into();
     }
 }
@@ -99,8 +109,8 @@ impl World {
         if let Some(to) = third.filter(|_| self.sys.bug == Bug::ActivateTwice)
             && let Some(leader) = self.workers.leader(to).map(|(node, _)| node.id)
         {
-            let command = Command::Migration(MigrationStep::Import(Import { to, ..import.clone() }));
-            self.write(leader, Caller::Detached, Request { id: None, command });
+            let step = Box::new(Step::Import(Import { to, ..import.clone() }));
+            self.write(leader, Transaction::single(InternalCommand::Migration(step)));
         }
     }
 
@@ -109,13 +119,13 @@ impl World {
     pub fn expire_imported(&self, import: &mut Import) {
         let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);
         let Some((_, target)) = target else { return };
-        let (state, published) = &target.live;
+        let (view, published) = (&target.live.view, &target.live.published);
         let mut deleted = Vec::new();
         // A failed scan only means that the bug is not triggered this time.
-        let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
+        let _ = view.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
             if let (Some(slot), Ok((meta, _))) = (record_key(row).map(slot), decode_meta(value))
                 && import.slots.contains(slot)
-                && expired(&meta, published.counters.clock)
+                && meta.expires.is_some_and(|time| time <= published.counters.clock)
                 && let Some(chunks) = meta.chunks
             {
                 let count = meta.size.div_ceil(chunks.chunk_size.into()) as u32;
@@ -133,13 +143,12 @@ impl World {
             return;
         }
         let Some((_, process)) = self.workers.process(id) else { return };
-        let published = &process.live.1;
+        let published = &process.live.published;
         let has_returned =
-            |slot| published.migrations.given_to(slot).is_some() && published.serves(slot).is_ok();
+            |slot| published.migrations.given_to(slot).is_some() && published.check_serves(slot).is_ok();
         let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| has_returned(slot(key))) else {
             return;
         };
-        let command = Command::Delete { key, condition: Condition::Any };
-        self.write(id, Caller::Detached, Request { id: None, command });
+        self.write(id, Transaction::single(KeyCommand::Delete(vec![key])));
     }
 }

@@ -1,4 +1,4 @@
-//! Compares our linearizability checker with the one in `todc-utils` on random histories.
+//! Compares the single-key linearizability checker of the end-to-end tests with the one in `todc-utils` on random histories.
 
 use crate::doubles::SeededRng;
 use crate::linearizability::{self, Effect, Op, Precondition, Verdict};

@@ -1,82 +1,175 @@
-//! Simulated clients. Each runs one operation at a time, follows redirects, retries when that is safe, and
-//! records its results in the history. Routing tables may be stale and are refreshed after a redirect.
+//! Simulated clients. Each runs one pipeline at a time through the production [`Dispatcher`], and records the
+//! results in the history.
+//!
+//! A client stands for the node that it is connected to as well. That is either a node without a replica, like a
+//! master, or a worker. Its view of the cluster is refreshed only now and then.
 
-use crate::history::{History, Observation, Versions, puts, stamp};
+use crate::history::{History, Pipeline};
 use crate::injected_bugs::Bug;
-use crate::keys::{self, key};
+use crate::instrumented::{Instrumented, TaggedRequest};
+use crate::keys::{self, KEY_COUNT};
 use crate::node::{Nodes, at};
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::upload::Upload;
-use crate::worker::ClientOp;
-use crate::world::{Caller, Response};
-use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
-use catstore::cluster::slots::{SlotTable, slot};
-use catstore::error::ErrorCode;
-use catstore::replica::command::{BatchCommand, Command, Condition, Put, Reply, Request};
+use crate::worker::Incoming;
+use crate::workload::{Generator, LARGE_VALUE_SIZE};
+use crate::world::{Caller, Response, World};
+use catstore::access::{self, Role};
+use catstore::cluster::membership::{index_of, raft_id};
+use catstore::cluster::view::ClusterView;
+use catstore::codec::Blob;
+use catstore::error::{Error, ErrorCode};
+use catstore::kv::{
+    Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
+    Stop, StringCommand, Transaction,
+};
 use catstore::replica::envelope::MASTERS;
-use catstore::replica::keyspace::{Keyspace, keys_of};
-use catstore::replica::machine::Machine;
-use catstore::replica::topology::TopologyMachine;
-use catstore::store::record::checksum;
+use catstore::replica::{Leader, RaftRole};
+use catstore::router::{
+    Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
+    PeerHints, PortionLimits, Routes, WorkerIdentity,
+};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 pub struct Client {
     number: u64,
-    /// Last known leader of each group.
-    leaders: BTreeMap<u32, u64>,
-    /// Cached slot ownership.
-    table: SlotTable,
-    task: Option<Task>,
-    attempts: u64,
-    /// Key number and version of the most recently observed value.
-    last_seen: Option<(u64, u64)>,
-    /// A completed request with an ID and its reply, kept for a later replay.
-    replayable: Option<(Request, Reply)>,
+    view: ClusterView,
+    hints: PeerHints,
+    /// Whether the view should be refreshed before the next step.
+    wants_routes: bool,
+    running: Option<Running>,
+    /// The next step of a task that consists of several pipelines.
+    follow_up: Option<Task>,
+    last_attempt: u64,
+    /// The last version seen of each key.
+    versions: [Option<u64>; KEY_COUNT],
+    /// The last transaction with a request ID and its outcome, kept for a replay.
+    replayable: Option<(Transaction, Outcome)>,
     /// Sequence number of the latest request in the client's session.
     session: u64,
-    /// Mean delay between operations, in milliseconds.
+    /// Mean delay between pipelines, in milliseconds.
     delay: u64,
     /// End time and target worker of a burst. During a burst the client sends requests rapidly: all reads and
-    /// half of the writes go to the target.
+    /// half of the writes go through the target.
     pub burst: (u64, u64),
     /// The client starts no new writes before this time.
     pub read_only_until: u64,
-    /// Number of finished operations.
+    /// Number of finished pipelines.
     pub done: u64,
-    /// Requests to replay, with the replies they must receive.
-    pub replays: Vec<(Request, Reply)>,
-    /// Time of the last completed operation.
+    /// Transactions to replay, with the outcomes they must have.
+    pub replays: Vec<(Transaction, Outcome)>,
+    /// Time of the last successful transaction.
     last_completed: u64,
 }
 
-/// An operation in progress.
+/// A pipeline to run.
 struct Task {
-    op: ClientOp,
-    /// Upload state, if the operation puts a chunked value.
-    upload: Option<Upload>,
-    /// The expected reply, if the operation replays an earlier request.
-    expected_reply: Option<Reply>,
-    invoked: u64,
-    /// The newest versions observed by any client at invocation time.
-    before: Versions,
-    attempt: u64,
-    tries: u64,
-    /// Group and worker of the latest attempt.
-    target: Option<(u32, u64)>,
-    /// Whether an earlier attempt may have taken effect.
-    uncertain: bool,
+    transactions: Vec<Transaction>,
+    purpose: Purpose,
+    /// The group to address, if the commands have no keys.
+    group: Option<u32>,
+}
+
+/// What to do with the results of a [`Task`].
+enum Purpose {
+    /// They enter the history.
+    Record,
+    /// They are not checked.
+    Ignore,
+    StaleRead,
+    /// The outcome must equal this original one.
+    Replay(Outcome),
+    /// They become the preconditions of this transaction.
+    Watch(Transaction),
+    /// The upload continues if its chunks were stored.
+    Chunks(Box<Upload>),
+    /// They enter the history as those of this equivalent transaction.
+    FinishUpload(Transaction),
+}
+
+impl Task {
+    fn new(transaction: Transaction, purpose: Purpose) -> Task {
+        Task { transactions: vec![transaction], purpose, group: None }
+    }
+
+    fn single(command: impl Into<Command>) -> Task {
+        Task::new(Transaction::single(command), Purpose::Record)
+    }
+}
+
+/// A pipeline in progress.
+struct Running {
+    pipeline: Pipeline,
+    purpose: Purpose,
+    dispatcher: Dispatcher,
+    /// The worker that routes the pipeline, if any.
+    host: Option<u64>,
+    first_group: Option<u32>,
+    /// The outstanding attempts by their number.
+    attempts: BTreeMap<u64, AttemptId>,
+}
+
+impl World {
+    /// Starts a client's next pipeline, or continues the current one.
+    pub fn run_client(&mut self, number: u64) {
+        let World { sys, masters, workers, clients, history, .. } = self;
+        let client = &mut clients[number as usize];
+        if (client.wants_routes && sys.one_in(3)) || sys.one_in(40) {
+            let master = sys.pick(&masters.member_ids(MASTERS)).and_then(|master| masters.process(master));
+            if let Some((_, process)) = master {
+                client.wants_routes = false;
+                if process.live.published.version() > client.view.version() {
+                    client.view = process.live.published.view();
+                }
+            }
+        }
+        if client.running.is_none() {
+            let task = client.follow_up.take().unwrap_or_else(|| client.choose_task(sys, history, workers));
+            client.start(sys, history, workers, task);
+        }
+        client.poll(sys, history, workers);
+    }
+
+    /// Completes an attempt, unless it has already timed out. `None` means that no reply arrived in time.
+    pub fn on_attempt_response(&mut self, number: u64, attempt: u64, response: Option<Response>) {
+        let Some(running) = &mut self.clients[number as usize].running else { return };
+        let Some(id) = running.attempts.remove(&attempt) else { return };
+        let result = match response {
+            None => AttemptResult::NoReply(Error::new(ErrorCode::Unreachable, "timed out")),
+            Some(Response::Executed { response, relayed_to }) => {
+                match response.stop {
+                    Some(Stop::NotOwner { .. }) => self.sys.count("request sent to wrong group"),
+                    Some(Stop::Yield) => self.sys.count("pipeline yielded"),
+                    Some(Stop::Retry(_)) => self.sys.count("request deferred by a migration"),
+                    None => {}
+                }
+                AttemptResult::Executed { response, leader: relayed_to.and_then(index_of) }
+            }
+            Some(Response::Rejected(error, leader)) => match error.code() {
+                ErrorCode::NotLeader => AttemptResult::NotLeader { leader: leader.and_then(index_of) },
+                ErrorCode::Unreachable => AttemptResult::NotSent(error),
+                _ => AttemptResult::Failed(error),
+            },
+            Some(Response::Topology(_)) => unreachable!("clients contact only workers"),
+        };
+        running.dispatcher.complete(id, result);
+        self.run_client(number);
+    }
 }
 
 impl Client {
-    /// Creates a client that waits `delay` milliseconds between operations on average.
+    /// Creates a client that waits `delay` milliseconds between pipelines on average.
     pub fn new(number: u64, delay: u64) -> Client {
         Client {
             number,
-            leaders: BTreeMap::new(),
-            table: SlotTable::default(),
-            task: None,
-            attempts: 0,
-            last_seen: None,
+            view: ClusterView::default(),
+            hints: PeerHints::default(),
+            wants_routes: true,
+            running: None,
+            follow_up: None,
+            last_attempt: 0,
+            versions: [None; KEY_COUNT],
             replayable: None,
             session: 0,
             delay,
@@ -88,7 +181,7 @@ impl Client {
         }
     }
 
-    /// Checks that the client completed an operation recently and has replayed all of its requests.
+    /// Checks that the client completed a transaction recently and has replayed all of its requests.
     pub fn check_liveness(&self, now: u64) -> Result<(), String> {
         let (idle_ms, pending) = ((now - self.last_completed) / MS, self.replays.len());
         match idle_ms > 10_000 || pending > 0 {
@@ -100,353 +193,361 @@ impl Client {
         }
     }
 
-    /// Starts the next operation, or the next attempt of the current one.
-    pub fn step(
+    /// Adds the pipeline in progress to the history, at the end of a run.
+    pub fn abandon(&mut self, history: &mut History) {
+        if let Some(Running { pipeline, purpose: Purpose::Record | Purpose::FinishUpload(_), .. }) =
+            self.running.take()
+        {
+            history.pipelines.push(pipeline);
+        }
+    }
+
+    fn is_in_burst(&self, sys: &System) -> bool {
+        self.burst.0 > sys.now
+    }
+
+    fn choose_task(
         &mut self,
         sys: &mut System,
         history: &mut History,
-        masters: &Nodes<TopologyMachine>,
-        workers: &Nodes<Keyspace>,
-    ) {
-        let number = self.number;
-        let all_nodes: Vec<u64> =
-            workers.groups().into_iter().flat_map(|group| workers.member_ids(group)).collect();
-        if all_nodes.is_empty() {
-            return sys.after(SECOND, move |world| world.run_client(number));
+        workers: &Nodes<Instrumented>,
+    ) -> Task {
+        let (in_burst, is_read_only) = (self.is_in_burst(sys), self.read_only_until > sys.now);
+        let replay = self.replays.pop().or_else(|| self.replayable.take_if(|_| sys.one_in(20)));
+        if let Some((transaction, outcome)) = replay {
+            return Task::new(transaction, Purpose::Replay(outcome));
         }
-        if self.table.ranges().is_empty()
-            && let Some(master) = sys.pick(&masters.member_ids(MASTERS))
-        {
-            self.table = masters.process(master).map_or(SlotTable::default(), |(_, process)| {
-                process.member.machine().publish().slots.clone()
-            });
-        }
-        let task = self.task.take().unwrap_or_else(|| self.choose_task(sys, history));
-        let task = self.task.insert(task);
-        let slot = slot_of(&task.op);
-        let owner = match slot {
-            Some(slot) => self.table.owner(slot),
-            // A group-wide operation stays with the group it was first sent to.
-            None => task.target.map(|(group, _)| group).or_else(|| sys.pick(&workers.groups())),
-        };
-        let members = owner.map(|owner| workers.member_ids(owner)).filter(|members| !members.is_empty());
-        let members = members.unwrap_or_else(|| all_nodes.clone());
-        self.attempts += 1;
-        task.attempt = self.attempts;
-        task.tries += 1;
-        let commits = !task.uncertain && task.upload.as_ref().is_none_or(Upload::is_complete);
-        if commits || matches!(task.op, ClientOp::Read(_)) {
-            // A write cannot take effect before its final command is sent, and only the last attempt of a
-            // read counts.
-            (task.invoked, task.before) = (sys.now, history.newest.clone());
-        }
-        let in_burst = self.burst.0 > sys.now && members.contains(&self.burst.1);
-        let leader = owner.and_then(|owner| self.leaders.get(&owner).copied()).filter(|_| !sys.one_in(12));
-        let preferred = match &task.op {
-            ClientOp::ReadStale(_) => None,
-            ClientOp::Read(_) if in_burst => Some(self.burst.1),
-            _ if in_burst => Some(self.burst.1).filter(|_| sys.one_in(2)),
-            // Occasionally send to a worker of any group.
-            _ if slot.is_some() && sys.one_in(20) => sys.pick(&all_nodes),
-            _ => leader,
-        };
-        let Some(to) = preferred.or_else(|| sys.pick(&members)) else { return };
-        task.target = workers.0.get(&to).map(|node| (node.group, to));
-        let (attempt, caller) = (self.attempts, Caller::Client(number, self.attempts));
-        if let Some(delay) = sys.send(Endpoint::Client(number), Endpoint::Worker(to)).first() {
-            let op = match (&task.upload, &task.op) {
-                (Some(upload), ClientOp::Write(request)) => ClientOp::Write(upload.next(request)),
-                _ => task.op.clone(),
-            };
-            at::<Keyspace>(sys, to, *delay, move |node, sys| node.handle_op(sys, caller, op));
-        }
-        let (min, max) = match sys.between(0, 3) {
-            _ if in_burst => (20, 120),
-            0 => (50, 500),
-            _ => (500, 3000),
-        };
-        let timeout = sys.between(min, max) * MS;
-        sys.after(timeout, move |world| {
-            world.clients[number as usize].on_timeout(&mut world.sys, &mut world.history, attempt);
-        });
-    }
-
-    /// Handles an attempt that timed out.
-    fn on_timeout(&mut self, sys: &mut System, history: &mut History, attempt: u64) {
-        let Some(task) = self.task.as_ref().filter(|task| task.attempt == attempt) else { return };
-        task.target.and_then(|(group, _)| self.leaders.remove(&group));
-        self.on_unknown_outcome(sys, history);
-    }
-
-    pub fn on_response(&mut self, sys: &mut System, history: &mut History, attempt: u64, response: Response) {
-        let Some(task) = self.task.as_mut().filter(|task| task.attempt == attempt) else { return };
-        match response {
-            Response::Rejected(ErrorCode::UnknownOutcome, _) => self.on_unknown_outcome(sys, history),
-            Response::Key(Reply::PartStored) => self.chunk_stored(sys),
-            Response::Key(reply) if reply.refuses_an_upload() => {
-                if !sys.counts.contains_key("clear") {
-                    return sys.fail(format!("upload lost its chunks: {reply:?}"));
-                }
-                if let (Some(upload), ClientOp::Write(request)) = (&mut task.upload, &task.op)
-                    && let Command::Put(put) = &request.command
+        let (group, versions) = (sys.pick(&workers.groups()), self.versions);
+        let mut generator = Generator::new(sys, history, &versions);
+        let write = match generator.sys.between(0, 399) {
+            _ if is_read_only => return Task::single(generator.read()),
+            0..=99 if in_burst && self.number.is_multiple_of(2) => {
+                return Task::single(generator.failing_write());
+            }
+            _ if in_burst && self.number.is_multiple_of(2) => return Task::single(generator.read()),
+            _ if in_burst => Transaction::single(generator.write()),
+            0..=119 => return Task::single(generator.read()),
+            120..=129 => {
+                let reads = [generator.read(), generator.read()];
+                return Task::new(Transaction::atomic(reads), Purpose::Record);
+            }
+            130..=144 => {
+                return Task::new(
+                    Transaction::single(StringCommand::Get(generator.key())),
+                    Purpose::StaleRead,
+                );
+            }
+            145..=164 => return Task { group, ..Task::single(generator.list()) },
+            165..=189 => {
+                let watch = Transaction::single(KeyCommand::Watch(generator.keys(1)));
+                return Task::new(watch, Purpose::Watch(generator.multi()));
+            }
+            190..=234 => {
+                let (mut transactions, with_ids) = (generator.pipeline(6), sys.one_in(5));
+                for write in
+                    transactions.iter_mut().filter(|transaction| with_ids && !transaction.is_read_only())
                 {
-                    *upload = Upload::new(sys, put);
+                    write.id = Some(format!("{}-{}", self.number, history.next_id()));
                 }
-                self.retry_or_give_up(sys, history);
+                return Task { transactions, purpose: Purpose::Record, group: None };
             }
-            Response::Rejected(_, leader) => {
-                if let Some((group, _)) = task.target {
-                    self.leaders.remove(&group);
-                    self.leaders.extend(leader.map(|leader| (group, leader)));
-                }
-                self.retry_or_give_up(sys, history);
+            235..=269 => {
+                let set = generator.set();
+                let upload = Box::new(Upload::new(sys, set));
+                return Task {
+                    transactions: upload.chunks.clone(),
+                    purpose: Purpose::Chunks(upload),
+                    group: None,
+                };
             }
-            // A replica that has not received its data yet owns no slots.
-            Response::Moved(_) if matches!(task.op, ClientOp::ReadStale(_)) => self.schedule_next(sys),
-            Response::Moved(hint) => {
-                sys.count("request sent to wrong group");
-                let slot =
-                    slot_of(&task.op).map(|slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
-                match (slot, hint) {
-                    (Some(slot), Some(group)) if !sys.one_in(4) => self.table.assign(&slot, group),
-                    _ => self.table = SlotTable::default(),
-                }
-                self.retry_or_give_up(sys, history);
+            270 => {
+                sys.count("clear");
+                return Task { group, ..Task::single(KeyspaceCommand::Flush { database: None }) };
             }
-            response => self.complete(sys, history, response),
-        }
-    }
-
-    /// Handles an attempt with an unknown outcome. Only reads, chunks, and writes with an ID are safe to
-    /// retry.
-    fn on_unknown_outcome(&mut self, sys: &mut System, history: &mut History) {
-        let Some(task) = &mut self.task else { return };
-        let is_chunk = task.upload.as_ref().is_some_and(|upload| !upload.is_complete());
-        task.uncertain |= !is_chunk;
-        if !is_chunk && matches!(&task.op, ClientOp::Write(request) if request.id.is_none()) {
-            self.give_up(sys, history);
-        } else {
-            self.retry_or_give_up(sys, history);
-        }
-    }
-
-    fn retry_or_give_up(&mut self, sys: &mut System, history: &mut History) {
-        let (number, in_burst) = (self.number, self.burst.0 > sys.now);
-        let Some(task) = &mut self.task else { return };
-        if task.tries >= 12 {
-            return self.give_up(sys, history);
-        }
-        // Ignore late responses until the next attempt starts.
-        task.attempt = 0;
-        let delay = sys.between(5, 40) * if in_burst { task.tries.min(4) } else { task.tries };
-        sys.after(delay * MS, move |world| world.run_client(number));
-    }
-
-    /// Continues or abandons the upload after a chunk was stored.
-    fn chunk_stored(&mut self, sys: &mut System) {
-        let number = self.number;
-        let Some(task) = &mut self.task else { return };
-        let Some(upload) = &mut task.upload else { return };
-        (task.attempt, task.tries) = (0, if task.uncertain { task.tries } else { 0 });
-        let continues = upload.chunk_stored();
-        if (!continues || sys.bug == Bug::UploadAbortedEarly)
-            && let Some((_, worker)) = task.target
-        {
-            let request = Request { id: None, command: upload.abort_command() };
-            sys.after(MS, move |world| world.write(worker, Caller::Detached, request));
-        }
-        if !continues && !task.uncertain {
-            sys.count("upload abandoned");
-            return self.schedule_next(sys);
-        }
-        let delay = if sys.one_in(10) { 2000 * MS } else { 20 * MS };
-        let delay = sys.between(0, delay);
-        sys.after(delay, move |world| world.run_client(number));
-    }
-
-    fn give_up(&mut self, sys: &mut System, history: &mut History) {
-        if let Some(task) = self.task.take().filter(|task| task.uncertain && task.expected_reply.is_none())
-            && let ClientOp::Write(request) = task.op
-        {
-            sys.count("write abandoned");
-            history.add(task.invoked, None, Observation::Write(request.command, None));
-        }
-        self.schedule_next(sys);
-    }
-
-    fn schedule_next(&mut self, sys: &mut System) {
-        let number = self.number;
-        self.task = None;
-        self.done += 1;
-        let delay = if self.burst.0 > sys.now { 8 } else { self.delay };
-        let delay = sys.between(0, 2 * delay * MS);
-        sys.after(delay, move |world| world.run_client(number));
-    }
-
-    /// Records a completed operation.
-    fn complete(&mut self, sys: &mut System, history: &mut History, response: Response) {
-        let Some(task) = self.task.take() else { return };
-        let (invoked, returned, before) = (task.invoked, Some(sys.now), &task.before);
-        self.last_completed = sys.now;
-        match (task.op, response) {
-            (ClientOp::Write(request), Response::Key(reply)) if task.expected_reply.is_some() => {
-                sys.count("request replayed");
-                if task.expected_reply.as_ref() != Some(&reply) {
-                    let first = task.expected_reply;
-                    sys.fail(format!("{request:?} returned {first:?}, but its replay returned {reply:?}"));
-                }
+            271 => {
+                let digest = InternalCommand::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] };
+                return Task { group, ..Task::new(Transaction::single(digest), Purpose::Ignore) };
             }
-            (ClientOp::Write(request), Response::Key(reply)) => {
-                let is_plain = task.upload.is_none() && reply != Reply::DigestOrdered;
-                if let Some(id) = request.id.as_ref().filter(|_| is_plain) {
-                    self.replayable = Some((request.clone(), reply.clone()));
-                    history.replayable.extend(id.contains('-').then(|| (request.clone(), reply.clone())));
-                }
-                for (key, stamp, version) in written(&request.command, &reply) {
-                    history.observe_version(sys, key, stamp, version, before);
-                    self.last_seen = Some((keys::number(key), version));
-                }
-                history.add(invoked, returned, Observation::Write(request.command, Some(reply)));
-            }
-            // An earlier attempt may have cleared the group while it owned other slots.
-            (ClientOp::Write(request), Response::Cleared(_)) if task.uncertain => {
-                history.add(invoked, None, Observation::Write(request.command, None));
-            }
-            (ClientOp::Write(_), Response::Cleared(slots)) => {
-                history.add(invoked, returned, Observation::Clear(slots))
-            }
-            (ClientOp::Read(key), Response::Record(record)) => {
-                if let Some((stamp, version)) = record {
-                    history.observe_version(sys, &key, Some(stamp), version, before);
-                    self.last_seen = Some((keys::number(&key), version));
-                }
-                history.add(invoked, returned, Observation::Read(key, record.map(|(stamp, _)| stamp)));
-            }
-            (ClientOp::ReadStale(key), Response::Record(Some((stamp, version)))) => {
-                history.observe_value(sys, &key, stamp, version);
-            }
-            (ClientOp::ReadStale(_), Response::Record(None)) => {}
-            (op, response) => sys.fail(format!("{op:?} got unexpected response {response:?}")),
-        }
-        self.schedule_next(sys);
-    }
-
-    /// Chooses the next operation at random.
-    fn choose_task(&mut self, sys: &mut System, history: &mut History) -> Task {
-        let number = sys.between(0, keys::KEY_COUNT - 1);
-        let kind = match self.number % 2 {
-            _ if self.read_only_until > sys.now => 0,
-            0 if self.burst.0 > sys.now => 0,
-            1 if self.burst.0 > sys.now => 99,
-            _ => sys.between(0, 99),
+            272..=304 => generator.multi(),
+            _ => Transaction::single(generator.write()),
         };
-        let replayable = if kind == 50 { self.replayable.take() } else { None };
-        let (mut upload, mut expected_reply) = (None, None);
-        let op = match (self.replays.pop().or(replayable), kind) {
-            (Some((request, reply)), _) => {
-                expected_reply = Some(reply);
-                ClientOp::Write(request)
-            }
-            (None, 0..=44) => ClientOp::Read(key(number)),
-            (None, 45..=49) => ClientOp::ReadStale(key(number)),
-            _ => {
-                let command = self.command(sys, history, number);
-                if let Command::Put(put) = &command {
-                    upload = (self.burst.0 <= sys.now && sys.one_in(3)).then(|| Upload::new(sys, put));
-                }
-                ClientOp::Write(Request { id: self.id(sys, history), command })
-            }
-        };
-        let (invoked, before) = (sys.now, history.newest.clone());
-        let (attempt, tries, target, uncertain) = (0, 0, None, false);
-        Task { op, upload, expected_reply, invoked, before, attempt, tries, target, uncertain }
+        Task::new(self.with_random_id(sys, history, write), Purpose::Record)
     }
 
-    /// Returns no ID, a unique ID, or a session ID. Only the latest request of a session can be replayed.
-    fn id(&mut self, sys: &mut System, history: &mut History) -> Option<String> {
+    /// Adds no ID, a unique ID, or a session ID. Only the latest request of a session can be replayed.
+    fn with_random_id(
+        &mut self,
+        sys: &mut System,
+        history: &mut History,
+        transaction: Transaction,
+    ) -> Transaction {
         let id = match sys.between(0, 3) {
-            0 => format!("{}-{}", self.number, history.next_stamp()),
+            _ if transaction.is_read_only() => return transaction,
+            0 => format!("{}-{}", self.number, history.next_id()),
             1 => {
                 self.session += 1;
                 format!("{:032x}:{}", self.number + 1, self.session)
             }
-            _ => return None,
+            _ => return transaction,
         };
         self.replayable = None;
-        Some(id)
+        transaction.with_id(Some(id))
     }
 
-    fn command(&mut self, sys: &mut System, history: &mut History, number: u64) -> Command {
-        match sys.between(0, 199) {
-            0..=119 => Command::Put(self.put(sys, history, number)),
-            120..=149 => Command::Delete { key: key(number), condition: self.condition(sys, number) },
-            198 => {
-                sys.count("clear");
-                Command::Clear
+    fn start(&mut self, sys: &mut System, history: &mut History, workers: &Nodes<Instrumented>, task: Task) {
+        let Task { transactions, purpose, group } = task;
+        let host = match self.is_in_burst(sys) {
+            true => Some(self.burst.1).filter(|_| self.number.is_multiple_of(2) || sys.one_in(2)),
+            false if sys.one_in(2) => {
+                sys.pick(&workers.groups()).and_then(|group| sys.pick(&workers.member_ids(group)))
             }
-            199 => Command::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] },
-            _ => {
-                // All keys of a batch must be in the same slot.
-                let mut numbers = keys::in_same_slot(number);
-                let mut commands = Vec::new();
-                for _ in 0..sys.between(1, 3) {
-                    let number = numbers.swap_remove(sys.random.up_to(numbers.len() - 1));
-                    commands.push(match sys.between(0, 5) {
-                        0 => BatchCommand::Check { key: key(number), condition: self.condition(sys, number) },
-                        1 => BatchCommand::Delete { key: key(number) },
-                        _ => {
-                            let put = self.put(sys, history, number);
-                            BatchCommand::Put(Put { condition: Condition::Any, ..put })
-                        }
-                    });
+            false => None,
+        };
+        let timeout_ms = match sys.between(0, 3) {
+            _ if self.is_in_burst(sys) => sys.between(320, 450),
+            0 => sys.between(320, 1000),
+            _ => sys.between(1000, 4000),
+        };
+        let mut options = DispatchOptions::new(Duration::from_millis(timeout_ms));
+        (options.group, options.stale) = (group, matches!(purpose, Purpose::StaleRead));
+        if sys.one_in(2) {
+            let mut bytes = || sys.between(1, 2 * LARGE_VALUE_SIZE) as usize;
+            let (request_bytes, reply_bytes) = (bytes(), bytes());
+            options.limits =
+                PortionLimits { transactions: sys.between(1, 4) as usize, request_bytes, reply_bytes };
+        }
+        // Replays may come from any client, so all tokens belong to the same tenant.
+        let caller = match group {
+            Some(_) => access::Caller::admin(),
+            None => access::Caller::new(Role::Write, Blob::default(), Some(1 + self.number % 3)),
+        };
+        let mut dispatched = transactions.clone();
+        if sys.bug == Bug::ReorderedPipeline && dispatched.len() > 1 {
+            dispatched.swap(0, 1);
+        }
+        let pipeline = Pipeline {
+            id: history.next_id(),
+            invoked: sys.now,
+            transactions,
+            results: Vec::new(),
+            equivalent: if let Purpose::FinishUpload(set) = &purpose { Some(set.clone()) } else { None },
+            was_split: false,
+            spans_groups: false,
+        };
+        let dispatcher = Dispatcher::new(caller, dispatched, options);
+        let host = host.filter(|host| workers.process(*host).is_some());
+        self.running = Some(Running {
+            pipeline,
+            purpose,
+            dispatcher,
+            host,
+            first_group: None,
+            attempts: BTreeMap::new(),
+        });
+    }
+
+    /// Drives the dispatcher until it has to wait.
+    fn poll(&mut self, sys: &mut System, history: &mut History, workers: &Nodes<Instrumented>) {
+        let number = self.number;
+        while let Some(running) = &mut self.running {
+            let local = running.host.and_then(|host| local_member(workers, host));
+            let routes = Routes { view: &self.view, local, hints: &self.hints };
+            let action = running.dispatcher.poll(Duration::from_micros(sys.now), &routes);
+            self.wants_routes |=
+                running.dispatcher.take_wants_routes() || self.view.slots.ranges().is_empty();
+            match action {
+                Action::Send(attempts) => {
+                    return attempts.into_iter().for_each(|attempt| self.send(sys, attempt));
                 }
-                Command::Batch(commands)
+                Action::Wait => return,
+                Action::Sleep(delay) => {
+                    return sys.after(delay.as_micros() as u64, move |world| world.run_client(number));
+                }
+                Action::Deliver(results) => {
+                    running.pipeline.results.extend(results.into_iter().map(|result| (sys.now, result)))
+                }
+                Action::Done => self.finish(sys, history),
             }
         }
+        self.done += 1;
+        let delay = if self.is_in_burst(sys) { 14 } else { self.delay };
+        let is_slow_upload = self.follow_up.is_some() && sys.one_in(10);
+        let delay = sys.between(0, if is_slow_upload { 2 * SECOND } else { 2 * delay * MS });
+        sys.after(delay, move |world| world.run_client(number));
     }
 
-    fn put(&mut self, sys: &mut System, history: &mut History, number: u64) -> Put {
-        let value = history.next_stamp().to_string().into_bytes();
-        Put {
-            key: key(number),
-            checksum: checksum(&value),
-            value: value.into(),
-            content_type: String::new(),
-            ttl: sys.one_in(10).then(|| sys.between(500, 12_000)),
-            condition: self.condition(sys, number),
+    fn send(&mut self, sys: &mut System, attempt: Attempt) {
+        let in_burst = self.is_in_burst(sys);
+        let Some(running) = &mut self.running else { return };
+        let Attempt { id, group, destination, request, relay, timeout } = attempt;
+        self.last_attempt += 1;
+        let (client, attempt, pipeline) = (self.number, self.last_attempt, &mut running.pipeline);
+        running.attempts.insert(attempt, id);
+        pipeline.spans_groups |= *running.first_group.get_or_insert(group) != group;
+        pipeline.was_split |= request.transactions.iter().any(|sent| !pipeline.transactions.contains(sent));
+
+        // The connection may also break before the timeout.
+        let timeout = timeout.as_micros() as u64;
+        let gives_up = match () {
+            () if in_burst => sys.between(20, 120) * MS,
+            () if sys.one_in(6) => sys.between(50, 500) * MS,
+            () => timeout,
+        };
+        sys.after(timeout.min(gives_up), move |world| world.on_attempt_response(client, attempt, None));
+
+        let origin = running.host.map_or(Endpoint::Client(client), Endpoint::Worker);
+        let to = match destination {
+            Destination::Local => running.host.expect("only a worker has a local replica"),
+            Destination::Remote(index) => raft_id(index),
+        };
+        let caller = Caller::Client { client, attempt, origin, relay: None };
+        let tagged = TaggedRequest { pipeline: Some(pipeline.id), request };
+        if let Some(delay) = sys.send(origin, Endpoint::Worker(to)).first() {
+            let incoming = Incoming::new(caller, tagged, relay, timeout / MS);
+            at::<Instrumented>(sys, to, *delay, move |node, sys| node.serve(sys, incoming));
         }
     }
 
-    fn condition(&mut self, sys: &mut System, number: u64) -> Condition {
-        match (sys.between(0, 9), self.last_seen) {
-            (0, _) => Condition::Absent,
-            (1, _) => Condition::Exists,
-            (2..=5, Some((seen, version))) if seen == number => Condition::Version(version),
-            _ => Condition::Any,
+    /// Checks and records the results of a completed pipeline.
+    fn finish(&mut self, sys: &mut System, history: &mut History) {
+        let Some(Running { mut pipeline, purpose, .. }) = self.running.take() else { return };
+        if sys.bug == Bug::ReorderedPipeline && pipeline.results.len() > 1 {
+            pipeline.results.swap(0, 1);
+        }
+        if pipeline.was_split {
+            sys.count("transaction scattered");
+        }
+        for (transaction, (_, result)) in pipeline.transactions.iter().zip(&pipeline.results) {
+            match result {
+                Ok(outcome) => self.observe(sys, history, transaction, outcome, &purpose),
+                Err(error) => check_error(sys, transaction, error),
+            }
+        }
+        let first_outcome = pipeline.results.first().and_then(|(_, result)| result.as_ref().ok());
+        match purpose {
+            Purpose::Ignore | Purpose::StaleRead => return,
+            Purpose::Replay(original) => {
+                if let Some(outcome) = first_outcome {
+                    sys.count("request replayed");
+                    if *outcome != original {
+                        let transaction = &pipeline.transactions[0];
+                        sys.fail(format!(
+                            "{transaction:?} returned {original:?}, but its replay returned {outcome:?}"
+                        ));
+                    }
+                }
+                return;
+            }
+            Purpose::Chunks(upload) => {
+                let are_stored = pipeline.results.iter().all(|(_, result)| result.is_ok());
+                return self.continue_upload(sys, history, *upload, are_stored);
+            }
+            Purpose::Watch(transaction) => {
+                if let Some(Reply::Array(watched)) = first_outcome.cloned().map(Outcome::into_reply) {
+                    let precondition = |(key, reply): (&catstore::kv::Key, &Reply)| {
+                        Some(Precondition { key: key.clone(), expected: Expected::from_watch_reply(reply)? })
+                    };
+                    let preconditions =
+                        pipeline.transactions[0].keys().zip(&watched).filter_map(precondition).collect();
+                    let guarded = Transaction { preconditions, atomicity: Atomicity::Atomic, ..transaction };
+                    self.follow_up = Some(Task::new(guarded, Purpose::Record));
+                }
+            }
+            Purpose::Record | Purpose::FinishUpload(_) => {}
+        }
+        history.pipelines.push(pipeline);
+    }
+
+    fn continue_upload(
+        &mut self,
+        sys: &mut System,
+        history: &mut History,
+        upload: Upload,
+        are_chunks_stored: bool,
+    ) {
+        let Upload { finish, abort, equivalent, .. } = upload;
+        if !are_chunks_stored || sys.one_in(8) {
+            sys.count("upload abandoned");
+            self.follow_up = sys.one_in(2).then(|| Task::new(abort, Purpose::Ignore));
+            return;
+        }
+        if sys.bug == Bug::UploadAbortedEarly {
+            sys.after(0, move |world| world.write_to_all_leaders(&abort));
+        }
+        self.follow_up =
+            Some(Task::new(self.with_random_id(sys, history, finish), Purpose::FinishUpload(equivalent)));
+    }
+
+    fn observe(
+        &mut self,
+        sys: &mut System,
+        history: &mut History,
+        transaction: &Transaction,
+        outcome: &Outcome,
+        purpose: &Purpose,
+    ) {
+        self.last_completed = sys.now;
+        let replies = match outcome {
+            Outcome::Executed(replies) => &replies[..],
+            Outcome::PreconditionFailed { .. } => &[],
+        };
+        if transaction
+            .preconditions
+            .iter()
+            .any(|precondition| matches!(precondition.expected, Expected::AbsentSince(_)))
+        {
+            sys.count(if replies.is_empty() {
+                "WATCH of an absent key failed"
+            } else {
+                "WATCH of an absent key held"
+            });
+        }
+        for (command, reply) in transaction.commands.iter().zip(replies) {
+            history.observe_value(sys, command, reply);
+            let version = match reply {
+                // The model knows only versions from the history.
+                _ if !matches!(purpose, Purpose::Record) => continue,
+                Reply::Stored { version, .. } => *version,
+                Reply::Value(value) => value.meta.version,
+                _ => continue,
+            };
+            if let Some(number) = keys::number(command.keys()[0]) {
+                self.versions[number] = Some(version);
+            }
+        }
+        if let (Some(id), Purpose::Record) = (&transaction.id, purpose) {
+            let replayable = (transaction.clone(), outcome.clone());
+            history.replayable.extend(id.contains('-').then(|| replayable.clone()));
+            self.replayable = Some(replayable);
         }
     }
 }
 
-/// Returns the key, value stamp and version of everything that a command wrote.
-fn written<'a>(command: &'a Command, reply: &Reply) -> Vec<(&'a [u8], Option<u64>, u64)> {
-    let versions = match reply {
-        Reply::Stored { version, .. } => vec![*version],
-        Reply::Batch(versions) => versions.iter().flatten().copied().collect(),
-        _ => Vec::new(),
+/// Fails the run if a client should never see `error`.
+fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
+    use catstore::kv::UploadCommand::{Abort, Finish};
+    match (error.code(), &transaction.commands[0]) {
+        (ErrorCode::UnknownOutcome, _) => sys.count("outcome unknown"),
+        (ErrorCode::CrossSlot, _) => sys.count("transaction spans groups"),
+        (ErrorCode::RequestTooLarge, _) => sys.count("budget exceeded"),
+        (ErrorCode::Overloaded, _) => sys.count("overloaded"),
+        (ErrorCode::NotFound, Command::Upload(Abort { .. })) => {}
+        (ErrorCode::NotFound | ErrorCode::Conflict, Command::Upload(Finish(_)))
+            if sys.counts.contains_key("clear") => {}
+        (code, _) if code.is_unavailable() || code.is_misdirected() || code.is_data_in_transit() => {}
+        (ErrorCode::NoWorkers, _) => {}
+        _ => sys.fail(format!("{transaction:?} failed with {:?}: {error}", error.code())),
+    }
+}
+
+/// Describes a running worker to the router.
+fn local_member(workers: &Nodes<Instrumented>, id: u64) -> Option<LocalMember<'_>> {
+    let (node, process) = workers.process(id)?;
+    let leader = match index_of(process.status.leader) {
+        _ if process.status.role == RaftRole::Leader => Leader::Local,
+        Some(index) => Leader::Remote(index),
+        None => Leader::Unknown,
     };
-    match (command, reply) {
-        (Command::Delete { key, .. }, Reply::Deleted { version }) => vec![(key, None, *version)],
-        _ => {
-            let puts = puts(command).into_iter().map(|put| (&put.key[..], Some(stamp(&put.value))));
-            puts.zip(versions).map(|((key, stamp), version)| (key, stamp, version)).collect()
-        }
-    }
-}
-
-/// Returns the slot that an operation addresses, or `None` for a group-wide operation.
-fn slot_of(op: &ClientOp) -> Option<u16> {
-    match op {
-        ClientOp::Read(key) | ClientOp::ReadStale(key) => Some(slot(key)),
-        ClientOp::Write(request) => keys_of(&request.command).next().map(slot),
-    }
+    let identity = WorkerIdentity { index: index_of(id)?, group: node.group };
+    Some(LocalMember { identity, leader, is_stuck: false, published: Some(&process.live.published) })
 }

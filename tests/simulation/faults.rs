@@ -1,5 +1,6 @@
 //! Fault injection.
 
+use crate::instrumented::Instrumented;
 use crate::node::{Nodes, SimMachine, StopKind, at};
 use crate::operator::Task;
 use crate::profiles::Fault::{self, *};
@@ -9,9 +10,8 @@ use catstore::cluster::membership::index_of;
 use catstore::cluster::slot_migration::{MigrationPhase, SlotSet, SlotSpan};
 use catstore::cluster::slots::SLOT_COUNT;
 use catstore::cluster::topology::{RebalanceOptions, TopologyCommand};
+use catstore::node::topology::TopologyMachine;
 use catstore::replica::envelope::MASTERS;
-use catstore::replica::keyspace::Keyspace;
-use catstore::replica::topology::TopologyMachine;
 
 /// The migration phases in which to inject a failure. Short or rare phases are listed twice.
 const PHASES: [MigrationPhase; 7] = [
@@ -87,7 +87,7 @@ impl World {
             GroupPowerLoss => {
                 for id in self.workers.member_ids(group) {
                     let delay = self.sys.between(0, 2 * MS);
-                    at::<Keyspace>(&mut self.sys, id, delay, |node, sys| {
+                    at::<Instrumented>(&mut self.sys, id, delay, |node, sys| {
                         node.stop_and_restart(sys, StopKind::PowerLoss)
                     });
                 }
@@ -104,7 +104,7 @@ impl World {
                     self.submit_task(Task::JoinMaster { replace: None });
                 }
             }
-            Replace => self.lose_node::<Keyspace>(group),
+            Replace => self.lose_node::<Instrumented>(group),
             LoseMaster => {
                 if self.masters.member_ids(MASTERS).len() > 2 {
                     self.lose_node::<TopologyMachine>(MASTERS);
@@ -121,7 +121,7 @@ impl World {
             }
             ReplaceLiveWorker => {
                 // The group keeps using the worker until it learns of the replacement.
-                let Some(victim) = self.pick_expendable::<Keyspace>(group) else { return };
+                let Some(victim) = self.pick_expendable::<Instrumented>(group) else { return };
                 let masters: Vec<Endpoint> =
                     self.masters.member_ids(MASTERS).into_iter().map(Endpoint::Master).collect();
                 let until = self.sys.now + 20 * SECOND;
@@ -204,7 +204,7 @@ impl World {
     }
 
     pub fn transfer_leadership(&mut self, worker: u64, shutdown_delay: u64) {
-        at::<Keyspace>(&mut self.sys, worker, 0, move |node, sys| node.leave(sys, shutdown_delay));
+        at::<Instrumented>(&mut self.sys, worker, 0, move |node, sys| node.leave(sys, shutdown_delay));
     }
 
     /// Returns the endpoints of a group's workers.
@@ -228,7 +228,7 @@ impl World {
                 at::<TopologyMachine>(&mut self.sys, id, 0, move |node, sys| node.stop_and_restart(sys, kind))
             }
             Endpoint::Worker(id) => {
-                at::<Keyspace>(&mut self.sys, id, 0, move |node, sys| node.stop_and_restart(sys, kind))
+                at::<Instrumented>(&mut self.sys, id, 0, move |node, sys| node.stop_and_restart(sys, kind))
             }
             Endpoint::Client(_) => {}
         }
@@ -273,7 +273,7 @@ impl World {
             if let Some(node) = world.workers.0.get_mut(&follower) {
                 world.sys.count("follower restarted quickly");
                 node.stop(&mut world.sys, StopKind::Kill);
-                at::<Keyspace>(&mut world.sys, follower, delay, |node, sys| node.start(sys));
+                at::<Instrumented>(&mut world.sys, follower, delay, |node, sys| node.start(sys));
             }
         });
     }
@@ -307,7 +307,14 @@ impl World {
                 let progress = world.drivers.get(id)?.progress(node, process)?;
                 Some((
                     *id,
-                    process.live.1.migrations.outgoing.as_ref().filter(|_| progress.phase == phase)?.to,
+                    process
+                        .live
+                        .published
+                        .migrations
+                        .outgoing
+                        .as_ref()
+                        .filter(|_| progress.phase == phase)?
+                        .to,
                 ))
             };
             let Some((source, target)) = world.workers.0.keys().find_map(source_and_target) else {

@@ -1,13 +1,14 @@
 //! Checks that run after the recovery period: the cluster is available, memberships match the topology, no
 //! acknowledged write is lost, and migrations and uploads left nothing behind.
 
+use crate::instrumented::Instrumented;
 use crate::node::{Nodes, Process, SimMachine};
 use crate::world::World;
 use catstore::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership};
 use catstore::cluster::slots::{SLOT_COUNT, slot};
+use catstore::kv::Published;
+use catstore::replica::StateMachine;
 use catstore::replica::envelope::MASTERS;
-use catstore::replica::keyspace::{Keyspace, Published};
-use catstore::replica::machine::Machine;
 use catstore::store::{keys, record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -18,6 +19,13 @@ const EXPIRY_DELAY_MS: u64 = 5000;
 impl World {
     /// Runs all final checks and describes the first violation.
     pub fn check_final_state(&mut self) -> Result<(), String> {
+        self.clients.iter_mut().for_each(|client| client.abandon(&mut self.history));
+        self.sys.journal.lock().expose_all();
+        self.history.check(&self.sys.journal.lock())?;
+        self.sys.count("serializable history");
+        if self.sys.journal.lock().deferred_requests > 0 {
+            self.sys.count("light budget exceeded");
+        }
         self.clients.iter().try_for_each(|client| client.check_liveness(self.sys.now))?;
         let topology = self.topology().ok_or("the masters have no leader at the end")?;
         if !self.operator.is_idle() || !topology.migrations.is_empty() {
@@ -52,8 +60,7 @@ impl World {
                 return Err(format!("slot {slot} belongs to groups {owners:?} at the end"));
             }
         }
-        self.lister.check_liveness(self.sys.now)?;
-        self.history.check(&mut self.sys)
+        Ok(())
     }
 }
 
@@ -88,7 +95,7 @@ fn check_membership<M: SimMachine>(
 
 /// Checks that a group has no leftover migration state or orphaned rows, that every chunked value is
 /// complete, and that the counters match the rows.
-fn check_storage(process: &Process<Keyspace>, published: &Published) -> Result<(), String> {
+fn check_storage(process: &Process<Instrumented>, published: &Published) -> Result<(), String> {
     if published.migrations.touches().is_some() || published.migrations.has_leftovers() {
         return Err(format!("a migration is not finished: {:?}", published.migrations));
     }

@@ -1,266 +1,191 @@
-//! Records client operations and checks that they are linearizable.
+//! Records what clients observe, and turns it into a history of atomic operations for [`serializability`].
 //!
-//! Every written value is a *stamp*: a unique number that identifies the write.
+//! A transaction that returned an outcome enters the history as the client saw it. One that returned a definite
+//! error is left out, so any effect that it had makes the check fail. If its outcome is unknown, the [`Journal`]
+//! tells whether it was committed.
 
-use crate::keys;
-use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
-use crate::system::{MS, System};
-use catstore::cluster::slot_migration::SlotSet;
-use catstore::cluster::slots::slot;
-use catstore::replica::command::{BatchCommand, Command, Condition, Put, Reply, Request};
+use crate::instrumented::{Execution, Journal};
+use crate::model::UNKNOWN_COUNT;
+use crate::serializability::{self, Operation};
+use crate::system::System;
+use catstore::error::{ErrorCode, Result};
+use catstore::kv::{Atomicity, Command, Gather, Key, Outcome, Reply, StringCommand, Transaction};
 use std::collections::BTreeMap;
 
-/// How early a key may expire: a percentage of its TTL for clock drift, plus milliseconds for migrations,
-/// which can advance the group's clock.
-const EXPIRY_TOLERANCE: (u64, u64) = (15, 5000);
-
-/// An operation and its result.
-#[derive(Debug, Clone)]
-pub enum Observation {
-    /// A write and its reply, or `None` if the outcome is unknown.
-    Write(Command, Option<Reply>),
-    /// A clear of a group that owned these slots.
-    Clear(SlotSet),
-    /// A read of a key and the stamp that it returned.
-    Read(Vec<u8>, Option<u64>),
+/// A pipeline as its client saw it.
+pub struct Pipeline {
+    pub id: u64,
+    pub invoked: u64,
+    /// Distinct writes, of which at most one may be split across groups, and any reads.
+    pub transactions: Vec<Transaction>,
+    /// The results so far, and when they were delivered.
+    pub results: Vec<(u64, Result<Outcome>)>,
+    /// For the last step of an upload, the `SET` that the whole upload amounts to.
+    pub equivalent: Option<Transaction>,
+    /// Whether the router split a transaction. Only then may one have taken effect non-atomically.
+    pub was_split: bool,
+    /// Whether the router contacted several groups. Order then holds only within each slot.
+    pub spans_groups: bool,
 }
-
-/// Maps keys to versions.
-pub type Versions = BTreeMap<Vec<u8>, u64>;
 
 /// Everything that the clients observed.
 #[derive(Default)]
 pub struct History {
-    operations: Vec<(u64, Option<u64>, Observation)>,
-    stamps: u64,
-    /// The version of each stamp.
-    versions: BTreeMap<u64, u64>,
-    /// The stamp of each key and version.
-    values: BTreeMap<(Vec<u8>, u64), u64>,
-    /// The newest observed version of each key.
-    pub newest: Versions,
-    /// Start time, end time and keys of each completed listing.
-    pub lists: Vec<(u64, u64, Vec<Vec<u8>>)>,
-    /// Requests with unique IDs and their original replies.
-    pub replayable: Vec<(Request, Reply)>,
+    pub pipelines: Vec<Pipeline>,
+    last_id: u64,
+    /// The checksum of the value of each key and version.
+    checksums: BTreeMap<(Key, u64), u32>,
+    /// Transactions with unique request IDs, and their original outcomes.
+    pub replayable: Vec<(Transaction, Outcome)>,
 }
 
 impl History {
-    /// Returns a new, unique stamp.
-    pub fn next_stamp(&mut self) -> u64 {
-        self.stamps += 1;
-        self.stamps
+    /// Returns a new, unique number.
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Records an operation. `returned` is `None` if the outcome is unknown.
-    pub fn add(&mut self, invoked: u64, returned: Option<u64>, observation: Observation) {
-        self.operations.push((invoked, returned, observation));
-    }
-
-    /// Checks that `stamp` was written, and that stamps and versions of a key map one to one.
-    pub fn observe_value(&mut self, sys: &mut System, key: &[u8], stamp: u64, version: u64) {
-        let known = *self.versions.entry(stamp).or_insert(version);
-        let owner = *self.values.entry((key.to_vec(), version)).or_insert(stamp);
-        if stamp == 0 || stamp > self.stamps || known != version || owner != stamp {
-            let key = String::from_utf8_lossy(key);
-            sys.fail(format!(
-                "{key} has value {stamp} at version {version}, but that value had version {known} and that \
-                 version had value {owner}"
-            ));
-        }
-    }
-
-    /// Records an observed version and checks that versions never decrease, even across migrations. `before`
-    /// holds the versions that had been observed when the operation was invoked.
-    pub fn observe_version(
-        &mut self,
-        sys: &mut System,
-        key: &[u8],
-        stamp: Option<u64>,
-        version: u64,
-        before: &Versions,
-    ) {
-        if let Some(stamp) = stamp {
-            self.observe_value(sys, key, stamp, version);
-        }
-        let name = String::from_utf8_lossy(key);
-        match before.get(key) {
-            Some(before) if version < *before => {
-                sys.fail(format!("{name} was seen at version {before}, and then at {version}"));
+    /// Checks that a version of a key always has the same value. This also covers stale reads.
+    pub fn observe_value(&mut self, sys: &mut System, command: &Command, reply: &Reply) {
+        let (key, version, checksum) = match (command, reply) {
+            (Command::String(StringCommand::Set(set)), Reply::Stored { version, .. }) => {
+                (&set.key, *version, set.checksum)
             }
-            _ => {}
+            (_, Reply::Value(value)) => (command.keys()[0], value.meta.version, value.meta.checksum),
+            _ => return,
+        };
+        if *self.checksums.entry((key.clone(), version)).or_insert(checksum) != checksum {
+            sys.fail(format!("version {version} of {key:?} has two different values"));
         }
-        let newest = self.newest.entry(key.to_vec()).or_default();
-        *newest = version.max(*newest);
     }
 
-    /// Checks that each key's history is linearizable and consistent with the listings.
-    pub fn check(&self, sys: &mut System) -> Result<(), String> {
-        for key in (0..keys::KEY_COUNT).map(keys::key) {
-            let mut ops = self.ops_for(&key);
-            // A listing must contain every key that existed for its entire duration.
-            for (began, ended, _) in self.lists.iter().filter(|(.., listed)| !listed.contains(&key)) {
-                if let Some(op) = ops.iter().find(|op| existed_throughout(op, &ops, *began, *ended)) {
-                    let key = String::from_utf8_lossy(&key);
-                    return Err(format!(
-                        "the listing from {began} to {ended} omits {key}, which {op:?} wrote"
-                    ));
-                }
-            }
-            match linearizability::check(&ops) {
-                Verdict::Linearizable => sys.count("linearizable history"),
-                Verdict::Inconclusive => sys.count("inconclusive history"),
-                Verdict::NotLinearizable => {
-                    ops.sort_by_key(|op| op.invoked);
-                    let (key, ops) =
-                        (String::from_utf8_lossy(&key), ops.iter().map(|op| format!("{op:?}\n")));
-                    return Err(format!(
-                        "the history of {key} is not linearizable:\n{}",
-                        ops.collect::<String>()
-                    ));
-                }
-            }
+    /// Checks that the history is strictly serializable.
+    pub fn check(&self, journal: &Journal) -> Result<(), String> {
+        let mut operations = Vec::new();
+        for pipeline in &self.pipelines {
+            pipeline.add_operations(journal.executions(pipeline.id), &mut operations);
         }
-        Ok(())
+        serializability::check(&operations)
     }
+}
 
-    /// Returns the operations on `key`.
-    fn ops_for(&self, key: &[u8]) -> Vec<Op> {
-        let mut ops = Vec::new();
-        for (invoked, returned, observation) in &self.operations {
-            let (invoked, returned) = (*invoked, *returned);
-            let effects = match observation {
-                Observation::Read(name, stamp) if name == key => {
-                    vec![(stamp.map_or(Precondition::Absent, Precondition::Equals), Effect::Keep)]
+impl Pipeline {
+    fn add_operations(&self, executions: &[Execution], history: &mut Vec<Operation>) {
+        // The operations of this pipeline that its later transactions must follow.
+        let mut ordered: Vec<usize> = Vec::new();
+        for (position, transaction) in self.transactions.iter().enumerate() {
+            let (returned, parts) = match self.results.get(position) {
+                Some((returned, Ok(outcome))) => {
+                    (*returned, self.atomic_parts(transaction, outcome, executions))
                 }
-                Observation::Clear(slots) if slots.contains(slot(key)) => {
-                    vec![(Precondition::Any, Effect::Remove)]
-                }
-                Observation::Write(command, reply) => self.write_effects(key, command, reply.as_ref()),
-                _ => Vec::new(),
+                Some((_, Err(error))) if error.code() != ErrorCode::UnknownOutcome => continue,
+                _ => (u64::MAX, self.committed_parts(transaction, executions)),
             };
-            ops.extend(effects.iter().map(|(precondition, effect)| Op {
-                invoked,
-                returned,
-                precondition: *precondition,
-                effect: *effect,
-            }));
-            if let (Observation::Write(command, _), Some((_, Effect::Set(value)))) =
-                (observation, effects.first())
-                && let Some(put) = puts(command).into_iter().find(|put| stamp(&put.value) == *value)
-                && let Some(ttl) = put.ttl
-            {
-                // Model expiry as a delete with an unknown outcome that starts at the earliest allowed time.
-                let invoked =
-                    invoked + ttl.saturating_sub(ttl * EXPIRY_TOLERANCE.0 / 100 + EXPIRY_TOLERANCE.1) * MS;
-                ops.push(Op {
-                    invoked,
-                    returned: None,
-                    precondition: Precondition::Equals(*value),
-                    effect: Effect::Remove,
+            let first = history.len();
+            for (part, outcome, hint) in parts {
+                let shares_slot = |earlier: &Transaction| {
+                    earlier.keys().any(|key| part.keys().any(|other| key.slot() == other.slot()))
+                };
+                let precedes =
+                    |earlier: &usize| !self.spans_groups || shares_slot(&history[*earlier].transaction);
+                let predecessors = ordered.iter().copied().filter(precedes).collect();
+                let transaction = self.equivalent.clone().unwrap_or(part);
+                history.push(Operation {
+                    transaction,
+                    outcome,
+                    invoked: self.invoked,
+                    returned,
+                    predecessors,
+                    hint,
                 });
             }
+            // A write with an unknown outcome may still be in flight while the pipeline continues.
+            if returned != u64::MAX {
+                ordered.extend(first..history.len());
+            }
         }
-        ops
     }
 
-    /// Derives a command's precondition and effect on `key` from its reply.
-    fn write_effects(
+    fn is_share(&self, execution: &Execution) -> bool {
+        !self.transactions.contains(&execution.transaction)
+    }
+
+    /// Returns the parts of a completed transaction that must each be atomic, with their outcomes and hints.
+    fn atomic_parts(
         &self,
-        key: &[u8],
-        command: &Command,
-        reply: Option<&Reply>,
-    ) -> Vec<(Precondition, Effect)> {
-        let found = |version: Option<u64>| match version {
-            None => Precondition::Absent,
-            Some(version) => self
-                .values
-                .get(&(key.to_vec(), version))
-                .map_or(Precondition::Present, |stamp| Precondition::Equals(*stamp)),
+        transaction: &Transaction,
+        outcome: &Outcome,
+        executions: &[Execution],
+    ) -> Vec<(Transaction, Outcome, u64)> {
+        let is_read = transaction.is_read_only();
+        let hint = |matches: &dyn Fn(&Execution) -> bool| {
+            let mut matching = executions.iter().filter(|execution| matches(execution));
+            // The reply to a read comes from its last attempt, and a repeated write takes effect the first time.
+            let found = if is_read {
+                matching.next_back()
+            } else {
+                matching.min_by_key(|execution| !execution.is_committed)
+            };
+            found.map(|execution| execution.sequence)
         };
-        let holds = |condition: &Condition| match condition {
-            Condition::Any => Precondition::Any,
-            Condition::Absent => Precondition::Absent,
-            Condition::Exists => Precondition::Present,
-            Condition::Version(version) => found(Some(*version)),
+        let whole = hint(&|execution| execution.transaction == *transaction && execution.outcome == *outcome);
+        let may_be_split =
+            self.was_split && transaction.atomicity == Atomicity::PerGroup && transaction.id.is_none();
+        let (Outcome::Executed(replies), true, None) = (outcome, may_be_split, whole) else {
+            return vec![(transaction.clone(), outcome.clone(), whole.unwrap_or(u64::MAX))];
         };
-        match (command, reply) {
-            (Command::Clear, _) => vec![(Precondition::Any, Effect::Remove)],
-            (Command::Put(Put { key: name, .. }) | Command::Delete { key: name, .. }, _) if name != key => {
-                Vec::new()
-            }
-            (Command::Put(_) | Command::Delete { .. }, Some(Reply::ConditionFailed { current, .. })) => {
-                vec![(found(*current), Effect::Keep)]
-            }
-            (Command::Put(put), reply) => {
-                let precondition = match (put.condition, reply) {
-                    (Condition::Any | Condition::Exists, Some(Reply::Stored { created, .. })) => {
-                        if *created {
-                            Precondition::Absent
-                        } else {
-                            Precondition::Present
-                        }
-                    }
-                    (condition, _) => holds(&condition),
-                };
-                vec![(precondition, Effect::Set(stamp(&put.value)))]
-            }
-            (Command::Delete { .. }, Some(Reply::Absent)) => vec![(Precondition::Absent, Effect::Keep)],
-            (Command::Delete { condition: Condition::Any, .. }, Some(_)) => {
-                vec![(Precondition::Present, Effect::Remove)]
-            }
-            (Command::Delete { condition, .. }, _) => vec![(holds(condition), Effect::Remove)],
-            (Command::Batch(commands), Some(Reply::ConditionFailed { current, op })) => {
-                match op.and_then(|op| commands.get(op as usize)) {
-                    Some(BatchCommand::Check { key: name, .. }) if name == key => {
-                        vec![(found(*current), Effect::Keep)]
-                    }
-                    _ => Vec::new(),
-                }
-            }
-            (Command::Batch(commands), reply) => {
-                let effect = |command: &BatchCommand| match command {
-                    BatchCommand::Put(put) if put.key == key => {
-                        Some((Precondition::Any, Effect::Set(stamp(&put.value))))
-                    }
-                    BatchCommand::Delete { key: name } if name == key => {
-                        Some((Precondition::Any, Effect::Remove))
-                    }
-                    BatchCommand::Check { key: name, condition } if name == key && reply.is_some() => {
-                        Some((holds(condition), Effect::Keep))
-                    }
-                    _ => None,
-                };
-                commands.iter().filter_map(effect).collect()
-            }
-            _ => Vec::new(),
+        let mut by_slot: BTreeMap<u16, (Vec<Command>, Vec<Reply>)> = BTreeMap::new();
+        for (command, reply) in
+            transaction.commands.iter().zip(replies).flat_map(|(command, reply)| scatter(command, reply))
+        {
+            let (commands, replies) = by_slot.entry(command.keys()[0].slot()).or_default();
+            commands.push(command);
+            replies.push(reply);
         }
+        let to_part = |(commands, replies): (Vec<Command>, Vec<Reply>)| {
+            let hint = hint(&|execution| execution.transaction.commands.contains(&commands[0]));
+            (Transaction::atomic(commands), Outcome::Executed(replies.into()), hint.unwrap_or(u64::MAX))
+        };
+        by_slot.into_values().map(to_part).collect()
+    }
+
+    /// Returns what was committed of a transaction whose outcome the client does not know.
+    fn committed_parts(
+        &self,
+        transaction: &Transaction,
+        executions: &[Execution],
+    ) -> Vec<(Transaction, Outcome, u64)> {
+        if transaction.is_read_only() {
+            return Vec::new();
+        }
+        let committed = || {
+            executions
+                .iter()
+                .filter(|execution| execution.is_committed && !execution.transaction.is_read_only())
+        };
+        let shares = committed()
+            .filter(|execution| transaction.atomicity == Atomicity::PerGroup && self.is_share(execution));
+        // A repetition must not take effect again, so only the first execution counts.
+        let whole = committed().find(|execution| execution.transaction == *transaction);
+        let to_part = |execution: &Execution| {
+            (execution.transaction.clone(), execution.outcome.clone(), execution.sequence)
+        };
+        shares.chain(whole).map(to_part).collect()
     }
 }
 
-/// Whether `op` guarantees that the key existed from `began` to `ended`.
-fn existed_throughout(op: &Op, ops: &[Op], began: u64, ended: u64) -> bool {
-    let wrote = matches!(op.effect, Effect::Set(_)) && op.returned.is_some_and(|returned| returned <= began);
-    let removes = |other: &Op| {
-        let before = other.returned.is_some_and(|returned| returned < op.invoked);
-        other.effect == Effect::Remove && other.invoked <= ended && !before
+/// Splits a command and its reply by key.
+fn scatter(command: &Command, reply: &Reply) -> Vec<(Command, Reply)> {
+    let Some((commands, gather)) = command.scatter() else { return vec![(command.clone(), reply.clone())] };
+    let count = commands.len();
+    let share = |position: usize| match (gather, reply) {
+        (Gather::Concatenate, Reply::Array(all)) if all.len() == count => {
+            Reply::Array(vec![all[position].clone()])
+        }
+        (Gather::Sum, Reply::Integer(sum)) if *sum == count as i64 => Reply::Integer(1),
+        (Gather::Sum, Reply::Integer(sum)) if (1..count as i64).contains(sum) => UNKNOWN_COUNT,
+        _ => reply.clone(),
     };
-    wrote && !ops.iter().any(removes)
-}
-
-/// Returns the puts in a command.
-pub fn puts(command: &Command) -> Vec<&Put> {
-    fn put(command: &BatchCommand) -> Option<&Put> {
-        if let BatchCommand::Put(put) = command { Some(put) } else { None }
-    }
-    match command {
-        Command::Put(put) => vec![put],
-        Command::Batch(commands) => commands.iter().filter_map(put).collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// Parses a value as a stamp. Returns 0, which is never written, if the value is malformed.
-pub fn stamp(value: &[u8]) -> u64 {
-    std::str::from_utf8(value).ok().and_then(|value| value.parse().ok()).unwrap_or(0)
+    commands.into_iter().enumerate().map(|(position, command)| (command, share(position))).collect()
 }

@@ -53,10 +53,20 @@ pub enum Bug {
     UnpinnedRead,
     /// The chunks of an upload are removed just before it completes.
     UploadAbortedEarly,
+    /// The leader evaluates a batch against rows that lack the previous entry.
+    EvaluateBeforeApply,
+    /// A write that changes nothing is answered without a commit or a lease.
+    ReplyBeforeCommit,
+    /// `MGET` reads its keys from two different snapshots.
+    TornRead,
+    /// The first two transactions of a pipeline are swapped.
+    ReorderedPipeline,
+    /// Evaluation ignores that a slot is frozen.
+    WriteToFrozenSlot,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 23] = [
+const BUGS: [(Bug, &str); 28] = [
     (Bug::NoSync, ""),
     (Bug::ReadWithoutLease, ""),
     (Bug::VoteAfterRestart, "reads"),
@@ -80,6 +90,11 @@ const BUGS: [(Bug, &str); 23] = [
     (Bug::ExpireImported, "migrations"),
     (Bug::UnpinnedRead, ""),
     (Bug::UploadAbortedEarly, ""),
+    (Bug::EvaluateBeforeApply, ""),
+    (Bug::ReplyBeforeCommit, "reads"),
+    (Bug::TornRead, ""),
+    (Bug::ReorderedPipeline, ""),
+    (Bug::WriteToFrozenSlot, "migrations"),
 ];
 
 /// Maximum number of seeds to try per bug.
@@ -94,10 +109,7 @@ fn every_injected_bug_is_detected() {
         }
         // For the rarest bugs, start at a seed that detected them before.
         let first = match bug {
-            Bug::VoteAfterRestart => 171,
-            Bug::UnpinnedRead => 48,
-            Bug::LeaseAfterTransfer => 40,
-            Bug::SendBeforeTerm => 37,
+            Bug::VoteAfterRestart => 561,
             _ => 0,
         };
         let seeds = (first..)

@@ -1,29 +1,40 @@
-//! The key set. Hash tags place several keys in each slot so that batches can span keys.
+//! The key set. Hash tags place several keys in each slot, so that transactions can span keys in any cluster.
 
-use catstore::cluster::slots::slot;
+use catstore::kv::Key;
+use std::sync::LazyLock;
 
-pub const KEY_COUNT: u64 = 12;
+pub const KEY_COUNT: usize = 12;
 /// Hash tags whose slots are far apart.
 const TAGS: [&str; 4] = ["a", "b", "c", "d"];
 
+static KEYS: LazyLock<[(Key, u16); KEY_COUNT]> = LazyLock::new(|| {
+    std::array::from_fn(|number| {
+        let name = format!("{{{}}}{number}", TAGS[number % TAGS.len()]);
+        let key = Key::from_stored(name.into()).expect("the key has a valid length");
+        let slot = key.slot();
+        (key, slot)
+    })
+});
+
+pub fn key(number: usize) -> Key {
+    KEYS[number].0.clone()
+}
+
+pub fn slot(number: usize) -> u16 {
+    KEYS[number].1
+}
+
+/// The inverse of [`key`].
+pub fn number(key: &[u8]) -> Option<usize> {
+    KEYS.iter().position(|(known, _)| **known == *key)
+}
+
 /// Returns the numbers of all keys in the same slot as key `number`.
-pub fn in_same_slot(number: u64) -> Vec<u64> {
-    (0..KEY_COUNT).filter(|other| other % 4 == number % 4).collect()
-}
-
-pub fn key(number: u64) -> Vec<u8> {
-    format!("{{{}}}{number}", TAGS[number as usize % 4]).into_bytes()
-}
-
-/// The inverse of [`key`]. Returns [`KEY_COUNT`] for an unknown key.
-pub fn number(key: &[u8]) -> u64 {
-    String::from_utf8_lossy(key)
-        .split_once('}')
-        .and_then(|(_, number)| number.parse().ok())
-        .unwrap_or(KEY_COUNT)
+pub fn in_same_slot(number: usize) -> Vec<usize> {
+    (0..KEY_COUNT).filter(|other| slot(*other) == slot(number)).collect()
 }
 
 /// Returns the slots that contain keys.
-pub fn slots() -> [u16; 4] {
-    TAGS.map(|tag| slot(tag.as_bytes()))
+pub fn slots() -> [u16; TAGS.len()] {
+    std::array::from_fn(slot)
 }

@@ -12,9 +12,10 @@
 //! ```
 //!
 //! - `system` holds the event queue. An event is a closure that receives the `world`.
-//! - `node` hosts the production code; `operator` and `migrator` stand in for the server around it.
+//! - `node` hosts the production code; `worker`, `operator` and `migrator` stand in for the server around it.
+//! - `client` sends the transactions of `workload` through the production dispatcher.
 //! - `faults` injects failures according to the seed's entry in `profiles`.
-//! - `history` and `final_checks` verify the guarantees.
+//! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
 //! - `injected_bugs` tests the simulator itself: it must detect each deliberately introduced bug.
 
 mod bug_hooks;
@@ -27,19 +28,22 @@ mod faults;
 mod final_checks;
 mod history;
 mod injected_bugs;
+mod instrumented;
 mod keys;
 #[path = "../common/linearizability.rs"]
 mod linearizability;
-mod lister;
 mod migrator;
+mod model;
 mod node;
 mod operator;
 mod outgoing_leader;
 mod profiles;
 mod runner;
+mod serializability;
 mod snapshot_transfer;
 mod system;
 mod ttl_renewal;
 mod upload;
 mod worker;
+mod workload;
 mod world;

@@ -3,15 +3,14 @@
 
 use crate::bug_hooks;
 use crate::injected_bugs::Bug;
+use crate::instrumented::Instrumented;
 use crate::node::{Node, Process, at};
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
 use catstore::cluster::slot_migration::{MigrationProgress, MigrationTask};
-use catstore::replica::command::{Command, Reply, Request};
+use catstore::kv::migration::{Action, Inputs, Migrator, Step, TargetState, read_chunk};
+use catstore::kv::{InternalCommand, Reply, Request};
 use catstore::replica::core::{RaftRole, TICK_MS};
-use catstore::replica::keyspace::{Keyspace, read_chunk};
-use catstore::replica::migrations::{MigrationStep, TargetWord};
-use catstore::replica::migrator::{Act, Migrator, Sight};
 use std::collections::BTreeMap;
 
 /// The migration assignments that a worker last received from the masters. They survive restarts.
@@ -39,31 +38,35 @@ pub struct MigrationDriver {
 
 impl MigrationDriver {
     /// Returns the progress of the outgoing migration, if this worker is the leader.
-    pub fn progress(&self, node: &Node<Keyspace>, process: &Process<Keyspace>) -> Option<MigrationProgress> {
+    pub fn progress(
+        &self,
+        node: &Node<Instrumented>,
+        process: &Process<Instrumented>,
+    ) -> Option<MigrationProgress> {
         (self.generation == node.generation && process.status.role == RaftRole::Leader)
-            .then(|| self.migrator.facts(&process.live.1.migrations, 0))?
+            .then(|| self.migrator.progress(&process.live.published.migrations, 0))?
     }
 }
 
 /// Builds the migrator's input from the worker's state.
 fn input<'a>(
     sys: &System,
-    node: &Node<Keyspace>,
-    process: &'a Process<Keyspace>,
+    node: &Node<Instrumented>,
+    process: &'a Process<Instrumented>,
     assignments: &'a Assignments,
-) -> Sight<'a> {
-    Sight {
+) -> Inputs<'a> {
+    Inputs {
         now: node.clock.ms(sys.now),
         group: node.group,
         incarnation: 1,
-        began: 0,
-        migrations: &process.live.1.migrations,
-        version: process.live.1.counters.version,
-        order: assignments.outgoing.as_ref(),
-        takes: assignments.incoming.as_ref(),
-        next_migration: assignments.next_migration,
+        promoted_incarnation: 0,
+        migrations: &process.live.published.migrations,
+        version: process.live.published.counters.version,
+        outgoing_task: assignments.outgoing.as_ref(),
+        incoming_task: assignments.incoming.as_ref(),
+        next_migration_id: assignments.next_migration,
         slots: None,
-        rate: sys.faults_enabled.then_some(1000),
+        rate: sys.faults_enabled.then_some(4000),
     }
 }
 
@@ -83,7 +86,7 @@ impl World {
         }
         let input = input(sys, node, process, &driver.assignments);
         let (to, step) = match driver.migrator.next(&input) {
-            Act::Rest(until) => {
+            Action::WaitUntil(until) => {
                 let wait_ms = until.saturating_sub(input.now);
                 // Longer waits are covered by the next tick.
                 if wait_ms < TICK_MS {
@@ -91,34 +94,35 @@ impl World {
                 }
                 return;
             }
-            Act::Propose(step) => (None, step),
-            Act::Ask(to, step) => (Some(to), step),
-            Act::Send(out, at) => match read_chunk(&*process.live.0, &out, &at, sys.between(1, 400) as usize)
-            {
-                Ok(chunk) => (Some(out.to), driver.migrator.import(&input, out, at, chunk)),
-                // An injected disk fault is about to stop the process.
-                Err(_) if node.disk.fault_triggered() => return,
-                Err(error) => {
-                    return sys.fail(format!("worker {id} cannot read the rows to migrate: {error}"));
+            Action::Propose(step) => (None, step),
+            Action::CallTarget(to, step) => (Some(to), step),
+            Action::Send(out, at) => {
+                match read_chunk(&*process.live.view, &out, &at, sys.between(1, 1000) as usize) {
+                    Ok(chunk) => (Some(out.to), driver.migrator.import(&input, out, at, chunk)),
+                    // An injected disk fault is about to stop the process.
+                    Err(_) if node.disk.fault_triggered() => return,
+                    Err(error) => {
+                        return sys.fail(format!("worker {id} cannot read the rows to migrate: {error}"));
+                    }
                 }
-            },
+            }
         };
         self.step(id, to, step);
     }
 
     /// Submits a migration step to group `to`, or to the worker's own group if `to` is `None`.
-    fn step(&mut self, id: u64, to: Option<u32>, mut step: MigrationStep) {
+    fn step(&mut self, id: u64, to: Option<u32>, mut step: Step) {
         let Some(from) = self.workers.0.get(&id).map(|node| node.group) else { return };
         self.sys.count(match step {
-            MigrationStep::Begin { .. } => "migration started",
-            MigrationStep::Finish(_) => "migration finished",
-            MigrationStep::Cancel(_) => "migration aborted",
+            Step::Begin { .. } => "migration started",
+            Step::Finish(_) => "migration finished",
+            Step::Cancel(_) => "migration aborted",
             _ => "other migration step",
         });
-        if let MigrationStep::Begin { slots, .. } = &step {
+        if let Step::Begin { slots, .. } = &step {
             self.renew_during_migration(id, slots);
         }
-        if let MigrationStep::Import(import) = &mut step {
+        if let Step::Import(import) = &mut step {
             self.expire_imported(import);
             bug_hooks::tamper_with_import(self.sys.bug, &mut self.copied_rows, import);
             let import = import.clone();
@@ -134,8 +138,8 @@ impl World {
         let fallback = sys.pick(&workers.member_ids(to.unwrap_or(from)));
         let Some(member) = known.or(fallback) else { return };
         for delay in sys.send(Endpoint::Worker(id), Endpoint::Worker(member)) {
-            let request = Request { id: None, command: Command::Migration(step.clone()) };
-            at::<Keyspace>(sys, member, delay, move |node, sys| {
+            let request = Request::internal(InternalCommand::Migration(Box::new(step.clone()))).into();
+            at::<Instrumented>(sys, member, delay, move |node, sys| {
                 node.submit(sys, Caller::Migrator(id, request_id), request);
             });
         }
@@ -149,23 +153,25 @@ impl World {
         };
         let Some((_, target)) = driver.pending.take_if(|(pending, _)| *pending == request_id) else { return };
         let input = input(sys, node, process, &driver.assignments);
-        let leader = if let Some(Response::Rejected(_, leader)) = response { leader } else { None };
-        match (response, target) {
-            (Some(Response::Key(Reply::MigrationTarget(status))), Some(_)) => {
-                let forged = sys.bug == Bug::AbortAfterCommit && status == TargetWord::Owned;
-                driver.migrator.heard(&input, if forged { TargetWord::Aborted } else { status });
+        let (reply, leader) = match response {
+            Some(Response::Executed { response, .. }) => (response.into_reply().ok(), None),
+            Some(Response::Rejected(_, leader)) => (None, leader),
+            Some(Response::Topology(_)) | None => (None, None),
+        };
+        match (reply, target) {
+            (Some(Reply::Migration(status)), Some(_)) => {
+                let forged = sys.bug == Bug::AbortAfterCommit && status == TargetState::Owned;
+                driver.migrator.on_reply(&input, if forged { TargetState::Aborted } else { status });
             }
-            (Some(Response::Key(Reply::MigrationNoted | Reply::MigrationTarget(_))), None) => {
-                driver.migrator.proposed()
-            }
-            (None | Some(Response::Rejected(..)), target) => {
+            (Some(Reply::Ok | Reply::Migration(_)), None) => driver.migrator.on_applied(),
+            (None, target) => {
                 if let Some(target) = target {
                     driver.leaders.remove(&target);
                     driver.leaders.extend(leader.map(|leader| (target, leader)));
                 }
-                driver.migrator.failed(&input);
+                driver.migrator.on_failure(&input);
             }
-            (response, _) => sys.fail(format!("unexpected response to a migration step: {response:?}")),
+            (reply, _) => sys.fail(format!("unexpected reply to a migration step: {reply:?}")),
         }
         self.drive_migration(id);
     }

@@ -14,37 +14,29 @@ use catstore::error::{Error, ErrorCode, Result};
 use catstore::replica::core::{RaftRole, Status, TICK_MS};
 use catstore::replica::digest;
 use catstore::replica::envelope::{self, Gate, Sender};
-use catstore::replica::machine::Machine;
-use catstore::replica::member::{Flush, Host, Member, NOBODY, Outputs, Setup, Ticket};
+use catstore::replica::member::{FlushTask, Host, Member, MemberConfig, Outputs, QueueLimits, Ticket};
 use catstore::replica::snapshot::Offer;
+use catstore::replica::{Snapshot, StateMachine};
 use catstore::store::gc;
 use catstore::store::keys::{COUNTERS_ROW, decode_applied};
 use catstore::store::log::{LogWrite, RaftLog, SegmentLog};
-use catstore::store::state::{Batch, State};
+use catstore::store::state::Batch;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 /// A state machine that the simulator can host.
-pub trait SimMachine: Machine {
+pub trait SimMachine: StateMachine {
     /// Returns the endpoint of the member with this Raft ID.
     fn endpoint(id: u64) -> Endpoint;
     /// Returns all nodes that run this state machine.
     fn nodes(world: &mut World) -> (&mut Nodes<Self>, &mut System);
-    /// Converts a state machine reply to a response.
-    fn to_response(reply: Self::Reply, published: &Self::Published) -> Response;
-    /// Serves a read after leadership was confirmed. Only workers receive reads.
-    fn read(_node: &mut Node<Self>, _sys: &mut System, _read: PendingRead) {}
-}
-
-/// A read that has not been served yet.
-pub struct PendingRead {
-    pub caller: Caller,
-    pub key: Vec<u8>,
-    /// The highest version acknowledged before the read arrived.
-    pub min_version: u64,
+    /// Returns the settings of a starting member.
+    fn config(sys: &System, group: u32) -> Self::Config;
+    /// Sends the state machine's response to `caller`.
+    fn respond(node: &mut Node<Self>, sys: &mut System, caller: Caller, response: Self::Response);
 }
 
 /// How a process stops.
@@ -78,7 +70,7 @@ impl Clock {
     }
 
     /// Returns the wall-clock time in Unix milliseconds.
-    fn wall_ms(&self, now: u64) -> u64 {
+    pub fn wall_ms(&self, now: u64) -> u64 {
         (1_700_000_000_000 + (now / 1000) as i64 + self.wall_offset_ms) as u64
     }
 }
@@ -112,8 +104,9 @@ pub struct Node<M: SimMachine> {
 
 /// Work queued for the next round.
 type Job<M> = Box<dyn FnOnce(&mut Process<M>, u64) -> Result<()>>;
-/// The outputs of a round and the commands that it rejected.
-type RoundResult<M> = (Outputs<<M as Machine>::Reply, MemoryBuilder>, Vec<(Ticket, Error)>);
+type RoundResult<M> = (Outputs<<M as StateMachine>::Response, MemoryBuilder>, Arc<Snapshot<M>>);
+/// A read that waits for a quorum to confirm the leader.
+type PendingRead<M> = Box<dyn FnOnce(&mut Node<M>, &mut System)>;
 
 /// A running process.
 pub struct Process<M: SimMachine> {
@@ -122,22 +115,21 @@ pub struct Process<M: SimMachine> {
     pub sender: Sender,
     gate: Gate,
     jobs: Vec<Job<M>>,
-    queue: VecDeque<(Ticket, M::Command)>,
     callers: BTreeMap<Ticket, Caller>,
-    readers: BTreeMap<Ticket, PendingRead>,
+    readers: BTreeMap<Ticket, (Caller, PendingRead<M>)>,
     next_ticket: Ticket,
     /// Whether a tick is due.
     tick_due: bool,
     /// Whether a round is in progress.
     busy: bool,
-    /// Whether the current round changes the set of served slots. Readers must retry meanwhile.
-    pub slots_changing: bool,
+    /// A reading of the group clock, and the monotonic time at which it was taken.
+    clock: (u64, u64),
     /// Lease expiry as published to readers.
     pub lease: u64,
     /// Raft status as published to readers.
     pub status: Status,
     /// The rows and state machine summary that readers see.
-    pub live: (Arc<dyn State>, M::Published),
+    pub live: Arc<Snapshot<M>>,
     /// Snapshots offered to other members.
     pub offers: BTreeMap<u64, Offer>,
     /// The incoming snapshot transfer.
@@ -154,7 +146,6 @@ struct RoundRecorder {
     syncs: u64,
     spent: u64,
     sync_cost: u64,
-    changes_slots: bool,
     published: Vec<(u64, Status)>,
     sent: Vec<(u64, Vec<Message>)>,
 }
@@ -171,9 +162,6 @@ impl Host for RoundRecorder {
     }
     fn send(&mut self, messages: Vec<Message>) {
         self.sent.push((self.elapsed(), messages));
-    }
-    fn shift(&mut self) {
-        self.changes_slots = true;
     }
 }
 
@@ -221,13 +209,15 @@ impl<M: SimMachine> Node<M> {
         }
         self.generation += 1;
         let now = self.clock.ms(sys.now);
-        let setup = Setup {
+        let config = MemberConfig {
             now: if sys.bug == Bug::VoteAfterRestart { now.saturating_sub(10_000) } else { now },
             flush_bytes: self.log_limits.0,
-            keep_bytes: self.log_limits.1,
-            memtable_bytes: sys.between(0, 1) as usize * sys.between(0, 3000) as usize,
+            retained_log_bytes: self.log_limits.1,
+            memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 3000) as usize },
             spawn: |work| work(),
-            ..Setup::new(self.id, 1, sys.random.next_u64(), now)
+            wall_clock: self.clock.wall_ms(sys.now),
+            queue: random_queue_limits(sys),
+            ..MemberConfig::new(self.id, 1, sys.random.next_u64(), now)
         };
         // Occasionally crash during startup.
         if sys.faults_enabled && sys.one_in(8) {
@@ -239,10 +229,11 @@ impl<M: SimMachine> Node<M> {
             if unsynced != LogWrite::default() {
                 log.write(unsynced)?;
             }
-            Member::open(setup, log, generations)
+            let mut member = Member::<M, _, _>::open(config, M::config(sys, self.group), log, generations)?;
+            Ok((member.snapshot()?, member))
         });
-        let member: Member<M, _, _> = match opened {
-            Ok(member) => member,
+        let (live, member) = match opened {
+            Ok(opened) => opened,
             Err(error) => return self.handle_error(sys, "open", &error),
         };
         let (cluster, starts, run) = ("c".into(), self.generation, sys.random.next_u64());
@@ -251,16 +242,15 @@ impl<M: SimMachine> Node<M> {
             gate: Gate::new(sender.clone()),
             sender,
             jobs: Vec::new(),
-            queue: VecDeque::new(),
             callers: BTreeMap::new(),
             readers: BTreeMap::new(),
-            next_ticket: NOBODY + 1,
+            next_ticket: 0,
             tick_due: false,
             busy: false,
-            slots_changing: false,
+            clock: (0, now),
             lease: 0,
             status: Status::default(),
-            live: (member.state(), member.machine().publish()),
+            live,
             offers: BTreeMap::new(),
             transfer: None,
             leaving: false,
@@ -288,26 +278,44 @@ impl<M: SimMachine> Node<M> {
         }
     }
 
-    /// Queues a command for proposal.
-    pub fn submit(&mut self, sys: &mut System, caller: Caller, command: M::Command) {
-        let Some(process) = &mut self.process else { return };
-        process.next_ticket += 1;
-        process.callers.insert(process.next_ticket, caller);
-        process.queue.push_back((process.next_ticket, command));
-        self.run_round(sys);
+    /// Queues a request without a deadline.
+    pub fn submit(&mut self, sys: &mut System, caller: Caller, request: M::Request) {
+        self.submit_with_timeout(sys, caller, request, u64::MAX);
     }
 
-    /// Queues a read until a quorum confirms that this member is the leader.
-    pub fn confirm(&mut self, sys: &mut System, read: PendingRead) {
-        if let Some(process) = &mut self.process {
-            process.next_ticket += 1;
-            let ticket = process.next_ticket;
-            process.readers.insert(ticket, read);
-            self.job(sys, move |process, _| {
-                process.member.reads.add(ticket);
-                Ok(())
-            });
-        }
+    /// Queues a request for evaluation.
+    pub fn submit_with_timeout(
+        &mut self,
+        sys: &mut System,
+        caller: Caller,
+        request: M::Request,
+        timeout_ms: u64,
+    ) {
+        let Some(process) = &mut self.process else { return };
+        process.next_ticket += 1;
+        let (ticket, deadline) = (process.next_ticket, self.clock.ms(sys.now).saturating_add(timeout_ms));
+        process.callers.insert(ticket, caller);
+        self.job(sys, move |process, now| {
+            process.member.submit(now, ticket, request, deadline);
+            Ok(())
+        });
+    }
+
+    /// Runs `read` once a quorum confirms that this member is the leader, or else rejects the request.
+    pub fn confirm_leadership(
+        &mut self,
+        sys: &mut System,
+        caller: Caller,
+        read: impl FnOnce(&mut Node<M>, &mut System) + 'static,
+    ) {
+        let Some(process) = &mut self.process else { return };
+        process.next_ticket += 1;
+        let ticket = process.next_ticket;
+        process.readers.insert(ticket, (caller, Box::new(read)));
+        self.job(sys, move |process, _| {
+            process.member.read_index(ticket);
+            Ok(())
+        });
     }
 
     /// Starts a leadership transfer and shuts the process down after `delay`.
@@ -331,14 +339,12 @@ impl<M: SimMachine> Node<M> {
             syncs: self.disk.sync_count(),
             spent: sys.between(10, 40),
             sync_cost: sys.between(min, max),
-            changes_slots: false,
             published: Vec::new(),
             sent: Vec::new(),
         };
         let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
         let before = bug_hooks::log_metadata(process.member.core().log());
-        let done = catch_crash(|| process.round(now, wall_ms, sys.max_in_flight, &mut recorder));
-        process.slots_changing |= recorder.changes_slots;
+        let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
         let elapsed = recorder.elapsed();
         // This round's messages leave on time even if the node is paused now, so the status published before
         // them must not be deferred either.
@@ -355,14 +361,14 @@ impl<M: SimMachine> Node<M> {
             self.send(sys, at, messages);
         }
         match done {
-            Ok((outputs, rejected)) if !self.disk.fault_triggered() => {
+            Ok((outputs, snapshot)) if !self.disk.fault_triggered() => {
                 self.compare_entries(sys);
                 self.compare_rows(sys);
                 if let Some(process) = &self.process {
                     let log = process.member.core().log();
                     bug_hooks::record_unsynced(sys.bug, &mut self.unsynced, before, log, outputs.installed);
                 }
-                self.after(sys, elapsed, |node, sys| node.finish(sys, outputs, rejected));
+                self.after(sys, elapsed, |node, sys| node.finish(sys, outputs, snapshot));
             }
             Ok(_) => self.handle_error(sys, "run a round", &Error::new(ErrorCode::StorageFailure, "crashed")),
             Err(error) => self.handle_error(sys, "run a round", &error),
@@ -423,40 +429,41 @@ impl<M: SimMachine> Node<M> {
     fn finish(
         &mut self,
         sys: &mut System,
-        outputs: Outputs<M::Reply, MemoryBuilder>,
-        rejected: Vec<(Ticket, Error)>,
+        outputs: Outputs<M::Response, MemoryBuilder>,
+        snapshot: Arc<Snapshot<M>>,
     ) {
         let endpoint = self.endpoint();
         sys.changed.push(endpoint);
         let Some(process) = &mut self.process else { return };
-        (process.busy, process.slots_changing) = (false, false);
-        process.live = (process.member.state(), process.member.machine().publish());
+        (process.busy, process.live) = (false, snapshot);
         let status = process.member.status();
+        if status.role == RaftRole::Leader || outputs.responses.iter().any(|(_, response)| response.is_ok()) {
+            sys.journal.lock().expose(self.group, process.applied);
+        }
         process.lease = if process.keeps_lease(sys.bug, &status) {
             process.lease.max(status.lease)
         } else {
             status.lease
         };
-        let rejected = rejected.into_iter().map(|(ticket, error)| (ticket, Err(error)));
-        for (ticket, reply) in outputs.replies.into_iter().chain(rejected) {
-            let Some(caller) = process.callers.remove(&ticket) else { continue };
-            let response = reply.map_or_else(
-                |error| process.rejection(&error),
-                |reply| M::to_response(reply, &process.live.1),
-            );
-            sys.acknowledge(self.group, response.version());
-            respond(sys, endpoint, caller, response);
-        }
         outputs.released.iter().for_each(|id| drop(process.offers.remove(id)));
         process.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
-        for digest_request in outputs.looks {
-            let digest = digest::take(&*digest_request.view, digest_request.index, &|| false).ok().flatten();
+        for digest_request in outputs.digests {
+            let digest =
+                digest::compute(&*digest_request.view, digest_request.index, &|| false).ok().flatten();
             sys.check_agreement(
                 "digest at entry",
                 self.group,
                 digest_request.index,
                 digest.map(|digest| digest.hash),
             );
+        }
+        for (ticket, response) in outputs.responses {
+            let Some(process) = &mut self.process else { return };
+            match (process.callers.remove(&ticket), response) {
+                (Some(caller), Ok(response)) => M::respond(self, sys, caller, response),
+                (Some(caller), Err(error)) => respond(sys, endpoint, caller, process.rejection(error)),
+                (None, _) => sys.fail(format!("{endpoint:?} responded to a request twice")),
+            }
         }
         if outputs.installed {
             sys.count("snapshot installed");
@@ -471,25 +478,22 @@ impl<M: SimMachine> Node<M> {
         for (ticket, confirmed) in outputs.reads {
             let Some(process) = &mut self.process else { return };
             match (process.readers.remove(&ticket), confirmed) {
-                (Some(read), Ok(())) => M::read(self, sys, read),
-                (Some(read), Err(error)) => respond(sys, endpoint, read.caller, process.rejection(&error)),
+                (Some((_, read)), Ok(())) => read(self, sys),
+                (Some((caller, _)), Err(error)) => respond(sys, endpoint, caller, process.rejection(error)),
                 (None, _) => {}
             }
         }
-        let has_commands = |process: &Process<M>| {
-            !process.queue.is_empty() && process.member.takes_commands(sys.max_in_flight)
-        };
         if self
             .process
             .as_ref()
-            .is_some_and(|process| process.tick_due || !process.jobs.is_empty() || has_commands(process))
+            .is_some_and(|process| process.tick_due || !process.jobs.is_empty() || process.member.has_work())
         {
             self.run_round(sys);
         }
     }
 
     /// Flushes the state and runs value-log GC.
-    fn flush(&mut self, sys: &mut System, Flush { state, index }: Flush) {
+    fn flush(&mut self, sys: &mut System, FlushTask { state, index }: FlushTask) {
         sys.count("state flushed");
         let Some(process) = &mut self.process else { return };
         let rows = process.member.state();
@@ -529,7 +533,7 @@ impl<M: SimMachine> Node<M> {
             if delays.is_empty() {
                 let delay = sys.between(MS, 300 * MS);
                 let report_unreachable = move |process: &mut Process<M>, _| {
-                    process.member.unreachable(to);
+                    process.member.peer_unreachable(to);
                     Ok(())
                 };
                 self.after(sys, delay, move |node, sys| node.job(sys, report_unreachable));
@@ -596,25 +600,23 @@ impl<M: SimMachine> Node<M> {
 }
 
 impl<M: SimMachine> Process<M> {
-    fn round(
-        &mut self,
-        now: u64,
-        wall_ms: u64,
-        max_in_flight: usize,
-        recorder: &mut RoundRecorder,
-    ) -> Result<RoundResult<M>> {
+    /// Runs a round, and returns its outputs and the snapshot to publish when it ends.
+    fn round(&mut self, now: u64, wall_ms: u64, recorder: &mut RoundRecorder) -> Result<RoundResult<M>> {
         for job in std::mem::take(&mut self.jobs) {
             job(self, now)?;
         }
-        let clock = self.member.clock(now, wall_ms);
         if std::mem::take(&mut self.tick_due) {
             self.member.tick(now);
-            self.member.propose_due(clock);
         }
-        let accepts_commands = self.member.takes_commands(max_in_flight);
-        let rejected =
-            if accepts_commands { self.member.propose(clock, &mut self.queue) } else { Vec::new() };
-        Ok((self.member.run(now, recorder)?, rejected))
+        self.member.evaluate(now, wall_ms, recorder)?;
+        let outputs = self.member.run(now, recorder)?;
+        self.clock = (self.member.clock(now, wall_ms), now);
+        Ok((outputs, self.member.snapshot()?))
+    }
+
+    /// Returns the group clock at the monotonic time `now`.
+    pub fn group_clock(&self, now: u64) -> u64 {
+        self.clock.0 + (now - self.clock.1)
     }
 
     /// Delivers an envelope. The gate rejects envelopes from earlier runs of the sender.
@@ -626,7 +628,7 @@ impl<M: SimMachine> Process<M> {
                 self.member.step(now, message);
             }
         }
-        self.member.hear_commit(now, envelope.sender.id, envelope.commit);
+        self.member.observe_commit(now, envelope.sender.id, envelope.commit);
         Ok(())
     }
 
@@ -641,8 +643,21 @@ impl<M: SimMachine> Process<M> {
     }
 
     /// Builds an error response with a leader hint.
-    pub fn rejection(&self, error: &Error) -> Response {
-        Response::Rejected(error.code(), Some(self.status.leader).filter(|leader| *leader != 0))
+    pub fn rejection(&self, error: Error) -> Response {
+        Response::Rejected(error, Some(self.status.leader).filter(|leader| *leader != 0))
+    }
+}
+
+/// Returns the production limits, or small ones that make requests heavy, split batches and fill the queue.
+fn random_queue_limits(sys: &mut System) -> QueueLimits {
+    if sys.one_in(2) {
+        return QueueLimits::default();
+    }
+    QueueLimits {
+        small_request_bytes: sys.between(200, 1000) as usize,
+        max_requests: sys.between(8, 30) as usize,
+        max_batch_requests: sys.between(1, 4) as usize,
+        ..QueueLimits::default()
     }
 }
 
@@ -693,7 +708,7 @@ impl<M: SimMachine> Nodes<M> {
             abandoned: false,
             paused_until: 0,
             slow_disk: (0, 0),
-            log_limits: (sys.between(300, 8000), sys.between(500, 30_000)),
+            log_limits: (sys.between(1000, 40_000), sys.between(1500, 90_000)),
             unsynced: LogWrite::default(),
         };
         self.0.insert(id, node);

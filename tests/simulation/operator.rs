@@ -4,17 +4,18 @@
 use crate::migrator::Assignments;
 use crate::node::{Node, Nodes, Process, SimMachine, StopKind, at};
 use crate::system::{Endpoint, MS, SECOND, System};
-use crate::world::{Caller, Response, World};
+use crate::world::{Caller, Response, World, respond};
 use catstore::cluster::membership::{desired_membership, index_of, raft_id};
 use catstore::cluster::planning;
 use catstore::cluster::slots::SlotTable;
 use catstore::cluster::topology::{GroupHealth, NodeEntry, Topology, TopologyCommand, TopologyReply};
 use catstore::cluster::view::{RegisterRequest, WorkerReport, is_still_needed};
+use catstore::error::Result;
+use catstore::kv;
+use catstore::node::topology::{self, TopologyMachine};
+use catstore::replica::StateMachine;
 use catstore::replica::core::RaftRole;
 use catstore::replica::envelope::{MASTERS, Sender};
-use catstore::replica::keyspace;
-use catstore::replica::machine::Machine;
-use catstore::replica::topology::{self, TopologyMachine};
 use std::collections::BTreeMap;
 
 /// A node counts as alive if it was heard from within this time.
@@ -84,8 +85,16 @@ impl SimMachine for TopologyMachine {
         (&mut world.masters, &mut world.sys)
     }
 
-    fn to_response(reply: TopologyReply, _: &Self::Published) -> Response {
-        Response::Topology(reply)
+    fn config(_: &System, _: u32) {}
+
+    fn respond(
+        node: &mut Node<TopologyMachine>,
+        sys: &mut System,
+        caller: Caller,
+        reply: Result<TopologyReply>,
+    ) {
+        let response = reply.map_or_else(|error| Response::Rejected(error, None), Response::Topology);
+        respond(sys, node.endpoint(), caller, response);
     }
 }
 
@@ -155,7 +164,7 @@ impl World {
                 TopologyReply::Registered { index, group, bootstrap, slots, .. },
             ) => {
                 let slots = SlotTable::from_ranges(slots).expect("slot ranges are sorted");
-                let rows = keyspace::initial_rows(&slots).expect("slots can be encoded");
+                let rows = kv::initial_rows(&slots).expect("slots can be encoded");
                 self.workers.add(&mut self.sys, (index, group), uuid, &rows, bootstrap);
                 self.sys.after(SECOND, move |world| world.send_heartbeat(raft_id(index)));
                 self.sys.count(if replace.is_some() { "worker replaced" } else { "worker joined" });
@@ -297,7 +306,7 @@ impl World {
                 world.drivers.entry(worker).or_default().assignments = assignments;
                 if let Some(node) = world.workers.0.get_mut(&worker) {
                     node.job(&mut world.sys, move |process, _| {
-                        process.member.want(desired);
+                        process.member.set_desired_membership(desired);
                         Ok(())
                     });
                 }
@@ -309,7 +318,7 @@ impl World {
     fn worker_report(&self, id: u64) -> Option<WorkerReport> {
         let (node, process) = self.workers.process(id)?;
         let core = process.member.core();
-        let (membership, published) = (core.membership(), &process.live.1);
+        let (membership, published) = (core.membership(), &process.live.published);
         let indices = |ids: &[u64]| ids.iter().filter_map(|id| index_of(*id)).collect();
         Some(WorkerReport {
             cluster: "c".into(),
@@ -317,7 +326,7 @@ impl World {
             group: node.group,
             uuid: node.uuid.clone(),
             state: "open".into(),
-            role: process.status.role.word().into(),
+            role: process.status.role.as_str().into(),
             term: process.status.term,
             applied: process.member.machine().position().index,
             leader: index_of(process.status.leader),

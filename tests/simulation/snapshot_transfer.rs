@@ -27,7 +27,7 @@ impl<M: SimMachine> Node<M> {
     /// Starts fetching a snapshot.
     pub fn start_transfer(&mut self, sys: &mut System, fetch: Fetch<MemoryBuilder>) {
         let Some(process) = &mut self.process else { return };
-        let Fetch { from, name, building: builder } = fetch;
+        let Fetch { from, name, builder } = fetch;
         process.transfer =
             Some(SnapshotTransfer { id: name.id, from, builder, after: Vec::new(), received: 0 });
         self.request_chunk(sys, (name.id, 0), MAX_ATTEMPTS);
@@ -83,9 +83,7 @@ impl<M: SimMachine> Node<M> {
         // A corrupt chunk is requested again after the timeout.
         let Ok(mut decoded) = snapshot::decode(&data) else { return };
         if sys.bug == Bug::RequestIdsLost {
-            for (from, to) in keys::KEPT_ON_CLEAR {
-                decoded.rows.changes.retain(|(row, _)| !(from..to).contains(&&row[..]));
-            }
+            decoded.rows.changes.retain(|(row, _)| keys::kind_of(row).is_none_or(|kind| !kind.kept_on_clear));
         }
         let written = transfer.builder.write(&decoded.rows);
         let written = written.and_then(|()| if decoded.last { transfer.builder.finish() } else { Ok(()) });

@@ -2,9 +2,13 @@
 
 use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
+use crate::instrumented::Journal;
 use crate::world::World;
+use catstore::kv;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 /// One millisecond of virtual time.
 pub const MS: u64 = 1000;
@@ -43,9 +47,9 @@ pub struct System {
     pub changed: Vec<Endpoint>,
     /// A member loses power after one in this many granted votes; 0 disables the fault.
     pub power_loss_after_vote: u64,
-    /// Maximum number of uncommitted proposals per leader. Production uses 1; a quarter of the seeds use 2 to
-    /// produce more interleavings.
-    pub max_in_flight: usize,
+    /// The settings of all workers.
+    pub keyspace_config: kv::Config,
+    pub journal: Arc<Mutex<Journal>>,
     /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
     /// Hash of the first value passed to [`System::check_agreement`] for each kind, group, and index or term.
@@ -67,7 +71,8 @@ impl System {
             failure: None,
             changed: Vec::new(),
             power_loss_after_vote: 0,
-            max_in_flight: 1,
+            keyspace_config: kv::Config::default(),
+            journal: Arc::default(),
             acknowledged: BTreeMap::new(),
             seen: BTreeMap::new(),
             queue: BTreeMap::new(),

@@ -5,18 +5,17 @@
 
 use crate::keys;
 use crate::system::MS;
-use crate::world::{Caller, World};
+use crate::upload::Upload;
+use crate::world::World;
 use catstore::cluster::slot_migration::SlotSet;
 use catstore::cluster::slots::slot;
-use catstore::replica::command::{Command, Condition, FinishUpload, PutPart, Request};
-use catstore::replica::keyspace::upload_name;
-use catstore::replica::machine::Machine;
-use catstore::replica::operation::{Action, ExpireWhen, Expiry, Operation, Operations};
+use catstore::kv::{ExpireFlags, Expiry, Key, KeyCommand, Set, Transaction, Ttl};
+use catstore::replica::StateMachine;
 use catstore::store::keys::{RECORDS, chunk, record_key};
-use catstore::store::record::{checksum, decode_meta};
+use catstore::store::record::decode_meta;
 use std::ops::ControlFlow;
 
-const VALUE: &[u8] = b"renewed";
+const VALUE: &str = "renewed";
 
 impl World {
     /// Stores a chunked value with a short TTL in one of `slots`, which `leader` is about to migrate. Before
@@ -25,33 +24,21 @@ impl World {
         let Some(base) = (0..keys::KEY_COUNT).map(keys::key).find(|key| slots.contains(slot(key))) else {
             return;
         };
-        let key = [base, format!("-renewed-{}", self.sys.now).into_bytes()].concat();
-        let (upload, ttl) = (upload_name(&key, "renewal"), self.sys.between(200, 1500));
-        let (value, checksum) = (VALUE.to_vec().into(), checksum(VALUE));
-        let part = PutPart { key: key.clone(), upload, number: 0, value, checksum };
-        let finish = FinishUpload {
-            key: key.clone(),
-            upload,
-            size: VALUE.len() as u64,
-            checksum: Some(checksum),
-            content_type: String::new(),
-            ttl: Some(ttl),
-            condition: Condition::Any,
-        };
-        for command in [Command::PutPart(part), Command::FinishUpload(finish)] {
-            self.write(leader, Caller::Detached, Request { id: None, command });
-        }
-        let action = match self.sys.between(0, 2) {
-            0 => Action::Persist,
-            1 => Action::Expire(Expiry::Later(600_000), ExpireWhen::default()),
+        let name = [&base[..], format!("-renewed-{}", self.sys.now).as_bytes()].concat();
+        let (key, ttl) =
+            (Key::from_stored(name.into()).expect("the key has a valid length"), self.sys.between(200, 1500));
+        let upload = Upload::new(
+            &mut self.sys,
+            Set { ttl: Ttl::from_millis(Some(ttl)), ..Set::new(key.clone(), VALUE.into()) },
+        );
+        upload.chunks.into_iter().chain([upload.finish]).for_each(|step| self.write(leader, step));
+        let renewal = match self.sys.between(0, 2) {
+            0 => KeyCommand::Persist(key),
+            1 => KeyCommand::Expire { key, expiry: Expiry::In(600_000), flags: ExpireFlags::default() },
             _ => return,
         };
         self.sys.count("TTL renewed during a migration");
-        let list = vec![Operation { key, if_value: None, action }];
-        let command = Command::Operate(Operations::new(Vec::new(), list));
-        self.sys.after(ttl / 2 * MS, move |world| {
-            world.write(leader, Caller::Detached, Request { id: None, command });
-        });
+        self.sys.after(ttl / 2 * MS, move |world| world.write(leader, Transaction::single(renewal)));
     }
 
     /// Fails unless every chunked value in the slots that worker `id` serves has all of its chunks.
@@ -62,7 +49,7 @@ impl World {
         // Reads fail only after an injected disk fault, which ends the process.
         let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
             if let (Some(key), Ok((meta, _))) = (record_key(row), decode_meta(value))
-                && let Some(chunks) = meta.chunks.filter(|_| published.serves(slot(key)).is_ok())
+                && let Some(chunks) = meta.chunks.filter(|_| published.check_serves(slot(key)).is_ok())
             {
                 let count = meta.size.div_ceil(chunks.chunk_size.into()) as u32;
                 rows.extend((0..count).map(|number| (key.to_vec(), chunk(slot(key), chunks.upload, number))));

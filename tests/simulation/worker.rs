@@ -1,171 +1,298 @@
-//! Request handling on a worker. Reads of chunked values take virtual time, so they can race with writes.
+//! Request handling on a worker: the counterpart of the router's asynchronous serving code.
+//!
+//! The chunks of a value in a reply are read in the background and take virtual time, so they race with writes.
 
-use crate::history;
 use crate::injected_bugs::Bug;
-use crate::node::{Node, Nodes, PendingRead, SimMachine};
+use crate::instrumented::{Instrumented, InstrumentedConfig, TaggedRequest};
+use crate::node::{Node, Nodes, Process, SimMachine, at};
 use crate::system::{Endpoint, MS, System};
+use crate::workload::LARGE_VALUE_SIZE;
 use crate::world::{Caller, Response, World, respond};
-use catstore::cluster::slots::slot;
-use catstore::error::{Error, ErrorCode};
-use catstore::replica::command::{Reply, Request};
-use catstore::replica::core::RaftRole;
-use catstore::replica::keyspace::{Keyspace, PartsPin, Published, expired};
-use catstore::store::keys;
-use std::sync::Arc;
+use catstore::error::{Error, ErrorCode, Result};
+use catstore::kv::chunks::read_chunk;
+use catstore::kv::{
+    self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
+    StringCommand, Transaction, ValueData, checksum,
+};
+use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
 
-/// A client's request to a worker.
-#[derive(Debug, Clone)]
-pub enum ClientOp {
-    Write(Request),
-    /// A linearizable read of a key.
-    Read(Vec<u8>),
-    /// A read of the local replica, which may be stale.
-    ReadStale(Vec<u8>),
+/// A client's request on its way through a worker.
+pub struct Incoming {
+    caller: Caller,
+    tagged: TaggedRequest,
+    /// Whether a follower passes the request on to its leader.
+    relay: bool,
+    timeout_ms: u64,
+    /// The highest version acknowledged before the request arrived.
+    min_version: u64,
+    /// [`Bug::TornRead`]: the first element of the reply, which was read from an earlier snapshot.
+    torn: Option<Reply>,
 }
 
-/// A read in progress.
-struct Reader {
-    caller: Caller,
-    version: u64,
-    value: Vec<u8>,
-    /// Row keys of the unread chunks, in reverse order.
-    rows: Vec<Vec<u8>>,
+impl Incoming {
+    pub fn new(caller: Caller, tagged: TaggedRequest, relay: bool, timeout_ms: u64) -> Incoming {
+        Incoming { caller, tagged, relay, timeout_ms, min_version: 0, torn: None }
+    }
+}
+
+/// A chunked value that is being read.
+struct ChunkReader {
+    /// Its pin protects the chunks for as long as the member remains the leader.
+    value: ChunkedValue,
+    checksum: u32,
+    bytes: Vec<u8>,
+    next: u32,
     /// The member's term at the start of the read, or 0 if it was not the leader.
     term: u64,
-    /// Only stale reads may be slow. Slow linearizable reads would make histories too expensive to check.
-    slow: bool,
-    /// Protects the chunks from removal while the member remains the leader.
-    _pin: Option<PartsPin>,
 }
 
-impl SimMachine for Keyspace {
+/// Returns keyspace settings. Those of most seeds have budgets that ordinary transactions exceed.
+pub fn random_config(sys: &mut System) -> kv::Config {
+    let defaults = kv::Config::default();
+    if sys.one_in(4) {
+        return defaults;
+    }
+    // Any single value fits the full budget.
+    let mut limits = |rows: (u64, u64), min_bytes: u64| Limits {
+        rows: sys.between(rows.0, rows.1),
+        work_bytes: sys.between(min_bytes, 3 * min_bytes),
+        written_bytes: sys.between(2 * min_bytes, 4 * min_bytes),
+        reply_bytes: sys.between(min_bytes, 3 * min_bytes),
+        time_us: u64::MAX,
+    };
+    kv::Config {
+        light: limits((1, 8), LARGE_VALUE_SIZE / 4),
+        small_read: limits((1, 8), LARGE_VALUE_SIZE / 4),
+        full: limits((10, 40), LARGE_VALUE_SIZE),
+        large_read: limits((10, 40), LARGE_VALUE_SIZE),
+        batch_bytes: sys.between(100, 2000) as usize,
+        batch_work_bytes: sys.between(100, 2000),
+        step_rows: sys.between(3, 30) as usize,
+        ..defaults
+    }
+}
+
+impl SimMachine for Instrumented {
     fn endpoint(id: u64) -> Endpoint {
         Endpoint::Worker(id)
     }
 
-    fn nodes(world: &mut World) -> (&mut Nodes<Keyspace>, &mut System) {
+    fn nodes(world: &mut World) -> (&mut Nodes<Instrumented>, &mut System) {
         (&mut world.workers, &mut world.sys)
     }
 
-    fn to_response(reply: Reply, published: &Published) -> Response {
-        match reply {
-            Reply::Cleared { .. } => Response::Cleared(published.slots.assigned_slots()),
-            Reply::Frozen { .. } | Reply::Migrating { .. } => Response::Rejected(ErrorCode::Migrating, None),
-            Reply::NotOwner { .. } => Response::Moved(None),
-            reply => Response::Key(reply),
+    fn config(sys: &System, group: u32) -> InstrumentedConfig {
+        InstrumentedConfig {
+            group,
+            keyspace: sys.keyspace_config.clone(),
+            journal: sys.journal.clone(),
+            bug: sys.bug,
         }
     }
 
-    fn read(node: &mut Node<Keyspace>, sys: &mut System, pending: PendingRead) {
-        sys.count("quorum read");
-        node.read(sys, pending, false);
+    fn respond(node: &mut Node<Instrumented>, sys: &mut System, caller: Caller, mut response: kv::Response) {
+        for outcome in response.results.iter_mut().flatten() {
+            let Outcome::Executed(replies) = outcome else { continue };
+            replies.iter_mut().for_each(|reply| node.inspect_reply(sys, reply));
+        }
+        let relayed_to = matches!(caller, Caller::Client { relay: Some(_), .. }).then_some(node.id);
+        respond(sys, node.endpoint(), caller, Response::Executed { response, relayed_to });
     }
 }
 
-impl Node<Keyspace> {
-    /// Handles a client request. If the process is down, the request times out or the connection is refused.
-    pub fn handle_op(&mut self, sys: &mut System, caller: Caller, op: ClientOp) {
+impl Process<Instrumented> {
+    /// Returns the snapshot that readers see.
+    pub fn keyspace_snapshot(&self) -> kv::Snapshot {
+        let live = &self.live;
+        kv::Snapshot { view: live.view.clone(), state: live.state.clone(), published: live.published.clone() }
+    }
+}
+
+impl Node<Instrumented> {
+    /// Handles a client's request. If the process is down, the request times out or the connection is refused.
+    pub fn serve(&mut self, sys: &mut System, mut incoming: Incoming) {
+        let (endpoint, caller, request) = (self.endpoint(), incoming.caller, &incoming.tagged.request);
         let Some(process) = &self.process else {
             if sys.one_in(2) {
-                respond(sys, self.endpoint(), caller, Response::Rejected(ErrorCode::Unreachable, None));
+                let refused = Error::new(ErrorCode::Unreachable, "connection refused");
+                respond(sys, endpoint, caller, Response::Rejected(refused, None));
             }
             return;
         };
-        match op {
-            ClientOp::Write(request) => self.submit(sys, caller, request),
-            ClientOp::ReadStale(key) => self.read(sys, PendingRead { caller, key, min_version: 0 }, true),
-            ClientOp::Read(key) => {
-                let pending = PendingRead { caller, key, min_version: sys.acknowledged(self.group) };
-                let leads = sys.bug == Bug::ReadWithoutLease && process.status.role == RaftRole::Leader;
-                if process.lease > self.clock.ms(sys.now) || leads {
-                    sys.count("lease read");
-                    self.read(sys, pending, false);
-                } else {
-                    self.confirm(sys, pending);
-                }
-            }
+        if request.stale {
+            return self.read(sys, incoming);
+        }
+        if process.status.role != RaftRole::Leader {
+            return self.redirect(sys, incoming);
+        }
+        incoming.min_version = sys.acknowledged(self.group);
+        let starts_with_read = request.transactions.first().is_some_and(Transaction::is_read_only);
+        if starts_with_read && (process.lease > self.clock.ms(sys.now) || sys.bug == Bug::ReadWithoutLease) {
+            sys.count("lease read");
+            self.read(sys, incoming);
+        } else if request.is_read_only() {
+            self.confirm_leadership(sys, caller, |node, sys| {
+                sys.count("quorum read");
+                node.read(sys, incoming);
+            });
+        } else if let Some(response) = self.reply_before_commit(sys, request) {
+            Instrumented::respond(self, sys, caller, response);
+        } else {
+            self.submit_with_timeout(sys, caller, incoming.tagged, incoming.timeout_ms);
         }
     }
 
-    fn read(&mut self, sys: &mut System, PendingRead { caller, key, min_version }: PendingRead, slow: bool) {
-        let (endpoint, slot) = (self.endpoint(), slot(&key));
+    /// Relays a request to the leader, or tells the caller who that is.
+    fn redirect(&self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
-        let (state, published) = &process.live;
-        let version = published.counters.version;
+        let (endpoint, leader) = (self.endpoint(), process.status.leader);
+        match &mut incoming.caller {
+            Caller::Client { relay, .. } if incoming.relay && leader != 0 => {
+                sys.count("request relayed");
+                (*relay, incoming.relay) = (Some(endpoint), false);
+                if let Some(delay) = sys.send(endpoint, Endpoint::Worker(leader)).first() {
+                    at::<Instrumented>(sys, leader, *delay, |node, sys| node.serve(sys, incoming));
+                }
+            }
+            caller => respond(
+                sys,
+                endpoint,
+                *caller,
+                process.rejection(Error::new(ErrorCode::NotLeader, "not the leader")),
+            ),
+        }
+    }
+
+    /// Serves the leading reads of a request from the published snapshot.
+    fn read(&mut self, sys: &mut System, mut incoming: Incoming) {
+        let Some(process) = &self.process else { return };
+        let (mut snapshot, request) = (process.keyspace_snapshot(), &incoming.tagged.request);
+        let (version, min_version) = (snapshot.published.counters.version, incoming.min_version);
         if version < min_version {
-            sys.fail(format!(
-                "{endpoint:?} reads at version {version}, but version {min_version} was acknowledged"
+            return sys.fail(format!(
+                "worker {} reads at version {version}, but version {min_version} was acknowledged",
+                self.id
             ));
         }
-        if !slow {
+        if !request.stale {
             sys.acknowledge(self.group, version);
         }
-        let slots_changing = || Error::new(ErrorCode::Migrating, "slot ownership is changing");
-        let served = if process.slots_changing { Err(slots_changing()) } else { published.serves(slot) };
-        if let Some(error) = served.err().filter(|_| sys.bug != Bug::ReadMigratedSlot) {
-            let response = match error.code() {
-                code if code.is_misdirected() => Response::Moved(published.migrations.given_to(slot)),
-                _ => process.rejection(&error),
+        crate::bug_hooks::tamper_with_snapshot(sys.bug, self.group, &mut snapshot);
+        let (clock, wall_clock) = (process.group_clock(self.clock.ms(sys.now)), self.clock.wall_ms(sys.now));
+        let mut response = kv::Response::default();
+        let mut progress = kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Small);
+        if matches!(progress, Ok(ReadProgress::OutOfBudget)) && response.results.is_empty() {
+            sys.count("large read");
+            progress = kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Large);
+        }
+        match progress {
+            Err(error) => return self.handle_error(sys, "read", &error),
+            Ok(ReadProgress::Done) => {}
+            Ok(_) if !response.results.is_empty() => response.stop = Some(Stop::Yield),
+            Ok(_) => {
+                sys.count("read needed the log");
+                return self.submit_with_timeout(sys, incoming.caller, incoming.tagged, incoming.timeout_ms);
+            }
+        }
+        if sys.bug == Bug::TornRead
+            && let Some(Command::String(StringCommand::GetMany(_))) = request.transactions[0].commands.first()
+            && let Some(Ok(Outcome::Executed(replies))) = response.results.first_mut()
+            && let Reply::Array(elements) = &mut replies[0]
+        {
+            let Some(first) = incoming.torn.take() else {
+                incoming.torn = Some(elements.swap_remove(0));
+                return self.after(sys, 40 * MS, |node, sys| node.serve(sys, incoming));
             };
-            return respond(sys, endpoint, caller, response);
+            elements[0] = first;
         }
-        let record = match state.record(&key) {
-            Ok(record) => record.filter(|record| !expired(&record.meta, published.counters.clock)),
-            Err(error) => return self.on_read_error(sys, caller, &error),
-        };
-        let Some(record) = record else { return respond(sys, endpoint, caller, Response::Record(None)) };
-        let term = if process.status.role == RaftRole::Leader { process.status.term } else { 0 };
-        let (version, value) = (record.meta.version, record.value().to_vec());
-        let mut reader = Reader { caller, version, value, rows: Vec::new(), term, slow, _pin: None };
-        if let Some(chunks) = record.meta.chunks {
-            sys.count("chunked value read");
-            let count = record.meta.size.div_ceil(chunks.chunk_size.into()) as u32;
-            reader.value.clear();
-            reader.rows = (0..count).rev().map(|number| keys::chunk(slot, chunks.upload, number)).collect();
-            let pinned = sys.bug != Bug::UnpinnedRead;
-            reader._pin = pinned.then(|| published.downloads.begin(chunks.upload));
-        }
-        self.read_next_chunk(sys, reader);
+        sys.journal.lock().record_read(
+            self.group,
+            snapshot.published.counters.index,
+            &incoming.tagged,
+            &response,
+        );
+        Instrumented::respond(self, sys, incoming.caller, response);
     }
 
-    /// Handles a read error. The client may retry if a snapshot replaced the state during the read.
-    fn on_read_error(&mut self, sys: &mut System, caller: Caller, error: &Error) {
-        match &self.process {
-            Some(process) if !Arc::ptr_eq(&process.live.0, &process.member.state()) => {
-                respond(sys, self.endpoint(), caller, Response::Rejected(ErrorCode::Repairing, None));
+    /// [`Bug::ReplyBeforeCommit`]: evaluates a request, and returns its response if it changes nothing.
+    fn reply_before_commit(&self, sys: &System, request: &kv::Request) -> Option<kv::Response> {
+        let process = self.process.as_ref().filter(|_| sys.bug == Bug::ReplyBeforeCommit)?;
+        let mut keyspace = Keyspace::load(&*process.member.state(), &sys.keyspace_config).ok()?;
+        let (clock, term) = (keyspace.clock(), process.status.term);
+        let context = BatchContext {
+            term,
+            clock,
+            wall_clock: clock,
+            space: DiskAdmission::default(),
+            elapsed_us: &|| 0,
+        };
+        let mut batch = keyspace.begin_batch(&*process.live.view, context);
+        let response = batch.evaluate(request, Effort::Full);
+        response.filter(|_| batch.finish().is_ok_and(|proposal| !proposal.must_log))
+    }
+
+    /// Notes the version that a reply acknowledges, and starts reading its chunked values.
+    fn inspect_reply(&mut self, sys: &mut System, reply: &mut Reply) {
+        match reply {
+            // The reply to a repeated request may stem from the previous owner of the slot.
+            Reply::Stored { version, .. } => {
+                let applied =
+                    self.process.as_ref().map_or(0, |process| process.live.published.counters.version);
+                sys.acknowledge(self.group, applied.min(*version));
             }
-            _ => self.handle_error(sys, "read", error),
-        }
-    }
-
-    /// Reads the next chunk and schedules the following one, or responds if the value is complete.
-    fn read_next_chunk(&mut self, sys: &mut System, mut reader: Reader) {
-        let endpoint = self.endpoint();
-        let Some(process) = &self.process else { return };
-        let Some(row) = reader.rows.pop() else {
-            let response = Response::Record(Some((history::stamp(&reader.value), reader.version)));
-            return respond(sys, endpoint, reader.caller, response);
-        };
-        match process.live.0.record_at(&row) {
-            Ok(Some(chunk)) => {
-                reader.value.extend_from_slice(chunk.value());
-                let delay = match sys.between(0, 7) {
-                    0 | 1 if reader.slow => sys.between(0, 1500 * MS),
-                    0 => sys.between(0, 60 * MS),
-                    _ => 0,
+            Reply::Array(elements) => {
+                elements.iter_mut().for_each(|element| self.inspect_reply(sys, element))
+            }
+            Reply::Value(found) => {
+                let (ValueData::Chunked(chunked), Some(process)) = (&mut found.data, &self.process) else {
+                    return;
                 };
-                self.after(sys, delay, move |node, sys| node.read_next_chunk(sys, reader));
+                sys.count("chunked value read");
+                let pin = chunked.pin.take().filter(|_| sys.bug != Bug::UnpinnedRead);
+                let value = ChunkedValue { pin, ..chunked.clone() };
+                let term = if process.status.role == RaftRole::Leader { process.status.term } else { 0 };
+                let reader =
+                    ChunkReader { value, checksum: found.meta.checksum, bytes: Vec::new(), next: 0, term };
+                self.schedule_chunk(sys, reader);
             }
-            Ok(None) => {
+            _ => {}
+        }
+    }
+
+    fn schedule_chunk(&self, sys: &mut System, reader: ChunkReader) {
+        let max_delay = if sys.one_in(8) { 1500 * MS } else { 5 * MS };
+        let delay = sys.between(0, max_delay);
+        self.after(sys, delay, move |node, sys| {
+            if let Err(error) = node.read_next_chunk(sys, reader) {
+                node.handle_error(sys, "read a chunk", &error);
+            }
+        });
+    }
+
+    fn read_next_chunk(&self, sys: &mut System, mut reader: ChunkReader) -> Result<()> {
+        let Some(process) = &self.process else { return Ok(()) };
+        match read_chunk(&process.keyspace_snapshot(), &reader.value, reader.next, None) {
+            Ok(chunk) => reader.bytes.extend_from_slice(&chunk),
+            Err(error) if error.code() == ErrorCode::Conflict => {
                 let leads = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);
                 let removal_expected =
-                    process.live.1.migrations.outgoing.is_some() || sys.counts.contains_key("clear");
+                    process.live.published.migrations.outgoing.is_some() || sys.counts.contains_key("clear");
                 if leads && !removal_expected {
-                    sys.fail(format!("{endpoint:?} removed a chunk that is being read"));
+                    sys.fail(format!("worker {} removed a chunk that is being read", self.id));
                 }
-                respond(sys, endpoint, reader.caller, Response::Rejected(ErrorCode::Conflict, None));
+                return Ok(());
             }
-            Err(error) => self.on_read_error(sys, reader.caller, &error),
+            Err(error) => return Err(error),
         }
+        reader.next += 1;
+        if reader.next < reader.value.chunk_count() {
+            self.schedule_chunk(sys, reader);
+        } else if checksum(&reader.bytes) != reader.checksum {
+            sys.fail(format!(
+                "the chunks of {:?} on worker {} do not match its checksum",
+                reader.value, self.id
+            ));
+        }
+        Ok(())
     }
 }

@@ -3,22 +3,22 @@
 use crate::client::Client;
 use crate::history::History;
 use crate::injected_bugs::Bug;
+use crate::instrumented::Instrumented;
 use crate::keys;
-use crate::lister::Lister;
 use crate::migrator::MigrationDriver;
 use crate::node::{Node, Nodes, SimMachine, at};
 use crate::operator::{Operator, Task};
 use crate::profiles::{Profile, profile};
 use crate::system::{Endpoint, MS, SECOND, System};
-use catstore::cluster::slot_migration::SlotSet;
+use crate::worker;
+use catstore::access;
 use catstore::cluster::topology::{NodeEntry, Settings, Topology, TopologyReply};
-use catstore::error::ErrorCode;
-use catstore::replica::command::{Reply, Request};
+use catstore::error::Error;
+use catstore::kv::migration::MigratedRow;
+use catstore::kv::{self, Published, Request, Transaction};
+use catstore::node::topology::{TopologyMachine, initial_rows};
+use catstore::replica::StateMachine;
 use catstore::replica::envelope::MASTERS;
-use catstore::replica::keyspace::{Keyspace, Published};
-use catstore::replica::machine::Machine;
-use catstore::replica::migrations::MigratedRow;
-use catstore::replica::topology::{TopologyMachine, initial_rows};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,8 +34,8 @@ const READ_ONLY_PERIOD: u64 = 8 * SECOND;
 /// The recipient of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// A client number and attempt number.
-    Client(u64, u64),
+    /// An attempt of a client, which routes from `origin`, and the member that relayed it, if any.
+    Client { client: u64, attempt: u64, origin: Endpoint, relay: Option<Endpoint> },
     /// An operator task ID.
     Operator(u64),
     /// A worker's Raft ID and the ID of its migration request.
@@ -45,43 +45,29 @@ pub enum Caller {
 }
 
 /// A member's response to a request.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub enum Response {
-    /// The keyspace's reply.
-    Key(Reply),
+    /// The keyspace's response and, if the request was relayed, the member that executed it.
+    Executed { response: kv::Response, relayed_to: Option<u64> },
     /// The topology's reply.
     Topology(TopologyReply),
-    /// The stamp and version of a value, or `None` if the key does not exist.
-    Record(Option<(u64, u64)>),
-    /// The group that owned these slots was cleared.
-    Cleared(SlotSet),
-    /// The group does not own the slot. May name the group that does.
-    Moved(Option<u32>),
     /// An error and a leader hint. The request had no effect unless the code is `UnknownOutcome`.
-    Rejected(ErrorCode, Option<u64>),
-}
-
-impl Response {
-    /// Returns the version that this response acknowledges, or 0.
-    pub fn version(&self) -> u64 {
-        match self {
-            Response::Key(Reply::Stored { version, .. } | Reply::Deleted { version }) => *version,
-            Response::Key(Reply::Batch(versions)) => versions.iter().flatten().copied().max().unwrap_or(0),
-            _ => 0,
-        }
-    }
+    Rejected(Error, Option<u64>),
 }
 
 /// Sends a response over the simulated network.
 pub fn respond(sys: &mut System, from: Endpoint, caller: Caller, response: Response) {
-    let to = match caller {
-        Caller::Client(client, _) => Endpoint::Client(client),
-        Caller::Operator(_) => Endpoint::Client(u64::MAX),
-        Caller::Migrator(worker, _) => Endpoint::Worker(worker),
+    let (relay, to) = match caller {
+        Caller::Client { origin, relay, .. } => (relay, origin),
+        Caller::Operator(_) => (None, Endpoint::Client(u64::MAX)),
+        Caller::Migrator(worker, _) => (None, Endpoint::Worker(worker)),
         Caller::Detached => return,
     };
-    if let Some(delay) = sys.send(from, to).first() {
-        sys.after(*delay, move |world| world.deliver(caller, response));
+    let relay = relay.unwrap_or(from);
+    if let Some(first) = sys.send(from, relay).first()
+        && let Some(second) = sys.send(relay, to).first()
+    {
+        sys.after(first + second, move |world| world.deliver(caller, response));
     }
 }
 
@@ -92,7 +78,7 @@ type Trigger = Box<dyn FnMut(&mut World) -> bool>;
 pub struct World {
     pub sys: System,
     pub masters: Nodes<TopologyMachine>,
-    pub workers: Nodes<Keyspace>,
+    pub workers: Nodes<Instrumented>,
     pub profile: &'static Profile,
     pub max_workers_per_group: u64,
     pub operator: Operator,
@@ -102,7 +88,6 @@ pub struct World {
     pub copied_rows: BTreeMap<u64, Vec<MigratedRow>>,
     /// Armed triggers, polled whenever a member starts or finishes a round.
     pub triggers: Vec<Trigger>,
-    pub lister: Lister,
     pub clients: Vec<Client>,
     pub history: History,
     /// For each group, the highest applied index seen and the slots with keys that it served at that index.
@@ -116,7 +101,7 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
     let mut sys = System::new(seed, bug);
     let profile = profile(seed);
     sys.power_loss_after_vote = profile.power_loss_after_vote;
-    sys.max_in_flight = if sys.one_in(4) { 2 } else { 1 };
+    sys.keyspace_config = worker::random_config(&mut sys);
     let mut world = World {
         masters: Nodes(BTreeMap::new()),
         workers: Nodes(BTreeMap::new()),
@@ -126,7 +111,6 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
         drivers: BTreeMap::new(),
         copied_rows: BTreeMap::new(),
         triggers: Vec::new(),
-        lister: Lister::default(),
         clients: Vec::new(),
         history: History::default(),
         served: BTreeMap::new(),
@@ -178,27 +162,15 @@ impl World {
             self.sys.after(start_delay, move |world| world.run_client(number));
         }
         self.sys.after(SECOND, World::run_master_duties);
-        self.sys.after(4 * SECOND, World::list);
         let first_fault_delay = self.sys.between(4, 8) * SECOND;
         self.sys.after(first_fault_delay, World::inject_next_fault);
         self.sys.after(MIN_FAULT_PERIOD, World::start_recovery);
     }
 
-    /// Starts a client's next operation or attempt.
-    pub fn run_client(&mut self, client: u64) {
-        let World { sys, masters, workers, clients, history, .. } = self;
-        clients[client as usize].step(sys, history, masters, workers);
-    }
-
     fn deliver(&mut self, caller: Caller, response: Response) {
         match caller {
-            Caller::Client(client, attempt) => {
-                self.clients[client as usize].on_response(
-                    &mut self.sys,
-                    &mut self.history,
-                    attempt,
-                    response,
-                );
+            Caller::Client { client, attempt, .. } => {
+                self.on_attempt_response(client, attempt, Some(response))
             }
             Caller::Operator(task) => self.on_task_response(task, response),
             Caller::Migrator(worker, number) => self.on_step_response(worker, number, Some(response)),
@@ -206,9 +178,21 @@ impl World {
         }
     }
 
-    /// Submits a command to a worker, bypassing the network.
-    pub fn write(&mut self, worker: u64, caller: Caller, request: Request) {
-        at::<Keyspace>(&mut self.sys, worker, 0, move |node, sys| node.submit(sys, caller, request));
+    /// Submits a transaction to a worker, bypassing the network and the history.
+    pub fn write(&mut self, worker: u64, transaction: Transaction) {
+        let request = Request::single(access::Caller::admin(), transaction);
+        at::<Instrumented>(&mut self.sys, worker, 0, |node, sys| {
+            node.submit(sys, Caller::Detached, request.into())
+        });
+    }
+
+    /// Like [`World::write`], for whichever group owns the keys.
+    pub fn write_to_all_leaders(&mut self, transaction: &Transaction) {
+        for group in self.workers.groups() {
+            if let Some(leader) = self.workers.leader(group).map(|(node, _)| node.id) {
+                self.write(leader, transaction.clone());
+            }
+        }
     }
 
     /// Returns the topology according to the leading master.
@@ -244,15 +228,13 @@ impl World {
     fn check_slot_ownership(&mut self, id: u64) {
         let Some((node, process)) = self.workers.process(id) else { return };
         let serves = |published: &Published| -> Vec<u16> {
-            keys::slots().into_iter().filter(|slot| published.serves(*slot).is_ok()).collect()
+            keys::slots().into_iter().filter(|slot| published.check_serves(*slot).is_ok()).collect()
         };
-        let (own_slots, index) = (serves(&process.live.1), process.live.1.counters.index);
-        let reads = |node: &Node<Keyspace>| {
-            let process = node
-                .process
-                .as_ref()
-                .filter(|process| process.lease > node.clock.ms(self.sys.now) && !process.slots_changing)?;
-            Some(serves(&process.live.1))
+        let (own_slots, index) = (serves(&process.live.published), process.live.published.counters.index);
+        let reads = |node: &Node<Instrumented>| {
+            let process =
+                node.process.as_ref().filter(|process| process.lease > node.clock.ms(self.sys.now))?;
+            Some(serves(&process.live.published))
         };
         let others = self.workers.0.values().filter(|other| other.group != node.group);
         let leased = reads(node).map_or(Vec::new(), |_| others.filter_map(reads).flatten().collect());

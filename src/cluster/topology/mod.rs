@@ -3,8 +3,7 @@
 //! The submodules implement node registration (`register`), replacement and forced promotion (`promote`),
 //! slot migration and draining (`migrate`), and recovery after the loss of all masters (`recover`). Inputs
 //! that are not part of the topology, such as which nodes are alive, are carried in the command (see
-//! [`GroupHealth`]) so that every master computes the same result. Every worker stores the latest topology
-//! that it has received.
+//! [`GroupHealth`]). Every worker stores the latest topology that it has received.
 //!
 //! # Invariants
 //!
@@ -106,11 +105,20 @@ pub struct Settings {
     /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
     /// its time copying.
     pub move_rate: Option<u64>,
+    /// Whether a Redis `MULTI` that spans groups is executed per group, without atomicity, instead of being
+    /// rejected.
+    pub split_transactions: bool,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Settings { replicas: 1, dead_after_ms: 600_000, rebalance: true, move_rate: None }
+        Settings {
+            replicas: 1,
+            dead_after_ms: 600_000,
+            rebalance: true,
+            move_rate: None,
+            split_transactions: false,
+        }
     }
 }
 
@@ -121,9 +129,9 @@ pub struct RebalanceOptions {
     pub accept_fewer_copies: bool,
 }
 
-/// A change to the topology, stored in the masters' Raft log.
+/// A change to the topology. The master leader evaluates it and replicates the resulting topology.
 ///
-/// Liveness is recorded in the command by the proposing master so that applying it is deterministic.
+/// Liveness is recorded in the command, so that applying it needs no other input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopologyCommand {
     /// Registers a new or restarted worker.
@@ -434,6 +442,7 @@ impl Topology {
             migrations: self.migrations.values().cloned().collect(),
             next_migration_id: self.next_migration_id.max(1),
             move_rate: self.settings.move_rate,
+            split_transactions: self.settings.split_transactions,
         }
     }
 

@@ -1,4 +1,5 @@
-//! What takes long: flushes, compactions, copies and digests, each on a thread of its own that tells the replica thread.
+//! Slow work that runs on background threads: flushes, garbage collection, snapshot transfers, repairs and
+//! digests.
 
 use super::Driver;
 use crate::cluster::membership::index_of;
@@ -9,8 +10,8 @@ use crate::replica::digest;
 use crate::replica::envelope;
 use crate::replica::fetch;
 use crate::replica::inbox::Job;
-use crate::replica::machine::Machine;
-use crate::replica::member::{Flush, Look};
+use crate::replica::machine::StateMachine;
+use crate::replica::member::{DigestTask, FlushTask};
 use crate::replica::snapshot::Fetch;
 use crate::store::gc::{self, Relocation};
 use crate::store::log::RaftLog;
@@ -23,20 +24,20 @@ use std::time::{Duration, Instant};
 
 /// Unless space is short, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;
-/// Keys and values of so many bytes that were removed are worth a look at once.
-const MUCH: u64 = 16 << 20;
+/// Deleting this much data triggers a scan for garbage.
+const SIGNIFICANT_BYTES: u64 = 16 << 20;
 /// A quiet replica with less data than this does not keep spare log segments.
 const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
-/// With less free space than this, GC does not copy values while the index is being compacted: each budgets for the
-/// free space as if it were alone.
+/// With less free space than this, GC does not copy values while the index is being compacted: each budgets
+/// for the free space as if it were alone.
 const MIN_FREE_FOR_BOTH: u64 = 512 << 20;
 
-/// Damaged values that nobody gave are asked for again after so many ticks, if they are read.
-const TICKS_PER_TRY: u64 = 100;
+/// Unrecoverable values become eligible for another repair attempt at this interval.
+const TICKS_PER_REPAIR_RETRY: u64 = 100;
 
 /// State of the background work that reclaims disk space.
 #[derive(Default)]
-pub(super) struct Reclaiming {
+pub(super) struct Reclaimer {
     monitor: Monitor,
     /// Value-log GC. A pass reports whether it freed space.
     values: Task<bool>,
@@ -58,8 +59,6 @@ pub(super) struct Reclaiming {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct GcConditions {
     first_segment: u32,
-    /// Overwriting computed values creates garbage without changing the size of the data or filling the log.
-    spill_files: u64,
     data_bytes: u64,
     pressure: Pressure,
     removes_spares: bool,
@@ -84,9 +83,9 @@ impl<T: Send + 'static> Task<T> {
         let (sender, receiver) = channel();
         self.running = Some(receiver);
         spawn(name, move || {
-            let began = Instant::now();
+            let start = Instant::now();
             // The replica may have been closed.
-            let _ = sender.send((pass(), began.elapsed()));
+            let _ = sender.send((pass(), start.elapsed()));
         });
     }
 
@@ -101,7 +100,8 @@ impl<T: Send + 'static> Task<T> {
         Some(result)
     }
 
-    /// Whether no pass is running, and the pause since the last one is `ratio` times as long as that pass took.
+    /// Whether no pass is running, and the pause since the last one is `ratio` times as long as that pass
+    /// took.
     fn has_paused(&self, ratio: u32) -> bool {
         self.running.is_none() && self.last.is_none_or(|(ended, took)| ended.elapsed() >= ratio * took)
     }
@@ -109,124 +109,126 @@ impl<T: Send + 'static> Task<T> {
 
 impl<M, L, G> Driver<M, L, G>
 where
-    M: Machine,
+    M: StateMachine,
     L: RaftLog + 'static,
     G: Generations + 'static,
 {
-    /// Flushes on a thread of its own, so that writes go on meanwhile.
-    pub(super) fn flush(&self, flush: Flush) {
+    /// Flushes in the background, so that writes can continue.
+    pub(super) fn start_flush(&self, task: FlushTask) {
         let inbox = self.inbox.clone();
         spawn("flush", move || {
-            let done = flush.state.flush().map(|()| flush.index);
-            // Not held any longer: a close waits for that.
-            let state = Arc::downgrade(&flush.state);
-            drop(flush);
-            // A replica that was closed meanwhile no longer cuts its log.
+            let done = task.state.flush().map(|()| task.index);
+            // Closing the store waits until all strong references are gone.
+            let state = Arc::downgrade(&task.state);
+            drop(task);
             let _ = inbox.jobs.send(Job::Flushed(state, done));
         });
     }
 
     /// Schedules a compaction of the whole index.
     pub(super) fn request_compaction(&mut self) {
-        self.reclaiming.monitor.request_compaction(Tolerance::Zero);
+        self.reclaimer.monitor.request_compaction(Tolerance::Zero);
     }
 
-    /// Pulls a snapshot on a thread of its own; the copy that was under way is no longer wanted.
-    pub(super) fn pull(&mut self, fetch: Fetch<G::Builder>) {
-        let (inbox, wire) = (self.inbox.clone(), self.world.wire.clone());
+    /// Fetches a Raft snapshot in the background, and cancels any previous transfer.
+    pub(super) fn start_transfer(&mut self, fetch: Fetch<G::Builder>) {
+        let (inbox, transport) = (self.inbox.clone(), self.environment.transport.clone());
         let cancelled = Arc::new(AtomicBool::new(false));
-        std::mem::replace(&mut self.pulling, cancelled.clone()).store(true, Ordering::Relaxed);
+        std::mem::replace(&mut self.cancel_transfer, cancelled.clone()).store(true, Ordering::Relaxed);
         spawn("pull", move || {
             lower_thread_priority();
             let (from, id) = (index_of(fetch.from).unwrap_or_default(), fetch.name.id);
             log::info!("receiving snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
-            let built = fetch::pull(fetch, &*wire, &inbox.shared.copying, &cancelled);
+            let built = fetch::pull(fetch, &*transport, &inbox.shared.transfer, &cancelled);
             let built = built
                 .inspect_err(|error| log::warn!("cannot receive snapshot {id:016x}: {error}"))
                 .ok()
                 .filter(|_| !cancelled.load(Ordering::Relaxed));
-            // A replica that was closed meanwhile has no use for it.
             let _ = inbox.jobs.send(Job::Fetched(id, built));
         });
     }
 
-    /// Has other members give the values that are damaged here, on a thread of its own; once in each tick.
-    pub(super) fn mend(&mut self) {
+    /// Fetches corrupt values from other members in the background. Called once per tick.
+    pub(super) fn repair_values(&mut self) {
         let state = self.member.state();
-        if self.ticks.is_multiple_of(TICKS_PER_TRY) {
+        if self.ticks.is_multiple_of(TICKS_PER_REPAIR_RETRY) {
             state.value_log().clear_unrecoverable();
         }
-        if state.value_log().rows_to_repair().is_empty() || self.mending.swap(true, Ordering::Relaxed) {
+        if state.value_log().rows_to_repair().is_empty() || self.repairing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (own, wire, mending) = (self.world.own.clone(), self.world.wire.clone(), self.mending.clone());
+        let (sender, transport, repairing) =
+            (self.environment.sender.clone(), self.environment.transport.clone(), self.repairing.clone());
         let membership = self.member.core().membership();
         let members = [&membership.voters, &membership.voters_outgoing, &membership.learners];
-        let others: Vec<u64> = members.into_iter().flatten().copied().filter(|id| *id != own.id).collect();
+        let others: Vec<u64> = members.into_iter().flatten().copied().filter(|id| *id != sender.id).collect();
         let (shared, mut relocate) = (self.inbox.shared.clone(), self.relocate());
         spawn("repair", move || {
-            let mut give = |row: &[u8], _: &[u8]| {
+            let mut fetch_row = |row: &[u8], _: &[u8]| {
                 let mut last = Error::new(ErrorCode::Corrupt, "no other member has the value");
-                for member in others.iter().filter(|member| !wire.is_gone(**member)) {
-                    match wire.ask(*member, &envelope::question(&own, *member, row)) {
-                        Ok(given) => return Ok(given),
+                for member in others.iter().filter(|member| !transport.is_removed(**member)) {
+                    match transport.fetch_row(*member, envelope::encode_request(&sender, *member, row).into())
+                    {
+                        Ok(row) => return Ok(row.into()),
                         Err(error) => last = error,
                     }
                 }
                 Err(last)
             };
-            match gc::repair(&*state, &mut relocate, &mut give) {
+            match gc::repair(&*state, &mut relocate, &mut fetch_row) {
                 Ok(0) => {}
                 Ok(count) => {
-                    shared.numbers.lock().mended += count as u64;
+                    shared.stats.lock().repaired += count as u64;
                     log::info!("fetched {count} corrupt value(s) from other members");
                 }
                 Err(error) => log::warn!("cannot write the repaired values: {error}"),
             }
-            mending.store(false, Ordering::Relaxed);
+            repairing.store(false, Ordering::Relaxed);
         });
     }
 
-    /// Has the replica thread change rows that name places of values, and waits for it.
+    /// Returns a function that applies relocations on the replica thread and waits for the result.
     fn relocate(&self) -> impl FnMut(Vec<Relocation>) -> Result<()> + Send + 'static {
         let jobs = self.inbox.jobs.clone();
         move |relocations| {
-            let (done, told) = channel();
+            let (done, completion) = channel();
             let _ = jobs.send(Job::Relocate(relocations, done));
-            // Rows that are not changed go on naming the old places.
-            told.recv()
+            // If the thread has exited, the rows keep pointing to the old locations.
+            completion
+                .recv()
                 .map_err(|_| Error::new(ErrorCode::Closed, "the replica is no longer accepting requests"))
         }
     }
 
-    /// Starts whatever is due to reclaim disk space in the log, the value log and the index. Called once a second.
-    pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64) {
+    /// Starts whatever is due to reclaim disk space in the log, the value log and the index. Called once a
+    /// second.
+    pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64, is_disk_exhausted: bool) {
         let (churn, data_bytes) = (self.member.take_churn(), self.member.machine().size_of_state());
-        let monitor = &mut self.reclaiming.monitor;
-        monitor.observe(Sample { churn, free, reserve: self.world.reserve, log_bytes, data_bytes });
+        let monitor = &mut self.reclaimer.monitor;
+        monitor.observe(Sample { churn, free, reserve: self.environment.reserve, log_bytes, data_bytes });
         // A trim flushes the index, which needs the same free space as deletions do.
-        if self.space.admit(0, false).is_ok() && monitor.take_trim() {
+        if !is_disk_exhausted && monitor.take_trim() {
             self.member.trim_log();
-            self.reclaiming.trimmed = true;
+            self.reclaimer.trimmed = true;
         }
-        let Reclaiming { values, freed, .. } = &mut self.reclaiming;
+        let Reclaimer { values, freed, .. } = &mut self.reclaimer;
         *freed = values.poll().unwrap_or(*freed);
         let fits_both = free.is_none_or(|free| free >= MIN_FREE_FOR_BOTH);
-        self.compact_index(fits_both || self.reclaiming.values.running.is_none());
-        self.collect_values(free, data_bytes, fits_both || self.reclaiming.index.running.is_none());
+        self.compact_index(fits_both || self.reclaimer.values.running.is_none());
+        self.collect_values(free, data_bytes, fits_both || self.reclaimer.index.running.is_none());
     }
 
     /// Starts a pass of value-log GC if there may be new garbage.
     fn collect_values(&mut self, free: Option<u64>, data_bytes: u64, may_copy: bool) {
         let mut relocate = self.relocate();
-        let Reclaiming { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaiming;
+        let Reclaimer { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaimer;
         *peak_bytes = data_bytes.max(*peak_bytes);
         let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
         let tight = pressure >= Pressure::Tight;
         let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
-        let spill_files = self.member.sealed_spill_files();
-        let now = GcConditions { first_segment, spill_files, data_bytes, pressure, removes_spares, may_copy };
-        // The last pass may have spent its copy budget, or retired a segment to a spare after spares were removed.
+        let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
+        // The last pass may have spent its copy budget, or retired a segment to a spare after spares were
+        // removed.
         let resumes = *freed && (tight || monitor.is_quiet());
         let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
         if !has_paused || (*seen == Some(now) && !resumes) {
@@ -239,27 +241,27 @@ where
             || resumes
             || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
             || pressure == Pressure::Full
-            || data_bytes < MUCH
-            || *peak_bytes > data_bytes + MUCH;
+            || data_bytes < SIGNIFICANT_BYTES
+            || *peak_bytes > data_bytes + SIGNIFICANT_BYTES;
         if removed {
             *peak_bytes = data_bytes;
         }
-        let slack = if tight { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
+        let allowance = if tight { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
         let (state, shared) = (self.member.state(), self.inbox.shared.clone());
         let installs = state.value_log().install_count();
         let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
-        let facts = gc::GcOptions {
+        let options = gc::GcOptions {
             first_segment,
             install_count: installs,
-            garbage_allowance: slack,
+            garbage_allowance: allowance,
             force_scan: removed,
             low_disk_space: tight,
             copy_budget,
         };
         values.start("reclaim", move || {
             lower_thread_priority();
-            let stopped = || !shared.serves(&state);
-            let freed = gc::collect(&*state, facts, &mut relocate, &stopped).unwrap_or_else(|error| {
+            let stopped = || !shared.is_serving(&state);
+            let freed = gc::collect(&*state, options, &mut relocate, &stopped).unwrap_or_else(|error| {
                 if !stopped() {
                     // If the cause is corruption, the next read or write of those rows reports it.
                     log::warn!("value-log garbage collection failed: {error}");
@@ -275,7 +277,7 @@ where
 
     /// Starts a compaction of the index if one is due.
     fn compact_index(&mut self, may_start: bool) {
-        let Reclaiming { monitor, index, lacks_space, .. } = &mut self.reclaiming;
+        let Reclaimer { monitor, index, lacks_space, .. } = &mut self.reclaimer;
         if let Some((tolerance, outcome)) = index.poll() {
             match outcome {
                 Outcome::Done { live_bytes } => monitor.set_index_bytes(live_bytes),
@@ -301,11 +303,11 @@ where
             if pressure == Pressure::Low {
                 lower_thread_priority();
             }
-            let outcome = compaction::run(&*state, tolerance, &|| !shared.serves(&state));
+            let outcome = compaction::run(&*state, tolerance, &|| !shared.is_serving(&state));
             let outcome = outcome.unwrap_or_else(|error| {
                 // A shortage of file descriptors is temporary.
                 if error.code() != ErrorCode::Overloaded {
-                    shared.suffer(&state, &error);
+                    shared.fail_if_live(&state, &error);
                 }
                 Outcome::Postponed
             });
@@ -313,20 +315,20 @@ where
         });
     }
 
-    /// Takes a digest on a thread of its own.
-    pub(super) fn look(&self, look: Look) {
+    /// Computes a digest in the background.
+    pub(super) fn start_digest(&self, task: DigestTask) {
         let shared = self.inbox.shared.clone();
         spawn("digest", move || {
             lower_thread_priority();
-            match digest::take(&*look.view, look.index, &|| shared.closing.load(Ordering::Relaxed)) {
+            match digest::compute(&*task.view, task.index, &|| shared.closing.load(Ordering::Relaxed)) {
                 Ok(None) => {}
                 Ok(Some(digest)) => {
                     let digest::Digest { index, rows, hash } = &digest;
                     log::info!("digest of {rows} rows at entry {index}: {hash}");
-                    shared.note_digest(look.id, digest);
+                    shared.record_digest(task.id, digest);
                 }
                 Err(error) => {
-                    shared.suffer(&look.state, &error);
+                    shared.fail_if_live(&task.state, &error);
                 }
             }
         });

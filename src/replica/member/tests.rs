@@ -1,27 +1,22 @@
-//! Members of one group that talk to each other without a network: elections, the promise, the lease, hand-over,
-//! clones. The simulation does the same with faults.
+//! Tests of a group whose members exchange messages in memory. The simulator adds random faults.
 
 use super::*;
-use crate::cluster::slots::SlotTable;
-use crate::replica::command::{Command, Condition, Put, Reply, Request};
 use crate::replica::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS};
-use crate::replica::golden;
-use crate::replica::keyspace::{Keyspace, initial_rows};
 use crate::replica::snapshot::{self, Offer};
+use crate::replica::test_machine::{Reply, Request, TestMachine, initial_rows, put};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::log::SegmentLog;
-use crate::store::record::checksum;
 use crate::store::state::GenerationBuilder as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-type Subject = Member<Keyspace, SegmentLog, MemoryGenerations>;
+type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
 
 #[derive(Default)]
-struct Post(Vec<Message>);
+struct Outbox(Vec<Message>);
 
-impl Host for Post {
+impl Host for Outbox {
     fn publish(&mut self, _status: &Status) {}
     fn send(&mut self, mut messages: Vec<Message>) {
         self.0.append(&mut messages);
@@ -30,14 +25,13 @@ impl Host for Post {
 
 struct Group {
     now: u64,
-    members: BTreeMap<u64, Subject>,
-    /// Who is cut off from everybody.
-    cut: BTreeSet<u64>,
-
+    members: BTreeMap<u64, TestMember>,
+    /// The members that are partitioned from all others.
+    isolated: BTreeSet<u64>,
     /// Which messages are lost.
-    lose: fn(&BTreeMap<u64, Subject>, &Message) -> bool,
-    mail: Vec<Message>,
-    /// What was delivered, but for heartbeats.
+    lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
+    in_transit: Vec<Message>,
+    /// The delivered messages, except heartbeats.
     script: Vec<String>,
     offers: BTreeMap<u64, Offer>,
     replies: Vec<(Ticket, Result<Reply>)>,
@@ -45,41 +39,45 @@ struct Group {
 }
 
 impl Group {
-    /// Member 1 alone with all slots, and empty ones that are to join it.
+    /// Bootstraps member 1 as the only voter, and starts the others empty.
     fn new(size: u64) -> Group {
         let mut group = Group {
             now: 10_000,
             members: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            isolated: BTreeSet::new(),
             lose: |_, _| false,
-            mail: Vec::new(),
+            in_transit: Vec::new(),
             script: Vec::new(),
             offers: BTreeMap::new(),
             replies: Vec::new(),
             reads: Vec::new(),
         };
         for id in 1..=size {
-            let (membership, slots) = match id {
-                1 => (ConfState { voters: vec![1], ..ConfState::default() }, SlotTable::with_single_owner(0)),
-                _ => (ConfState::default(), SlotTable::default()),
+            let membership = match id {
+                1 => ConfState { voters: vec![1], ..ConfState::default() },
+                _ => ConfState::default(),
             };
-            let (log, generations) = SimDisk::new(id, membership, &initial_rows(&slots).unwrap()).open();
-            let mut member = Member::open(Setup::new(id, 1, id, group.now), log, generations).unwrap();
-            member.want(DesiredMembership { members: (1..=size).collect(), ..DesiredMembership::default() });
+            let (log, generations) = SimDisk::new(id, membership, &initial_rows()).open();
+            let mut member =
+                Member::open(MemberConfig::new(id, 1, id, group.now), (), log, generations).unwrap();
+            member.set_desired_membership(DesiredMembership {
+                members: (1..=size).collect(),
+                ..DesiredMembership::default()
+            });
             group.members.insert(id, member);
         }
         group.settle();
         group
     }
 
-    /// A group in which everybody is where it belongs.
-    fn grown(size: u64) -> Group {
+    /// Returns a group that has reached its desired membership.
+    fn converged(size: u64) -> Group {
         let mut group = Group::new(size);
         let voters = (size - 1 + size % 2) as usize;
         group.ticks_until(|group| {
             let configuration = group.members[&1].core().membership();
             let copied =
-                |member: &Subject| member.machine().position() == group.members[&1].machine().position();
+                |member: &TestMember| member.machine().position() == group.members[&1].machine().position();
             group.members.values().all(copied)
                 && configuration.voters.len() == voters
                 && configuration.voters_outgoing.is_empty()
@@ -88,33 +86,37 @@ impl Group {
         group
     }
 
-    /// Runs everybody until nobody has anything to say.
+    /// Runs all members until no messages or requests remain.
     fn settle(&mut self) {
         loop {
             for (id, member) in &mut self.members {
-                let mut post = Post::default();
-                let outputs = member.run(self.now, &mut post).unwrap();
-                let cut = &self.cut;
-                self.mail.extend(
-                    post.0.into_iter().filter(|message| !cut.contains(&message.to) && !cut.contains(id)),
+                let mut outbox = Outbox::default();
+                member.evaluate(self.now, 1, &outbox).unwrap();
+                let outputs = member.run(self.now, &mut outbox).unwrap();
+                let isolated = &self.isolated;
+                self.in_transit.extend(
+                    outbox
+                        .0
+                        .into_iter()
+                        .filter(|message| !isolated.contains(&message.to) && !isolated.contains(id)),
                 );
-                self.replies.extend(outputs.replies);
+                self.replies.extend(outputs.responses);
                 self.reads.extend(outputs.reads);
                 self.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
                 if let Some(mut fetch) = outputs.fetch {
                     let offer = &self.offers[&fetch.name.id];
                     let chunk = snapshot::encode(offer, &[], snapshot::CHUNK_BYTES).unwrap();
                     let chunk = snapshot::decode(&chunk).unwrap();
-                    fetch.building.write(&chunk.rows).unwrap();
-                    fetch.building.finish().unwrap();
-                    member.fetched(fetch.name.id, Some(fetch.building));
-                    self.mail.push(Message { to: *id, ..Message::default() });
+                    fetch.builder.write(&chunk.rows).unwrap();
+                    fetch.builder.finish().unwrap();
+                    member.fetched(fetch.name.id, Some(fetch.builder));
+                    self.in_transit.push(Message { to: *id, ..Message::default() });
                 }
             }
-            if self.mail.is_empty() {
+            if self.in_transit.is_empty() && !self.members.values().any(Member::has_work) {
                 return;
             }
-            for message in std::mem::take(&mut self.mail) {
+            for message in std::mem::take(&mut self.in_transit) {
                 if message.from != 0
                     && !(self.lose)(&self.members, &message)
                     && let Some(member) = self.members.get_mut(&message.to)
@@ -146,76 +148,74 @@ impl Group {
             .values()
             .map(|m| (m.status(), m.core().membership().clone(), m.core().last_index()))
             .collect();
-        panic!("it does not come about in 20 s: {} {seen:?}", self.now);
+        panic!("the condition did not hold within 20 s: {} {seen:?}", self.now);
     }
 
     fn lease(&self, id: u64) -> u64 {
         self.members[&id].status().lease
     }
 
-    fn leads(&self, id: u64) -> bool {
+    fn is_leader(&self, id: u64) -> bool {
         self.members[&id].status().role == RaftRole::Leader
     }
 
     fn put(&mut self, id: u64, ticket: Ticket) {
-        let put = Put {
-            key: b"A".to_vec(),
-            value: b"v".to_vec().into(),
-            checksum: checksum(b"v"),
-            content_type: String::new(),
-            ttl: None,
-            condition: Condition::Any,
-        };
-        let request = Request { id: None, command: Command::Put(put) };
-        let member = self.members.get_mut(&id).unwrap();
-        let refused = member.propose(1, &mut VecDeque::from([(ticket, request)]));
-        self.replies.extend(refused.into_iter().map(|(ticket, error)| (ticket, Err(error))));
+        self.submit(id, ticket, put("A"));
+    }
+
+    fn submit(&mut self, id: u64, ticket: Ticket, request: Request) {
+        self.members.get_mut(&id).unwrap().submit(self.now, ticket, request, u64::MAX);
         self.settle();
     }
 
-    fn answered(&self, ticket: Ticket) -> Option<&Result<Reply>> {
-        self.replies.iter().find(|(answered, _)| *answered == ticket).map(|(_, reply)| reply)
+    fn error(&self, ticket: Ticket) -> Option<ErrorCode> {
+        self.response(ticket)?.as_ref().err().map(Error::code)
+    }
+
+    fn response(&self, ticket: Ticket) -> Option<&Result<Reply>> {
+        self.replies.iter().find(|(response, _)| *response == ticket).map(|(_, reply)| reply)
     }
 }
 
 #[test]
-fn clones_join_copy_and_vote_by_the_odd_rule() {
+fn clones_join_and_the_number_of_voters_stays_odd() {
     for (size, voters) in [(2, 1), (3, 3), (4, 3), (5, 5)] {
-        let mut group = Group::grown(size);
+        let mut group = Group::converged(size);
         assert_eq!(group.members[&1].core().membership().voters.len(), voters);
         group.put(1, 7);
         group.tick();
         group.tick();
-        assert!(matches!(group.answered(7), Some(Ok(Reply::Stored { .. }))));
+        assert!(matches!(group.response(7), Some(Ok(Reply::Stored { .. }))));
         for member in group.members.values() {
             assert_eq!(member.machine().position(), group.members[&1].machine().position());
-            assert_eq!(member.machine().publish().counters.keys, 1);
+            assert_eq!(member.machine().publish().keys, 1);
         }
     }
 }
 
 #[test]
-fn a_leader_that_dies_is_followed_by_another_after_the_promise() {
-    let mut group = Group::grown(3);
+fn new_leader_is_elected_only_after_the_promise() {
+    let mut group = Group::converged(3);
     let died = group.now;
-    group.cut.insert(1);
-    group.ticks_until(|group| group.leads(2) || group.leads(3));
+    group.isolated.insert(1);
+    group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
     assert!(group.now >= died + PROMISE_MS);
-    assert!(group.lease(1) <= died + LEASE_MS, "its lease ended before");
-    let leader = if group.leads(2) { 2 } else { 3 };
+    assert!(group.lease(1) <= died + LEASE_MS, "the old lease has expired");
+    let leader = if group.is_leader(2) { 2 } else { 3 };
     group.put(leader, 8);
-    assert!(matches!(group.answered(8), Some(Ok(_))));
-    group.cut.clear();
-    group.ticks_until(|group| !group.leads(1) && group.members[&1].machine().publish().counters.keys == 1);
+    assert!(matches!(group.response(8), Some(Ok(_))));
+    group.isolated.clear();
+    group.ticks_until(|group| !group.is_leader(1) && group.members[&1].machine().publish().keys == 1);
 }
 
 #[test]
-fn a_member_that_has_just_opened_neither_votes_nor_campaigns() {
-    let mut group = Group::grown(3);
+fn restarted_member_does_not_vote_during_the_promise() {
+    let mut group = Group::converged(3);
     let Group { members, now, .. } = &mut group;
     let (log, generations) = members.remove(&2).unwrap().into_stores();
-    let mut opened: Subject = Member::open(Setup::new(2, 1, 9, *now), log, generations).unwrap();
-    let mut ask = Message {
+    let mut opened: TestMember =
+        Member::open(MemberConfig::new(2, 1, 9, *now), (), log, generations).unwrap();
+    let mut vote_request = Message {
         from: 3,
         to: 2,
         term: opened.core().term() + 1,
@@ -223,73 +223,73 @@ fn a_member_that_has_just_opened_neither_votes_nor_campaigns() {
         log_term: 1000,
         ..Message::default()
     };
-    ask.set_msg_type(MessageType::MsgRequestVote);
-    let mut post = Post::default();
-    opened.step(*now + PROMISE_MS - 1, ask.clone());
-    opened.run(*now + PROMISE_MS - 1, &mut post).unwrap();
-    assert!(post.0.is_empty(), "it may have promised before it died");
-    opened.step(*now + PROMISE_MS, ask.clone());
-    opened.run(*now + PROMISE_MS, &mut post).unwrap();
-    assert_eq!(post.0.len(), 1);
-    assert!(!post.0[0].reject);
+    vote_request.set_msg_type(MessageType::MsgRequestVote);
+    let mut outbox = Outbox::default();
+    opened.step(*now + PROMISE_MS - 1, vote_request.clone());
+    opened.run(*now + PROMISE_MS - 1, &mut outbox).unwrap();
+    assert!(outbox.0.is_empty(), "it may have made a promise before the restart");
+    opened.step(*now + PROMISE_MS, vote_request.clone());
+    opened.run(*now + PROMISE_MS, &mut outbox).unwrap();
+    assert_eq!(outbox.0.len(), 1);
+    assert!(!outbox.0[0].reject);
     let (log, generations) = opened.into_stores();
-    let mut again: Subject = Member::open(Setup::new(2, 1, 9, *now), log, generations).unwrap();
-    ask.term += 1;
-    ask.context = b"CampaignTransfer".to_vec().into();
-    again.step(*now, ask);
-    let mut post = Post::default();
-    again.run(*now, &mut post).unwrap();
-    assert_eq!(post.0.len(), 1, "a vote that a leader asked for by handing over ignores every promise");
+    let mut again: TestMember = Member::open(MemberConfig::new(2, 1, 9, *now), (), log, generations).unwrap();
+    vote_request.term += 1;
+    vote_request.context = b"CampaignTransfer".to_vec().into();
+    again.step(*now, vote_request);
+    let mut outbox = Outbox::default();
+    again.run(*now, &mut outbox).unwrap();
+    assert_eq!(outbox.0.len(), 1, "a leadership transfer overrides the promise");
 }
 
 #[test]
 fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
-    let mut group = Group::grown(3);
+    let mut group = Group::converged(3);
     assert!(group.lease(1) > group.now && group.lease(1) < u64::MAX);
-    group.cut.extend([2, 3]);
-    let cut = group.now;
-    group.members.get_mut(&1).unwrap().reads.add(5);
+    group.isolated.extend([2, 3]);
+    let isolated = group.now;
+    group.members.get_mut(&1).unwrap().read_index(5);
     for _ in 0..30 {
         group.tick();
     }
-    assert!(group.lease(1) <= cut + LEASE_MS);
-    assert!(!group.leads(1), "check-quorum");
+    assert!(group.lease(1) <= isolated + LEASE_MS);
+    assert!(!group.is_leader(1), "check-quorum");
     assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::NotLeader);
     assert_eq!(group.reads.len(), 1);
 }
 
 #[test]
 fn a_round_confirms_every_read_that_waits() {
-    let mut group = Group::grown(3);
+    let mut group = Group::converged(3);
     for ticket in 1..=3 {
-        group.members.get_mut(&1).unwrap().reads.add(ticket);
+        group.members.get_mut(&1).unwrap().read_index(ticket);
     }
     group.settle();
     let tickets: Vec<Ticket> =
-        group.reads.iter().map(|(ticket, right)| right.as_ref().map(|()| *ticket).unwrap()).collect();
+        group.reads.iter().map(|(ticket, result)| result.as_ref().map(|()| *ticket).unwrap()).collect();
     assert_eq!(tickets, [1, 2, 3]);
-    group.members.get_mut(&2).unwrap().reads.add(4);
+    group.members.get_mut(&2).unwrap().read_index(4);
     group.settle();
     assert_eq!(
         group.reads[3].1.as_ref().unwrap_err().code(),
         ErrorCode::NotLeader,
-        "a follower sends readers away"
+        "a follower rejects reads"
     );
 }
 
 #[test]
-fn who_hands_over_has_no_lease_any_more_in_that_term() {
-    let mut group = Group::grown(3);
+fn leadership_transfer_forfeits_the_lease_for_the_term() {
+    let mut group = Group::converged(3);
     let (now, term) = (group.now, group.members[&1].status().term);
-    // Nobody hears of the hand-over.
-    group.cut.insert(1);
+    // The transfer message is lost.
+    group.isolated.insert(1);
     let leader = group.members.get_mut(&1).unwrap();
     leader.leave(now);
-    let mut post = Post::default();
-    leader.run(now, &mut post).unwrap();
-    assert!(post.0.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow));
+    let mut outbox = Outbox::default();
+    leader.run(now, &mut outbox).unwrap();
+    assert!(outbox.0.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow));
     assert_eq!((leader.status().lease, leader.status().term), (0, term));
-    group.cut.clear();
+    group.isolated.clear();
     for _ in 0..5 {
         group.tick();
         assert!(group.members[&1].status().term > term || group.lease(1) == 0);
@@ -297,58 +297,103 @@ fn who_hands_over_has_no_lease_any_more_in_that_term() {
 }
 
 #[test]
-fn a_planned_stop_hands_over_also_in_a_group_of_two() {
+fn shutdown_transfers_leadership_even_to_a_learner() {
     for size in [2, 3] {
-        let mut group = Group::grown(size);
+        let mut group = Group::converged(size);
         let now = group.now;
         group.members.get_mut(&1).unwrap().leave(now);
         group.settle();
-        group.ticks_until(|group| group.members[&1].has_left(group.now) && !group.leads(1));
-        // From here on nobody needs it any more.
-        group.cut.insert(1);
+        group.ticks_until(|group| group.members[&1].has_left(group.now) && !group.is_leader(1));
+        // The group no longer needs member 1.
+        group.isolated.insert(1);
         group.ticks_until(|group| {
-            group.members.keys().any(|id| *id != 1 && group.leads(*id) && group.lease(*id) > group.now)
+            group.members.keys().any(|id| *id != 1 && group.is_leader(*id) && group.lease(*id) > group.now)
         });
-        let leader = group.members.keys().copied().find(|id| *id != 1 && group.leads(*id)).unwrap();
+        let leader = group.members.keys().copied().find(|id| *id != 1 && group.is_leader(*id)).unwrap();
         group.put(leader, 9);
-        assert!(matches!(group.answered(9), Some(Ok(_))), "{size} members");
+        assert!(matches!(group.response(9), Some(Ok(_))), "{size} members");
     }
 }
 
 #[test]
-fn entries_that_another_leader_displaced_are_answered_however_far_they_reached() {
-    let mut group = Group::grown(3);
-    group.cut.insert(1);
-    for ticket in 10..20 {
-        group.put(1, ticket);
-    }
-    assert_eq!(group.members[&1].uncommitted(), 10);
-    group.ticks_until(|group| group.leads(2) || group.leads(3));
-    group.cut.clear();
-    // Not even as many entries follow as there were: the new leader's first one tells of all of them.
-    group.ticks_until(|group| group.members[&1].uncommitted() == 0);
-    for ticket in 10..20 {
-        assert!(matches!(group.answered(ticket), Some(Err(error)) if error.code() == ErrorCode::NotLeader));
-    }
-}
-
-#[test]
-fn a_leader_that_was_deposed_refuses_commands_while_its_own_entries_wait() {
-    let mut group = Group::grown(3);
-    group.cut.insert(1);
+fn deposed_leader_rejects_its_queue_and_learns_the_fate_of_its_entry() {
+    let mut group = Group::converged(3);
+    let last = group.members[&1].core().last_index();
+    group.isolated.insert(1);
     group.put(1, 10);
-    assert!(!group.members[&1].takes_commands(1), "one entry at a time");
-    group.ticks_until(|group| !group.leads(1));
-    assert_eq!(group.members[&1].uncommitted(), 1, "nobody knows what became of it");
-    assert!(group.members[&1].takes_commands(1));
     group.put(1, 11);
-    assert!(matches!(group.answered(11), Some(Err(error)) if error.code() == ErrorCode::NotLeader));
+    assert_eq!(group.members[&1].core().last_index(), last + 1, "one entry at a time");
+    group.ticks_until(|group| !group.is_leader(1));
+    assert_eq!((group.error(10), group.error(11)), (None, Some(ErrorCode::NotLeader)));
+    group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
+    group.isolated.clear();
+    group.ticks_until(|group| group.members[&1].is_idle());
+    assert_eq!(group.error(10), Some(ErrorCode::NotLeader));
+}
+
+#[test]
+fn batch_without_effects_skips_the_log_only_under_the_lease() {
+    let mut group = Group::converged(3);
+    let last_index = |group: &Group| group.members[&1].core().last_index();
+    let start = last_index(&group);
+    group.submit(1, 1, Request::Delete("absent".into()));
+    assert!(matches!(group.response(1), Some(Ok(Reply::Absent))));
+    assert_eq!(last_index(&group), start);
+
+    group.members.get_mut(&1).unwrap().config.quorum_reads = true;
+    group.submit(1, 2, Request::Delete("absent".into()));
+    assert!(matches!(group.response(2), Some(Ok(Reply::Absent))));
+    assert_eq!(last_index(&group), start + 1);
+
+    group.members.get_mut(&1).unwrap().config.quorum_reads = false;
+    group.isolated.insert(1);
+    group.now = group.lease(1);
+    group.submit(1, 3, Request::Delete("absent".into()));
+    assert!(group.response(3).is_none(), "the response could be stale");
+    assert_eq!(last_index(&group), start + 2);
+}
+
+#[test]
+fn only_the_commit_of_a_large_entry_is_broadcast() {
+    let mut group = Group::converged(3);
+    for (ticket, size, lag) in [(1, 64 << 10, 0), (2, 10, 1)] {
+        group.submit(1, ticket, Request::Put("A".into(), vec![0; size]));
+        let applied = |id| group.members[&id].machine().position().index;
+        assert_eq!(applied(1) - applied(2), lag);
+    }
+}
+
+#[test]
+fn background_work_waits_for_the_entry_in_flight() {
+    let mut group = Group::converged(3);
+    group.put(1, 1);
+    group.members.get_mut(&1).unwrap().machine.background = Some(put("background"));
+    let last = group.members[&1].core().last_index();
+    group.isolated.insert(1);
+    group.put(1, 2);
+    (0..3).for_each(|_| group.tick());
+    assert_eq!(group.members[&1].core().last_index(), last + 1);
+    group.isolated.clear();
+    group.ticks_until(|group| group.members[&1].machine().publish().keys == 2);
+    assert_eq!(group.replies.len(), 2, "background work has no caller");
+}
+
+#[test]
+fn queued_request_is_rejected_before_its_deadline() {
+    let mut group = Group::converged(3);
+    group.isolated.insert(1);
+    group.put(1, 1);
+    let deadline = group.now + 6 * TICK_MS;
+    group.members.get_mut(&1).unwrap().submit(group.now, 2, put("B"), deadline);
+    group.ticks_until(|group| group.response(2).is_some());
+    assert_eq!(group.error(2), Some(ErrorCode::DeadlineExceeded));
+    assert!(group.now < deadline);
 }
 
 #[test]
 fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
-    let mut group = Group::grown(2);
-    // Member 1 gives way; member 2 leads, and never hears that the end of the joint configuration has arrived.
+    let mut group = Group::converged(2);
+    // Member 2 takes over, but never learns that member 1 has received the end of the joint configuration.
     group.lose = |members, message| {
         let log = members[&1].core().log();
         let last = log.entries(log.last_index(), log.last_index() + 1, 1 << 20).unwrap();
@@ -356,27 +401,27 @@ fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
             let change = ConfChangeV2::parse_from_bytes(&entry.data).unwrap_or_default();
             entry.get_entry_type() == EntryType::EntryConfChangeV2 && change.changes.is_empty()
         };
-        let answers = [MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
-        message.from == 1 && answers.contains(&message.get_msg_type()) && last.iter().any(ends)
+        let responses = [MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
+        message.from == 1 && responses.contains(&message.get_msg_type()) && last.iter().any(ends)
     };
     let now = group.now;
     group.members.get_mut(&1).unwrap().leave(now);
-    group.ticks_until(|group| group.leads(2));
+    group.ticks_until(|group| group.is_leader(2));
     let joint = group.members[&1].core().membership().clone();
     assert_eq!((&joint.voters[..], &joint.voters_outgoing[..]), (&[2][..], &[1][..]));
-    // So it is member 1 that is elected again, and commits that end.
+    // Member 1 is therefore elected again, and commits that entry.
     group.ticks_until(|group| group.members[&1].core().membership().voters_outgoing.is_empty());
-    assert!(!group.leads(1), "it has no vote any more");
+    assert!(!group.is_leader(1), "it is no longer a voter");
     group.lose = |_, _| false;
-    group.ticks_until(|group| group.leads(2) && group.lease(2) > group.now);
+    group.ticks_until(|group| group.is_leader(2) && group.lease(2) > group.now);
     group.put(2, 9);
-    assert!(matches!(group.answered(9), Some(Ok(_))));
+    assert!(matches!(group.response(9), Some(Ok(_))));
 }
 
 fn line_of(message: &Message) -> Option<String> {
     let Message { from, to, term, index, commit, msg_type, reject, .. } = message;
     let entries: String =
-        message.entries.iter().map(|it| format!(" entry {}@{}", it.index, it.term)).collect();
+        message.entries.iter().map(|entry| format!(" entry {}@{}", entry.index, entry.term)).collect();
     let kind = format!("{msg_type:?}").replace("Msg", "");
     let more = match &kind[..] {
         "Heartbeat" | "HeartbeatResponse" => return None,
@@ -389,10 +434,10 @@ fn line_of(message: &Message) -> Option<String> {
 }
 
 impl Group {
-    /// One paragraph of a golden script: what happens, the messages, and where everybody stands then.
-    fn tell(&mut self, what: &str, happen: impl FnOnce(&mut Group)) -> String {
+    /// Returns one paragraph of a golden file: the description, the messages and the resulting state.
+    fn record(&mut self, what: &str, action: impl FnOnce(&mut Group)) -> String {
         self.script = vec![format!("# {what}")];
-        happen(self);
+        action(self);
         for (ticket, reply) in self.replies.drain(..) {
             self.script.push(format!("client {ticket} receives {:?}", reply.map_err(|error| error.code())));
         }
@@ -406,32 +451,45 @@ impl Group {
     }
 }
 
+/// Compares `text` with `tests/golden/NAME.txt`. `UPDATE_GOLDEN=1` rewrites the file.
+fn golden(name: &str, text: &str) {
+    let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
+        std::fs::write(&path, text).unwrap();
+    }
+    assert!(std::fs::read_to_string(&path).unwrap() == text, "{path} would be:\n{text}");
+}
+
 #[test]
 fn golden_election_and_recovery() {
-    let mut group = Group::grown(3);
-    let mut text = group.tell(
+    let mut group = Group::converged(3);
+    let mut text = group.record(
         "A put is acknowledged once a majority has fsynced it. Entries are shown as INDEX@TERM.",
-        |it| it.put(1, 1),
+        |group| group.put(1, 1),
     );
-    group.cut.insert(1);
+    group.isolated.insert(1);
     text += &group
-        .tell("The leader is partitioned. It appends another put but cannot commit it.", |it| it.put(1, 2));
-    text += &group.tell(
+        .record("The leader is partitioned. It appends another put but cannot commit it.", |group| {
+            group.put(1, 2)
+        });
+    text += &group.record(
         "The followers campaign, and retry after a split vote. The winner commits an empty entry.",
-        |it| {
-            it.ticks_until(|it| it.leads(2) || it.leads(3));
+        |group| {
+            group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
         },
     );
     golden("election", &text);
-    let leader = if group.leads(2) { 2 } else { 3 };
+    let leader = if group.is_leader(2) { 2 } else { 3 };
     let mut text = group
-        .tell("Continues election.txt: the group accepts writes without member 1.", |it| it.put(leader, 3));
-    group.cut.clear();
-    text += &group.tell(
+        .record("Continues election.txt: the group accepts writes without member 1.", |group| {
+            group.put(leader, 3)
+        });
+    group.isolated.clear();
+    text += &group.record(
         "Member 1 reconnects. Its last entry is overwritten, and that client is told that nothing was written.",
-        |it| {
-            it.ticks_until(|it| {
-                it.members[&1].machine().position() == it.members[&leader].machine().position()
+        |group| {
+            group.ticks_until(|group| {
+                group.members[&1].machine().position() == group.members[&leader].machine().position()
             });
         },
     );

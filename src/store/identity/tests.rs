@@ -24,7 +24,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 2,
+  "format": 3,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "log_secret": 9,
@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 fd53f3b9
+crc32 3f872b0a
 "#;
 
 #[test]
@@ -81,7 +81,7 @@ fn newer_format_is_rejected_even_if_its_fields_differ() {
 #[test]
 fn older_format_is_rejected_with_a_hint() {
     let dir = tempfile::tempdir().unwrap();
-    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 1}\n").unwrap();
+    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 2}\n").unwrap();
     let error = read(dir.path()).unwrap_err();
     assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("catstore backup"), "{error}");

@@ -14,6 +14,7 @@
 //! items, so the alternative would be to ship these doubles in the library.
 
 mod files;
+mod paged_map;
 mod state;
 
 use catstore::error::{Error, ErrorCode, Result};
@@ -208,7 +209,7 @@ impl SimDisk {
     /// Reads a row from the live generation.
     pub fn row(&self, row: &[u8]) -> Option<Vec<u8>> {
         let disk = self.lock();
-        disk.generations.get(&disk.live)?.rows.map.get(row).cloned()
+        disk.generations.get(&disk.live)?.rows.map.get(row).map(|value| value.to_vec())
     }
 
     /// Returns the number of file syncs so far.

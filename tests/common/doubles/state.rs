@@ -1,36 +1,30 @@
 //! An in-memory model of the LevelDB state: generations of rows, each with tables and write-ahead logs.
 
+use super::paged_map::PagedMap;
 use super::{DiskState, SimDisk};
 use catstore::error::{Error, Result};
 use catstore::store::keys::COUNTERS_ROW;
 use catstore::store::record;
 use catstore::store::state::{Batch, GenerationBuilder, Generations, State, View, Visitor};
 use catstore::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 /// A copy-on-write set of rows with an incrementally maintained digest.
 #[derive(Clone, Default)]
 pub(super) struct Rows {
-    pub(super) map: Arc<BTreeMap<Vec<u8>, Vec<u8>>>,
+    pub(super) map: PagedMap,
     /// The wrapping sum of the digests of all rows, which does not depend on the order of writes.
     pub(super) digest: u64,
 }
 
 impl Rows {
     fn apply(&mut self, batch: &Batch) {
-        let map = Arc::make_mut(&mut self.map);
         for (row, value) in &batch.changes {
-            let old = match value {
-                Some(value) => {
-                    self.digest = self.digest.wrapping_add(row_digest(row, value));
-                    map.insert(row.clone(), value.clone())
-                }
-                None => map.remove(row),
-            };
-            if let Some(old) = old {
+            if let Some(value) = value {
+                self.digest = self.digest.wrapping_add(row_digest(row, value));
+            }
+            if let Some(old) = self.map.set(row, value.as_deref()) {
                 self.digest = self.digest.wrapping_sub(row_digest(row, &old));
             }
         }
@@ -173,6 +167,12 @@ impl MemoryState {
         result
     }
 
+    fn open_view(&self, pin: Option<ValueLogPin>) -> Result<Arc<dyn View>> {
+        let rows = self.with(|_, generation| Ok(generation.rows.clone()))?;
+        let (disk, values) = (self.disk.clone(), self.values.clone());
+        Ok(Arc::new(MemoryView { disk, epoch: self.epoch, rows, _pin: pin, values }))
+    }
+
     fn write_atomic(&self, batch: &Batch) -> Result<()> {
         self.with(|disk, generation| {
             let step = disk.step(self.epoch)?;
@@ -199,7 +199,7 @@ impl MemoryState {
 
 impl State for MemoryState {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.with(|_, generation| Ok(generation.rows.map.get(row).cloned()))
+        self.with(|_, generation| Ok(generation.rows.map.get(row).map(|value| value.to_vec())))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
@@ -228,9 +228,11 @@ impl State for MemoryState {
     }
 
     fn view(&self) -> Result<Arc<dyn View>> {
-        let rows = self.with(|_, generation| Ok(generation.rows.clone()))?;
-        let (disk, values) = (self.disk.clone(), self.values.clone());
-        Ok(Arc::new(MemoryView { disk, epoch: self.epoch, rows, _pin: values.pin(), values }))
+        self.open_view(Some(self.values.pin()))
+    }
+
+    fn unpinned_view(&self) -> Result<Arc<dyn View>> {
+        self.open_view(None)
     }
 
     fn failure(&self) -> Option<Error> {
@@ -247,22 +249,26 @@ struct MemoryView {
     disk: SimDisk,
     epoch: u64,
     rows: Rows,
-    _pin: ValueLogPin,
+    _pin: Option<ValueLogPin>,
     values: Arc<ValueLog>,
 }
 
 impl View for MemoryView {
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         self.disk.lock().check(self.epoch)?;
-        if from >= to {
-            return Ok(());
-        }
-        // The disk is not locked here, because the visitor may read and write the state.
-        for (row, value) in self.rows.map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
-            if visit(row, value) == ControlFlow::Break(()) {
-                break;
-            }
-        }
+        Ok(self.rows.map.get(row).map(|value| value.to_vec()))
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        // The disk is not locked during the scan, because the visitor may read and write the state.
+        self.disk.lock().check(self.epoch)?;
+        let _ = self.rows.map.range(from, to).try_for_each(|(row, value)| visit(row, value));
+        Ok(())
+    }
+
+    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.disk.lock().check(self.epoch)?;
+        let _ = self.rows.map.range(from, to).rev().try_for_each(|(row, value)| visit(row, value));
         Ok(())
     }
 

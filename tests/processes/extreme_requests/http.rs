@@ -106,7 +106,7 @@ fn header(rng: &mut Rng) -> (&'static str, String) {
         6 => ("Range", format!("bytes={}-{}", number(rng), number(rng))),
         7 => ("Range", format!("bytes={}", "0-0,".repeat(extreme(rng, 2000)))),
         _ => {
-            let names = ["Catstore-Deadline", "Catstore-Forwarded", "Catstore-Tenant", "Content-Length"];
+            let names = ["Catstore-Deadline", "Catstore-Cluster", "Catstore-Node", "Content-Length"];
             (pick(rng, &names), number(rng).to_owned())
         }
     }
@@ -188,13 +188,12 @@ fn list(rng: &mut Rng) -> Request {
     Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)
 }
 
-/// Any endpoint that the node documents, so that new ones are covered, or an internal one.
+/// Any endpoint that the node documents, so that new ones are covered, or an admin one.
 fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
     let headers = [("Authorization", &token.bearer()[..])];
     let reply = Session::with_timeout(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
     let document = Some(reply).filter(|reply| reply.status == 200)?.json();
-    let mut endpoints =
-        vec![("post", "/internal/raft"), ("post", "/internal/operate/slot/0"), ("options", "/kv")];
+    let mut endpoints = vec![("post", "/admin/drain"), ("get", "/admin/backups/0"), ("options", "/kv")];
     for (path, methods) in document["paths"].as_object().unwrap() {
         endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
     }

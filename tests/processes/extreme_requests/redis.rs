@@ -7,7 +7,7 @@ use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::Token;
 use std::io::BufReader;
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
 const MAX_KEY: usize = 4096;
@@ -85,7 +85,9 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     if truncate || rng.below(8) == 0 {
         return Some(client.0.into_inner());
     }
-    for _ in 0..commands {
+    // The node serves a pipeline for as long as the client reads, which can take many minutes.
+    let deadline = Instant::now() + 2 * TIMEOUT;
+    for _ in (0..commands).take_while(|_| Instant::now() < deadline) {
         client.read().ok()?;
     }
     None

@@ -1,0 +1,127 @@
+//! The binary encoding of log entries and node-to-node messages: `postcard`, with zero-copy byte strings.
+
+use bytes::Bytes;
+use serde::de::{DeserializeOwned, Error, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Borrow;
+use std::cell::RefCell;
+use std::ops::Deref;
+
+/// Large enough for most messages, so that encoding allocates once.
+const INITIAL_CAPACITY: usize = 256;
+
+/// A reference-counted byte string. Under [`decode`], it shares the memory of the input instead of copying it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Blob(pub Bytes);
+
+thread_local! {
+    /// The input of the current [`decode`] call. Serde has no other way to pass it to [`Blob`]'s visitor.
+    static SOURCE: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
+}
+
+/// Encodes `value`.
+///
+/// # Errors
+///
+/// Fails if `value` uses a serde feature that `postcard` lacks, such as a sequence of unknown length.
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
+    encode_into(value, Vec::with_capacity(INITIAL_CAPACITY))
+}
+
+/// Appends the encoding of `value` to `buffer`.
+///
+/// # Errors
+///
+/// As [`encode`].
+pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    postcard::to_io(value, buffer)
+}
+
+/// Decodes a value. Each [`Blob`] in it keeps all of `source` alive.
+///
+/// # Errors
+///
+/// Fails if `source` does not start with an encoded `T`.
+pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
+    let outer = SOURCE.replace(source.clone());
+    let decoded = postcard::from_bytes(source);
+    SOURCE.set(outer);
+    decoded
+}
+
+/// Returns the offset of `part` in `source`, if it is a subslice of it. Compares addresses, not contents.
+pub fn position(source: &[u8], part: &[u8]) -> Option<usize> {
+    let start = (part.as_ptr() as usize).checked_sub(source.as_ptr() as usize)?;
+    (start + part.len() <= source.len()).then_some(start)
+}
+
+impl Deref for Blob {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl AsRef<[u8]> for Blob {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Borrow<[u8]> for Blob {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl<T: Into<Bytes>> From<T> for Blob {
+    fn from(bytes: T) -> Blob {
+        Blob(bytes.into())
+    }
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Blob, D::Error> {
+        deserializer.deserialize_bytes(BlobVisitor)
+    }
+}
+
+struct BlobVisitor;
+
+impl Visitor<'_> for BlobVisitor {
+    type Value = Blob;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("bytes")
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Blob, E> {
+        Ok(SOURCE.with_borrow(|source| match position(source, bytes) {
+            Some(start) => Blob(source.slice(start..start + bytes.len())),
+            None => Blob(Bytes::copy_from_slice(bytes)),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decoded_blobs_share_the_memory_of_the_input() {
+        let blobs = ["one", "", "three"].map(Blob::from);
+        let source = Bytes::from(encode_into(&blobs, b"head".to_vec()).unwrap());
+        let decoded: [Blob; 3] = decode(&source.slice(4..)).unwrap();
+        assert_eq!(decoded, blobs);
+        assert_eq!(position(&source, &decoded[2]), Some(source.len() - 5));
+        let copied: [Blob; 3] = postcard::from_bytes(&source[4..]).unwrap();
+        assert_eq!((&copied, position(&source, &copied[2])), (&blobs, None));
+    }
+}

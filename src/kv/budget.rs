@@ -1,0 +1,126 @@
+//! Accounting against [`Limits`]. Work is charged before it is done.
+
+use super::{Failure, Limits};
+use crate::error::{Error, ErrorCode};
+use std::cell::Cell;
+
+/// The clock is read once per this many rows, and for each value beyond [`UNTIMED_WORK_BYTES`]. A small
+/// transaction therefore never fails because of a slow disk.
+const ROWS_PER_TIME_CHECK: u64 = 64;
+const UNTIMED_WORK_BYTES: u64 = 4 << 20;
+
+/// Internal steps size themselves with [`Budget::is_half_spent`].
+const INTERNAL: Limits = Limits {
+    rows: u64::MAX,
+    work_bytes: u64::MAX,
+    written_bytes: 8 << 20,
+    reply_bytes: u64::MAX,
+    time_us: u64::MAX,
+};
+
+/// What has been spent of a set of limits.
+pub(super) struct Budget<'a> {
+    limits: Limits,
+    /// Whether a larger budget is available, so that exceeding this one is not an error.
+    reduced: bool,
+    elapsed_us: &'a dyn Fn() -> u64,
+    started_us: u64,
+    rows: Cell<u64>,
+    work_bytes: Cell<u64>,
+    reply_bytes: Cell<u64>,
+}
+
+impl<'a> Budget<'a> {
+    pub(super) fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
+        let (rows, work_bytes, reply_bytes) = Default::default();
+        Budget { limits, reduced: false, elapsed_us, started_us: elapsed_us(), rows, work_bytes, reply_bytes }
+    }
+
+    pub(super) fn reduced(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
+        Budget { reduced: true, ..Budget::full(limits, elapsed_us) }
+    }
+
+    pub(super) fn internal() -> Budget<'a> {
+        Budget::full(INTERNAL, &|| 0)
+    }
+
+    pub(super) fn is_reduced(&self) -> bool {
+        self.reduced
+    }
+
+    pub(super) fn max_written_bytes(&self) -> u64 {
+        self.limits.written_bytes
+    }
+
+    pub(super) fn work_bytes(&self) -> u64 {
+        self.work_bytes.get()
+    }
+
+    pub(super) fn is_half_spent(&self, written_bytes: u64) -> bool {
+        written_bytes > self.limits.written_bytes / 2
+            || self.rows.get() > self.limits.rows / 2
+            || self.work_bytes.get() > self.limits.work_bytes / 2
+    }
+
+    pub(super) fn charge_row(&self) -> Result<(), Failure> {
+        let rows = self.rows.get() + 1;
+        if rows > self.limits.rows {
+            let detail = format!("a transaction may visit at most {} rows", self.limits.rows);
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
+        }
+        self.rows.set(rows);
+        if rows.is_multiple_of(ROWS_PER_TIME_CHECK) { self.check_time() } else { Ok(()) }
+    }
+
+    /// Checks that `bytes` of work would fit, without charging them.
+    pub(super) fn check_work(&self, bytes: u64) -> Result<(), Failure> {
+        let fits = self.work_bytes.get().saturating_add(bytes) <= self.limits.work_bytes;
+        if fits { Ok(()) } else { Err(self.too_much_data()) }
+    }
+
+    pub(super) fn charge_work(&self, bytes: u64) -> Result<(), Failure> {
+        self.check_work(bytes)?;
+        self.work_bytes.set(self.work_bytes.get() + bytes);
+        if self.work_bytes.get() > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
+    }
+
+    pub(super) fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {
+        let total = self.reply_bytes.get().saturating_add(bytes);
+        if total > self.limits.reply_bytes {
+            let limit = self.limits.reply_bytes >> 20;
+            let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
+            let hint = "read fewer keys at a time, or use HTTP";
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
+        }
+        self.reply_bytes.set(total);
+        Ok(())
+    }
+
+    /// The failure of a transaction that reads or writes too many bytes.
+    pub(super) fn too_much_data(&self) -> Failure {
+        let detail = format!(
+            "a transaction may read and rewrite at most {} MiB of stored values, and write at most {} MiB",
+            self.limits.work_bytes >> 20,
+            self.limits.written_bytes >> 20
+        );
+        self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones")
+    }
+
+    fn check_time(&self) -> Result<(), Failure> {
+        if (self.elapsed_us)().saturating_sub(self.started_us) <= self.limits.time_us {
+            return Ok(());
+        }
+        // Unlike the other limits, this one depends on the load, so a retry may succeed.
+        let limit = self.limits.time_us / 1000;
+        let detail = format!("the transaction did not finish within {limit} ms; nothing was written");
+        Err(self.exceeded(ErrorCode::Overloaded, detail, "split it into smaller ones"))
+    }
+
+    fn exceeded(&self, code: ErrorCode, detail: String, hint: &str) -> Failure {
+        if self.reduced {
+            Failure::NeedsFullBudget
+        } else {
+            Failure::Abort(Error::new(code, detail).hint(hint))
+        }
+    }
+}

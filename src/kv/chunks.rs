@@ -1,0 +1,265 @@
+//! The chunks of large values: how they are read, and how they are kept alive while that happens.
+//!
+//! When a chunked value is replaced or deleted, or an upload is abandoned, the same log entry marks its chunks
+//! as *garbage*. The cleanup deletes them later, a few thousand at a time, unless a reader on the leader has
+//! *pinned* them.
+
+use super::entry::encoding_error;
+use super::{ChunkLayout, Failure, Snapshot, Txn};
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::keys;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::any::Any;
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+/// How far the number of a chunk may be ahead of the first missing chunk of its upload.
+pub const MAX_CHUNKS_AHEAD: u32 = 16;
+
+/// Keeps the chunks of a value from being deleted until the last clone is dropped.
+pub type ChunkPin = Arc<dyn Any + Send + Sync>;
+
+/// A reference to the chunks of a value.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ChunkedValue {
+    /// The slot of its key.
+    pub slot: u16,
+    /// Identifies the chunks.
+    pub layout: ChunkLayout,
+    /// The size of the value in bytes.
+    pub size: u64,
+    /// Protects the chunks for as long as the replica that evaluated the command is the leader.
+    #[serde(skip)]
+    pub pin: Option<ChunkPin>,
+    /// Identifies the pin if another node holds it.
+    pub lease: Option<ChunkLease>,
+}
+
+/// A pin that a node holds on behalf of another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkLease {
+    /// The address of the node.
+    pub address: String,
+    /// The ID of the lease on that node.
+    pub id: u64,
+}
+
+impl ChunkedValue {
+    /// The number of chunks.
+    pub fn chunk_count(&self) -> u32 {
+        u32::try_from(self.size.div_ceil(self.layout.chunk_size.max(1).into())).unwrap_or(u32::MAX)
+    }
+}
+
+impl PartialEq for ChunkedValue {
+    fn eq(&self, other: &ChunkedValue) -> bool {
+        (self.slot, self.layout, self.size) == (other.slot, other.layout, other.size)
+    }
+}
+
+/// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. Blocks.
+///
+/// # Errors
+///
+/// - [`ErrorCode::Repairing`] or [`ErrorCode::ValueUnrecoverable`] if the chunk is corrupt.
+/// - [`ErrorCode::Conflict`] if it has been deleted by another leader, a migration or a clear.
+/// - [`ErrorCode::Corrupt`] or [`ErrorCode::StorageFailure`] if the store has failed.
+pub fn read_chunk(
+    snapshot: &Snapshot,
+    value: &ChunkedValue,
+    number: u32,
+    range: Option<Range<usize>>,
+) -> Result<Bytes> {
+    let (view, row) = (&snapshot.view, keys::chunk(value.slot, value.layout.upload, number));
+    // This needs no buffer for the whole chunk. Errors are reported by the full read below.
+    if let Some(range) = &range
+        && let Some(record) = view.get(&row)?
+        && let Ok(Some(bytes)) = view.value_log().read_range(&row, &record, range)
+        && bytes.len() == range.len()
+    {
+        return Ok(bytes.into());
+    }
+    let gone =
+        || Error::new(ErrorCode::Conflict, "the value was replaced or deleted while it was being read");
+    let chunk = view.record_at(&row)?.ok_or_else(gone)?.into_value();
+    let Some(range) = range else { return Ok(chunk) };
+    let too_short = || Error::new(ErrorCode::OutOfRange, "a chunk is shorter than the requested range");
+    chunk.get(range).map(Bytes::copy_from_slice).ok_or_else(too_short)
+}
+
+/// The chunk sequences that are being read on this replica.
+#[derive(Debug, Default)]
+pub(super) struct ChunkPins(Mutex<PinTable>);
+
+#[derive(Debug, Default)]
+struct PinTable {
+    /// Keyed by slot and upload number.
+    pins: HashMap<(u16, u64), Weak<()>>,
+    /// The highest [`Garbage::unreferenced_since`] of any garbage that has been collected.
+    collected: u64,
+}
+
+impl ChunkPins {
+    /// Pins the chunks of a record that was found in a state with the version counter `version`.
+    pub(super) fn pin(&self, slot: u16, upload: u64, version: u64) -> Result<ChunkPin, Failure> {
+        let PinTable { pins, collected } = &mut *self.0.lock();
+        // The snapshot is so old that the chunks of its records may be gone already.
+        if version < *collected {
+            let error = Error::new(ErrorCode::Migrating, "the value was replaced while it was being read");
+            return Err(Failure::Retry(error));
+        }
+        // Pruning only when the table would have to grow takes constant amortized time.
+        if pins.len() == pins.capacity() {
+            pins.retain(|_, pin| pin.strong_count() > 0);
+            pins.reserve(pins.len());
+        }
+        let pin = pins.get(&(slot, upload)).and_then(Weak::upgrade).unwrap_or_default();
+        pins.insert((slot, upload), Arc::downgrade(&pin));
+        Ok(pin)
+    }
+
+    /// Returns whether garbage may be deleted, and if so, keeps it from being pinned later.
+    pub(super) fn try_collect(&self, slot: u16, upload: u64, garbage: &Garbage) -> bool {
+        let mut table = self.0.lock();
+        let is_pinned = table.pins.get(&(slot, upload)).is_some_and(|pin| pin.strong_count() > 0);
+        if !is_pinned {
+            table.collected = table.collected.max(garbage.unreferenced_since);
+        }
+        !is_pinned
+    }
+}
+
+/// The row of an upload in progress.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Upload {
+    /// The number under which its chunks are stored.
+    pub(super) number: u64,
+    /// When it is discarded, on the group clock.
+    pub(super) expires: u64,
+    /// The first missing chunk.
+    pub(super) next: u32,
+    /// The total size and CRC-32 of the chunks before `next`.
+    pub(super) size: u64,
+    pub(super) checksum: u32,
+    /// The size of the first chunk.
+    pub(super) chunk_size: u32,
+    /// Whether a chunk is longer than the first, or follows a shorter one.
+    pub(super) uneven: bool,
+    /// The chunks after `next` that have arrived, in order.
+    ahead: Vec<ReceivedChunk>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ReceivedChunk {
+    pub(super) number: u32,
+    pub(super) size: u32,
+    pub(super) checksum: u32,
+}
+
+impl Upload {
+    pub(super) fn new(number: u64) -> Upload {
+        Upload { number, ..Upload::default() }
+    }
+
+    pub(super) fn decode(row: &[u8]) -> Result<Upload> {
+        decode(row)
+    }
+
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        postcard::to_allocvec(self).map_err(encoding_error)
+    }
+
+    pub(super) fn has(&self, number: u32) -> bool {
+        number < self.next || self.ahead.iter().any(|chunk| chunk.number == number)
+    }
+
+    pub(super) fn has_gaps(&self) -> bool {
+        !self.ahead.is_empty()
+    }
+
+    /// Adds a chunk that has not arrived before.
+    pub(super) fn add(&mut self, chunk: ReceivedChunk) {
+        let position = self.ahead.partition_point(|other| other.number < chunk.number);
+        self.ahead.insert(position, chunk);
+        while self.ahead.first().is_some_and(|chunk| chunk.number == self.next) {
+            let ReceivedChunk { number, size, checksum } = self.ahead.remove(0);
+            if number == 0 {
+                self.chunk_size = size;
+            }
+            self.uneven |=
+                self.size != u64::from(number) * u64::from(self.chunk_size) || size > self.chunk_size;
+            let mut combined = crc32fast::Hasher::new_with_initial_len(self.checksum, self.size);
+            combined.combine(&crc32fast::Hasher::new_with_initial_len(checksum, size.into()));
+            self.checksum = combined.finalize();
+            self.size += u64::from(size);
+            self.next += 1;
+        }
+    }
+
+    /// The total size of the chunks that have arrived.
+    pub(super) fn bytes(&self) -> u64 {
+        self.size + self.ahead.iter().map(|chunk| u64::from(chunk.size)).sum::<u64>()
+    }
+}
+
+/// The row that marks chunks for deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Garbage {
+    /// The version of the write that removed the last reference to the chunks.
+    pub(super) unreferenced_since: u64,
+    /// The remaining chunks are numbered `next..end`.
+    pub(super) next: u32,
+    pub(super) end: u32,
+    /// Their approximate size.
+    pub(super) bytes: u64,
+}
+
+impl Garbage {
+    pub(super) fn decode(row: &[u8]) -> Result<Garbage> {
+        decode(row)
+    }
+
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        postcard::to_allocvec(self).map_err(encoding_error)
+    }
+
+    /// Writes and counts a new garbage row.
+    pub(super) fn create(&self, txn: &mut Txn<'_>, slot: u16, upload: u64) -> Result<(), Failure> {
+        let counters = txn.counters_mut();
+        counters.loose += 1;
+        counters.loose_bytes += self.bytes;
+        txn.put(&keys::garbage(slot, upload), self.encode()?)
+    }
+}
+
+fn decode<T: DeserializeOwned>(row: &[u8]) -> Result<T> {
+    postcard::from_bytes(row)
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode an upload record").cause(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_may_arrive_out_of_order() {
+        let value: Vec<u8> = (0..95).collect();
+        let mut upload = Upload::new(7);
+        for (number, next) in
+            [(1, 0), (3, 0), (0, 2), (2, 4), (5, 4), (4, 6), (9, 6), (8, 6), (7, 6), (6, 10)]
+        {
+            let chunk = value.chunks(10).nth(number as usize).unwrap();
+            assert!(!upload.has(number));
+            upload.add(ReceivedChunk { number, size: chunk.len() as u32, checksum: crc32fast::hash(chunk) });
+            assert_eq!((upload.next, upload.has(number)), (next, true));
+        }
+        assert_eq!((upload.size, upload.chunk_size, upload.uneven), (95, 10, false));
+        assert_eq!(upload.checksum, crc32fast::hash(&value));
+        upload.add(ReceivedChunk { number: 10, size: 10, checksum: 0 });
+        assert!(upload.uneven, "only the last chunk may be short");
+    }
+}

@@ -1,0 +1,124 @@
+//! Removes expired keys, idle sessions and uploads, and unreferenced chunks, a bounded number per log entry.
+//!
+//! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
+//! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
+//! the rows of a slot that was given away are removed by the migration's purge. Each scan resumes from a
+//! cursor, so that rows that must stay cannot hide the ones after them.
+
+use super::chunks::{Garbage, Upload};
+use super::entry::{Change, Instruction};
+use super::types::upload;
+use super::{Failure, Txn, UploadId, sessions};
+use crate::cluster::slots::slot;
+use crate::store::keys::{self, RowRange};
+
+/// Executes [`super::InternalCommand::Cleanup`].
+pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    let mut more = txn.expire_keys()?;
+    more |= sessions::expire(txn)?;
+    if txn.counters().loose > 0 {
+        expire_uploads(txn)?;
+        more |= collect_garbage(txn)?;
+    }
+    if more {
+        txn.instruct(Instruction::ContinueCleanup);
+    }
+    Ok(())
+}
+
+impl Txn<'_> {
+    /// Removes a bounded number of expired keys. Returns whether more may be due.
+    pub fn expire_keys(&mut self) -> Result<bool, Failure> {
+        let (first, end) = keys::expiries_until(self.now());
+        let from = self.environment.expiry_cursor.clamp(&first[..], &end[..]);
+        let rows = self.scan_keys(from, &end, self.config().step_rows)?;
+        // Later transactions can still write keys that expire in the current millisecond.
+        let mut cursor = keys::expiry(self.now(), &[]);
+        let mut more = false;
+        for (count, row) in (1..).zip(rows) {
+            self.expire_key(&row)?;
+            if count >= self.config().step_rows || self.is_half_spent() {
+                (cursor, more) = (cursor.min([&row[..], &[0]].concat()), true);
+                break;
+            }
+        }
+        // This also forces a log entry, which records the clock.
+        self.instruct(Instruction::AdvanceExpiryCursor(cursor.into()));
+        Ok(more)
+    }
+
+    fn expire_key(&mut self, row: &[u8]) -> Result<(), Failure> {
+        let Some((time, key)) = keys::decode_expiry(row) else { return Ok(()) };
+        let slot = slot(key);
+        if !self.serves(slot) {
+            return Ok(());
+        }
+        match self.load(keys::record(key))? {
+            Some(stored) if stored.meta.expires == Some(time) => {
+                self.delete_record(key, slot, &stored.meta, Change::Expired)
+            }
+            _ => self.delete_row(row),
+        }
+    }
+}
+
+/// Returns the next rows of `range`. Successive calls cycle through all of them.
+fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure> {
+    let (cursor_row, limit) = (keys::sweep_cursor(range), txn.config().step_rows);
+    let cursor = txn.get(&cursor_row)?;
+    let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
+    match rows.last().filter(|_| rows.len() >= limit) {
+        Some(last) => txn.put(&cursor_row, [&last[..], &[0]].concat())?,
+        None if cursor.is_some() => txn.delete_row(&cursor_row)?,
+        None => {}
+    }
+    Ok(rows)
+}
+
+fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    for row in next_rows(txn, keys::UPLOADS)? {
+        let Some((slot, id)) = keys::decode_slot(&row).zip(keys::upload_name(&row)) else { continue };
+        let Some(state) = txn.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else { continue };
+        if txn.serves(slot) && state.expires <= txn.now() {
+            upload::discard(txn, slot, UploadId(*id), &state)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a bounded number of chunks. Returns whether it stopped at the limit.
+fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
+    let applied = txn.environment.applied;
+    let mut allowance = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
+    for row in next_rows(txn, keys::GARBAGE_ROWS)? {
+        let Some((slot, upload)) = keys::decode_garbage(&row) else { continue };
+        let Some(mut garbage) = txn.get(&row)?.map(|row| Garbage::decode(&row)).transpose()? else {
+            continue;
+        };
+        // Garbage of the current batch is still referenced in the latest snapshot.
+        let is_unreferenced = garbage.unreferenced_since <= applied.counters.version;
+        if !txn.serves(slot) || !is_unreferenced || !applied.pins.try_collect(slot, upload, &garbage) {
+            continue;
+        }
+        let remaining = garbage.end.saturating_sub(garbage.next);
+        let count = remaining.min(allowance);
+        for number in garbage.next..garbage.next + count {
+            txn.delete_row(&keys::chunk(slot, upload, number))?;
+        }
+        if count == remaining {
+            txn.counters_mut().remove_loose(1, garbage.bytes);
+            txn.delete_row(&row)?;
+        } else {
+            let bytes = garbage.bytes / u64::from(remaining) * u64::from(count);
+            txn.counters_mut().remove_loose(0, bytes);
+            garbage.next += count;
+            garbage.bytes -= bytes;
+            txn.put(&row, garbage.encode()?)?;
+        }
+        allowance -= count;
+        if allowance == 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

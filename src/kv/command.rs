@@ -1,0 +1,171 @@
+//! The command type, which dispatches to the data types in [`super::types`].
+
+use super::{
+    Failure, InternalCommand, Key, KeyCommand, KeyspaceCommand, LockCommand, Reply, Set, StringCommand, Txn,
+    UploadCommand,
+};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+/// The keys of a command.
+pub type Keys<'a> = SmallVec<[&'a Key; 2]>;
+
+/// A command with typed, validated arguments.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Command {
+    /// A command on string values.
+    String(StringCommand),
+    /// A command on keys of any type.
+    Key(KeyCommand),
+    /// A step of a chunked upload.
+    Upload(UploadCommand),
+    /// The equivalent of a well-known lock script.
+    Lock(LockCommand),
+    /// A command that is addressed to a group rather than to keys.
+    Keyspace(KeyspaceCommand),
+    /// A command that only nodes issue.
+    Internal(InternalCommand),
+}
+
+impl Command {
+    /// The keys that the command names, in order.
+    pub fn keys(&self) -> Keys<'_> {
+        match self {
+            Command::String(command) => command.keys(),
+            Command::Key(command) => command.keys(),
+            Command::Upload(command) => command.keys(),
+            Command::Lock(command) => command.keys(),
+            Command::Keyspace(_) | Command::Internal(_) => Keys::new(),
+        }
+    }
+
+    /// Whether the command never writes.
+    pub fn is_read(&self) -> bool {
+        match self {
+            Command::String(command) => command.is_read(),
+            Command::Key(command) => command.is_read(),
+            Command::Upload(command) => command.is_read(),
+            Command::Keyspace(command) => command.is_read(),
+            Command::Lock(_) | Command::Internal(_) => false,
+        }
+    }
+
+    /// Whether a second execution is harmless, even if other clients write in between.
+    pub fn is_idempotent(&self) -> bool {
+        self.is_read()
+            || matches!(self, Command::Upload(UploadCommand::PutChunk { .. } | UploadCommand::Abort { .. }))
+    }
+
+    /// Whether the command needs a log entry of its own.
+    pub fn is_exclusive(&self) -> bool {
+        match self {
+            Command::Keyspace(command) => !command.is_read(),
+            Command::Internal(command) => *command != InternalCommand::Cleanup,
+            _ => false,
+        }
+    }
+
+    /// Whether [`Command::scatter`] can split the command.
+    pub fn can_scatter(&self) -> bool {
+        match self {
+            Command::String(command) => command.gather().is_some(),
+            Command::Key(command) => command.gather().is_some(),
+            Command::Lock(command) => command.gather().is_some(),
+            _ => false,
+        }
+    }
+
+    /// Splits a command whose keys are independent of each other into one command per key, in key order.
+    pub fn scatter(&self) -> Option<(Vec<Command>, Gather)> {
+        match self {
+            Command::String(command) => command.gather().map(|gather| (command.split(), gather)),
+            Command::Key(command) => command.gather().map(|gather| (command.split(), gather)),
+            Command::Lock(command) => command.gather().map(|gather| (command.split(), gather)),
+            _ => None,
+        }
+    }
+
+    /// The bytes that [`Command::scatter`] adds by repeating an argument for each key.
+    pub(super) fn repeated_bytes(&self) -> usize {
+        match self {
+            Command::Lock(LockCommand::Release { keys, owner }) => keys.len().saturating_sub(1) * owner.len(),
+            _ => 0,
+        }
+    }
+
+    /// A lower bound of the size of the largest value that the command stores, in bytes.
+    pub(super) fn value_size(&self) -> u64 {
+        match self {
+            Command::String(command) => command.value_size(),
+            Command::Upload(command) => command.value_size(),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Command::String(command) => command.execute(txn),
+            Command::Key(command) => command.execute(txn),
+            Command::Upload(command) => command.execute(txn),
+            Command::Lock(command) => command.execute(txn),
+            Command::Keyspace(command) => command.execute(txn),
+            Command::Internal(command) => command.execute(txn),
+        }
+    }
+}
+
+macro_rules! impl_from {
+    ($($variant:ident($type:ty)),*) => {$(
+        impl From<$type> for Command {
+            fn from(command: $type) -> Command {
+                Command::$variant(command)
+            }
+        }
+    )*};
+}
+
+impl_from!(
+    String(StringCommand),
+    Key(KeyCommand),
+    Upload(UploadCommand),
+    Lock(LockCommand),
+    Keyspace(KeyspaceCommand),
+    Internal(InternalCommand)
+);
+
+impl From<Set> for Command {
+    fn from(set: Set) -> Command {
+        Command::String(StringCommand::Set(set))
+    }
+}
+
+/// How the replies to the pieces of a scattered command are combined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gather {
+    /// Concatenates arrays.
+    Concatenate,
+    /// Adds up integers.
+    Sum,
+    /// Replies `OK`.
+    Ok,
+}
+
+impl Gather {
+    /// Combines `replies`, which must be in key order. The first error among them becomes the result.
+    pub fn merge(self, replies: impl IntoIterator<Item = Reply>) -> Reply {
+        let (mut elements, mut sum) = (Vec::new(), 0);
+        for reply in replies {
+            match reply {
+                Reply::Error(_) => return reply,
+                Reply::Array(array) => elements.extend(array),
+                Reply::Integer(count) => sum += count,
+                _ => {}
+            }
+        }
+        match self {
+            Gather::Concatenate => Reply::Array(elements),
+            Gather::Sum => Reply::Integer(sum),
+            Gather::Ok => Reply::Ok,
+        }
+    }
+}

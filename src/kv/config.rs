@@ -1,0 +1,77 @@
+//! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
+
+/// The budget of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Rows that may be looked up or scanned.
+    pub rows: u64,
+    /// Bytes of values that may be read or written, including those that are overwritten again.
+    pub work_bytes: u64,
+    /// Bytes that may be added to the log entry.
+    pub written_bytes: u64,
+    /// Bytes of values that may be returned.
+    pub reply_bytes: u64,
+    /// Microseconds that evaluation on the leader's replica thread may take.
+    pub time_us: u64,
+}
+
+/// The settings of a keyspace replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// Maximum size of a value in bytes (`--max-value`).
+    pub max_value: u64,
+    /// The incarnation that this replica was promoted to, or 0. The group serves no client until it has
+    /// adopted its slots for that incarnation.
+    pub promoted_incarnation: u64,
+    /// The budget for a whole request on its first attempt. It keeps cheap writes from waiting for expensive
+    /// ones.
+    pub light: Limits,
+    /// The budget for each transaction that goes through the log.
+    pub full: Limits,
+    /// The budget for a whole request that is read on a network thread.
+    pub small_read: Limits,
+    /// The budget for each transaction that is read on the blocking pool.
+    pub large_read: Limits,
+    /// A batch is closed once its log entry has this many bytes.
+    pub batch_bytes: usize,
+    /// A batch is closed once it has read or written this many bytes of values.
+    pub batch_work_bytes: u64,
+    /// A batch is closed after this many microseconds.
+    pub batch_time_us: u64,
+    /// The number of rows of one kind that a cleanup or migration step visits.
+    pub step_rows: usize,
+    /// Maximum encoded size of a reply that is remembered for a request ID.
+    pub max_remembered_bytes: usize,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        let full = Limits {
+            rows: 256 << 10,
+            work_bytes: 32 << 20,
+            written_bytes: 10 << 20,
+            reply_bytes: 64 << 20,
+            time_us: 500_000,
+        };
+        let light = Limits {
+            rows: 4096,
+            work_bytes: 256 << 10,
+            written_bytes: 512 << 10,
+            reply_bytes: 256 << 10,
+            time_us: 10_000,
+        };
+        Config {
+            max_value: super::MAX_VALUE_SIZE,
+            promoted_incarnation: 0,
+            light,
+            full,
+            small_read: Limits { rows: 1024, work_bytes: 1 << 20, reply_bytes: 1 << 20, ..light },
+            large_read: Limits { work_bytes: 64 << 20, ..full },
+            batch_bytes: 4 << 20,
+            batch_work_bytes: 8 << 20,
+            batch_time_us: 20_000,
+            step_rows: 4000,
+            max_remembered_bytes: 256,
+        }
+    }
+}

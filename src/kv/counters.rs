@@ -1,0 +1,184 @@
+//! Counts that are updated in the same log entry as the rows that they count.
+
+use super::{Failure, Txn};
+use crate::access::Tenant;
+use crate::cluster::slots::{DATABASE_COUNT, SlotTable};
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::keys;
+use crate::store::state::{State, try_scan};
+use foldhash::HashMap;
+use serde::{Deserialize, Serialize};
+use std::ops::{AddAssign, ControlFlow};
+
+/// The group's totals, which are stored in one row.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The term of the last applied entry.
+    pub term: u64,
+    /// The last version that was assigned. Every write to a key raises it.
+    pub version: u64,
+    /// The group clock, in milliseconds.
+    pub clock: u64,
+    /// The number of records, including those of slots that are being imported or purged.
+    pub keys: u64,
+    /// The bytes of their keys and values.
+    pub bytes: u64,
+    /// The number of records with a TTL.
+    pub expiring: u64,
+    /// The number of sessions.
+    pub requests: u64,
+    /// The number of chunk sequences that belong to no key: unfinished uploads and garbage.
+    pub loose: u64,
+    /// The approximate bytes of their chunks.
+    pub loose_bytes: u64,
+}
+
+impl Counters {
+    /// Encodes the fields in order, as little-endian u64. The store reads the first two at startup.
+    pub fn encode(&self) -> Vec<u8> {
+        { *self }.fields().map(|field| field.to_le_bytes()).concat()
+    }
+
+    /// Decodes the counters row.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if it has the wrong length.
+    pub fn decode(row: &[u8]) -> Result<Counters> {
+        let mut counters = Counters::default();
+        let fields = counters.fields();
+        if row.len() != 8 * fields.len() {
+            return Err(Error::new(ErrorCode::Corrupt, "the counters row is not 80 bytes long"));
+        }
+        for (field, bytes) in fields.into_iter().zip(row.as_chunks().0) {
+            *field = u64::from_le_bytes(*bytes);
+        }
+        Ok(counters)
+    }
+
+    pub(super) fn remove_loose(&mut self, sequences: u64, bytes: u64) {
+        self.loose = self.loose.saturating_sub(sequences);
+        self.loose_bytes = self.loose_bytes.saturating_sub(bytes);
+    }
+
+    fn fields(&mut self) -> [&mut u64; 10] {
+        let Counters { index, term, version, clock, keys, bytes, expiring, requests, loose, loose_bytes } =
+            self;
+        [index, term, version, clock, keys, bytes, expiring, requests, loose, loose_bytes]
+    }
+}
+
+/// A number of keys. As in Redis, an expired key is counted until it is removed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyCount {
+    /// All keys.
+    pub keys: i64,
+    /// The keys that have a TTL.
+    pub expiring: i64,
+}
+
+impl AddAssign for KeyCount {
+    fn add_assign(&mut self, other: KeyCount) {
+        self.keys += other.keys;
+        self.expiring += other.expiring;
+    }
+}
+
+/// Key counts, indexed by database.
+pub type DatabaseCounts = [KeyCount; DATABASE_COUNT as usize];
+
+/// A slot and a database.
+pub(super) type Bucket = (u16, u8);
+
+/// The in-memory copy of the key count rows, which spare `DBSIZE` and `INFO` a scan.
+///
+/// A group also stores records of slots that it does not own: those being imported, and those waiting to be
+/// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.
+#[derive(Debug, Default)]
+pub(super) struct KeyCounts {
+    /// Empty buckets have neither an entry nor a row.
+    buckets: HashMap<Bucket, KeyCount>,
+}
+
+impl KeyCounts {
+    pub(super) fn load(state: &dyn State) -> Result<KeyCounts> {
+        let (mut counts, (from, to)) = (KeyCounts::default(), keys::KEY_COUNTS);
+        let visit = |row: &[u8], value: &[u8]| {
+            counts.refresh(keys::key_count_parts(row).ok_or_else(corrupt_key_count)?, Some(value))?;
+            Ok(ControlFlow::Continue(()))
+        };
+        try_scan(|scan| state.scan(from, to, scan), visit)?;
+        Ok(counts)
+    }
+
+    pub(super) fn get(&self, bucket: Bucket) -> KeyCount {
+        self.buckets.get(&bucket).copied().unwrap_or_default()
+    }
+
+    /// Updates a bucket from the new value of its row, and returns the difference.
+    pub(super) fn refresh(&mut self, bucket: Bucket, value: Option<&[u8]>) -> Result<KeyCount> {
+        let new: Option<KeyCount> =
+            value.map(postcard::from_bytes).transpose().map_err(|_| corrupt_key_count())?;
+        let old = match new {
+            Some(count) => self.buckets.insert(bucket, count),
+            None => self.buckets.remove(&bucket),
+        };
+        let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
+        Ok(KeyCount { keys: new.keys - old.keys, expiring: new.expiring - old.expiring })
+    }
+
+    /// The totals over the slots in `slots`.
+    pub(super) fn totals(&self, slots: &SlotTable) -> DatabaseCounts {
+        let mut totals = DatabaseCounts::default();
+        add_owned(&mut totals, self.buckets.iter().map(|(bucket, count)| (*bucket, *count)), slots);
+        totals
+    }
+}
+
+/// Adds to `totals` those `counts` whose slot is in `slots`.
+pub(super) fn add_owned(
+    totals: &mut DatabaseCounts,
+    counts: impl IntoIterator<Item = (Bucket, KeyCount)>,
+    slots: &SlotTable,
+) {
+    for ((slot, database), count) in counts {
+        if slots.owner(slot).is_some() {
+            totals[usize::from(database)] += count;
+        }
+    }
+}
+
+fn corrupt_key_count() -> Error {
+    Error::new(ErrorCode::Corrupt, "a key count is corrupt")
+}
+
+/// A resource that is counted per tenant. The counts do not migrate: the target counts rows as it imports
+/// them.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Quota {
+    Sessions,
+    Uploads,
+}
+
+/// Adds `delta` to a tenant's count, and returns the result.
+pub(super) fn adjust_quota(
+    txn: &mut Txn<'_>,
+    quota: Quota,
+    tenant: Tenant,
+    delta: i64,
+) -> Result<u64, Failure> {
+    let row = match quota {
+        Quota::Sessions => keys::session_count(tenant.0),
+        Quota::Uploads => keys::upload_count(tenant.0),
+    };
+    let stored = txn.get(&row)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
+    let stored = stored.map_err(|_| Error::new(ErrorCode::Corrupt, "a tenant's count is corrupt"))?;
+    let count = u64::from_le_bytes(stored).saturating_add_signed(delta);
+    match count {
+        0 => txn.delete_row(&row)?,
+        _ => txn.put(&row, count.to_le_bytes().to_vec())?,
+    }
+    Ok(count)
+}

@@ -1,0 +1,343 @@
+//! The keyspace as a replicated state machine: loading it, and applying log entries to it.
+
+use super::chunks::ChunkPins;
+use super::counters::{KeyCounts, add_owned};
+use super::entry::{self, Instruction, Item, Mutation};
+use super::migration::Migrations;
+use super::txn::Environment;
+use super::watch::DeletionHistory;
+use super::{
+    Batch, Command, Config, Counters, DatabaseCounts, InternalCommand, Request, Response, Stop, Transaction,
+    execute,
+};
+use crate::cluster::slots::SlotTable;
+use crate::codec::{self, Blob};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::{
+    Applied, BatchContext, DigestOrder, Effect, Payload, Position, RequestClass, StateMachine, open_payload,
+};
+use crate::store::state::{self, State, View};
+use crate::store::value_log::ValuePointer;
+use crate::store::{keys, record};
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// The interval of cleanups, and thus of the logged clock, while keys or uploads can expire. In milliseconds.
+const CLEANUP_INTERVAL_MS: u64 = 1000;
+/// The interval of cleanups while only sessions can expire.
+const SESSION_CLEANUP_INTERVAL_MS: u64 = 60_000;
+
+/// Returns the rows of a new group that owns `slots`.
+///
+/// # Errors
+///
+/// [`ErrorCode::Internal`] if the slot table cannot be encoded.
+pub fn initial_rows(slots: &SlotTable) -> Result<state::Batch> {
+    let mut rows = state::Batch::default();
+    rows.put(keys::COUNTERS_ROW.to_vec(), Counters::default().encode());
+    rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
+    Ok(rows)
+}
+
+pub(super) fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
+    serde_json::to_vec(slots)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the slot table").cause(error))
+}
+
+fn decode_slots(row: &[u8]) -> Result<SlotTable> {
+    let slots: SlotTable = serde_json::from_slice(row)
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
+    slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
+}
+
+/// The error of a request for a frozen slot.
+pub(super) fn migrating(slot: u16) -> Error {
+    Error::new(
+        ErrorCode::Migrating,
+        format!("slot {slot} is being migrated to another group; nothing was done"),
+    )
+    .hint("retry in a moment")
+}
+
+/// The in-memory state of a keyspace at one applied index.
+#[derive(Debug, Clone, Default)]
+pub struct Published {
+    /// The group's totals.
+    pub counters: Counters,
+    /// The keys in the slots that the group owns, per Redis database.
+    pub databases: DatabaseCounts,
+    /// The slots that the group owns.
+    pub slots: Arc<SlotTable>,
+    /// The group's active and most recent migrations.
+    pub migrations: Arc<Migrations>,
+    /// The replica's settings.
+    pub config: Arc<Config>,
+    pub(super) pins: Arc<ChunkPins>,
+}
+
+impl Published {
+    /// Whether the group was promoted and has not adopted its slots yet. It serves no client until then.
+    pub fn awaits_slots(&self) -> bool {
+        self.migrations.awaits(self.config.promoted_incarnation)
+    }
+
+    /// Checks that the group knows which slots it owns.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Migrating`] if it [awaits them](Published::awaits_slots).
+    pub fn check_adopted(&self) -> Result<()> {
+        if !self.awaits_slots() {
+            return Ok(());
+        }
+        let detail = "this group is waiting for its slot assignment after a promotion; nothing was done";
+        Err(Error::new(ErrorCode::Migrating, detail)
+            .hint("retry in a moment; if the error persists, check that a master is running"))
+    }
+
+    /// Checks that the group serves `slot`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Moved`] if it does not own the slot, [`ErrorCode::Migrating`] if the slot is frozen.
+    pub fn check_serves(&self, slot: u16) -> Result<()> {
+        self.check_adopted()?;
+        if self.slots.owner(slot).is_none() {
+            return Err(Stop::NotOwner { slot, new_owner: None }.into_error());
+        }
+        if self.migrations.freezes(slot) { Err(migrating(slot)) } else { Ok(()) }
+    }
+}
+
+/// State that is not replicated. Losing it, or an entry that it was derived from, is harmless.
+#[derive(Debug, Default)]
+pub(super) struct Hints {
+    /// The term in which this replica last evaluated a batch.
+    term: u64,
+    pub(super) deletions: DeletionHistory,
+    /// The group clock at the last cleanup.
+    last_cleanup: u64,
+    cleanup_incomplete: bool,
+}
+
+impl Hints {
+    pub(super) fn cleanup_started(&mut self, clock: u64) {
+        (self.last_cleanup, self.cleanup_incomplete) = (clock, false);
+    }
+}
+
+/// The state machine of a worker.
+#[derive(Debug)]
+pub struct Keyspace {
+    applied: Published,
+    key_counts: KeyCounts,
+    /// See [`Instruction::AdvanceExpiryCursor`]. It is not persisted, and starts at the first row.
+    expiry_cursor: Blob,
+    hints: Hints,
+}
+
+impl StateMachine for Keyspace {
+    type Config = Config;
+    type Request = Request;
+    type Response = Response;
+    type Published = Published;
+    type Batch<'a> = Batch<'a>;
+
+    fn load(state: &dyn State, config: &Config) -> Result<Keyspace> {
+        let required = |row: &[u8], name: &str| {
+            let missing =
+                || Error::new(ErrorCode::Corrupt, format!("the {name} row is missing from the store"));
+            state.get(row)?.ok_or_else(missing)
+        };
+        let counters = Counters::decode(&required(&keys::COUNTERS_ROW, "counters")?)?;
+        let slots = decode_slots(&required(&keys::SLOTS_ROW, "slots")?)?;
+        let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
+        let key_counts = KeyCounts::load(state)?;
+        let applied = Published {
+            counters,
+            databases: key_counts.totals(&slots),
+            slots: Arc::new(slots),
+            migrations: Arc::new(migrations.unwrap_or_default()),
+            config: Arc::new(config.clone()),
+            pins: Arc::default(),
+        };
+        Ok(Keyspace { applied, key_counts, expiry_cursor: Blob::default(), hints: Hints::default() })
+    }
+
+    fn position(&self) -> Position {
+        Position { index: self.applied.counters.index, term: self.applied.counters.term }
+    }
+
+    fn clock(&self) -> u64 {
+        self.applied.counters.clock
+    }
+
+    fn uses_clock(&self) -> bool {
+        let Counters { expiring, requests, loose, .. } = self.applied.counters;
+        expiring > 0 || requests > 0 || loose > 0 || self.applied.migrations.touches().is_some()
+    }
+
+    fn classify(request: &Request) -> RequestClass {
+        let mut commands = request.transactions.iter().flat_map(|transaction| &transaction.commands);
+        RequestClass {
+            flow: request.caller.token_id.map_or(0, |id| id.max(1)),
+            bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
+                + commands.clone().count() * size_of::<Command>(),
+            exclusive: commands.any(Command::is_exclusive),
+            internal: request.transactions.first().is_some_and(execute::is_internal),
+        }
+    }
+
+    fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
+        // Other leaders may have deleted keys in the meantime.
+        if std::mem::replace(&mut self.hints.term, context.term) != context.term {
+            self.hints.deletions.raise_floor(self.applied.counters.version);
+        }
+        let environment = Environment {
+            view,
+            applied: &self.applied,
+            // While nothing depends on the clock, it may go back to the correct time.
+            now: if self.uses_clock() { context.clock.max(self.clock()) } else { context.clock },
+            wall_clock: context.wall_clock,
+            stale: false,
+            expiry_cursor: &self.expiry_cursor,
+            saw_unlogged_expiry: Cell::new(false),
+        };
+        Batch::new(environment, &self.key_counts, &mut self.hints, context)
+    }
+
+    fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
+        let body =
+            if payload.bytes.is_empty() { &[][..] } else { open_payload(&payload.bytes, entry::FORMAT)?.1 };
+        let (before, was_frozen) = (self.applied.counters, self.applied.migrations.freezes_any());
+        let mut rows = state::Batch::default();
+        let (mut cleared, mut slots_changed, mut frees, mut digest) = (false, false, false, None);
+        for item in entry::items(body) {
+            match item? {
+                Item::Transaction => {}
+                Item::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
+                    self.applied.counters = Counters::decode(value)?;
+                }
+                Item::Write { row, mutation, .. } => {
+                    let value = materialize(state, payload, mutation)?;
+                    slots_changed |= self.refresh(row, value.as_deref())?;
+                    rows.changes.push((row.to_vec(), value));
+                }
+                Item::Instruction(Instruction::Clear) => {
+                    (rows, cleared) = (rows_kept_on_clear(state)?, true);
+                    (self.key_counts, self.applied.databases) = Default::default();
+                    self.hints.deletions.raise_floor(before.version);
+                }
+                Item::Instruction(Instruction::Digest { id, members }) => {
+                    digest = Some(DigestOrder { id, members })
+                }
+                Item::Instruction(Instruction::Compact) => frees = true,
+                Item::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => self.expiry_cursor = cursor,
+                Item::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
+            }
+        }
+        if slots_changed {
+            self.applied.databases = self.key_counts.totals(&self.applied.slots);
+            // Their previous owner may have deleted keys of the new slots.
+            self.hints.deletions.raise_floor(self.applied.counters.version);
+        }
+        // The cursor may have skipped rows that are served now, or be ahead of the clock.
+        let unfrozen = was_frozen && !self.applied.migrations.freezes_any();
+        if slots_changed || unfrozen || self.clock() < before.clock {
+            self.expiry_cursor = Blob::default();
+        }
+        (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
+        rows.put(keys::COUNTERS_ROW.to_vec(), self.applied.counters.encode());
+        Ok(Applied {
+            effect: if cleared { Effect::Replace(rows) } else { Effect::Write(rows) },
+            digest,
+            frees,
+        })
+    }
+
+    fn due(&self, clock: u64) -> Option<Request> {
+        let Counters { expiring, requests, loose, .. } = self.applied.counters;
+        // The target of a migration converts expiry times by the source's logged clock.
+        let interval = if expiring > 0 || loose > 0 || self.applied.migrations.giving().is_some() {
+            CLEANUP_INTERVAL_MS
+        } else if requests > 0 {
+            SESSION_CLEANUP_INTERVAL_MS
+        } else {
+            return None;
+        };
+        let is_due = self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= interval;
+        // A promoted group may hold rows of slots that are no longer its own.
+        (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
+    }
+
+    fn size_of_state(&self) -> u64 {
+        self.applied.counters.bytes + self.applied.counters.loose_bytes
+    }
+
+    fn succeed(&mut self, former: &Keyspace) {
+        self.applied.pins = former.applied.pins.clone();
+    }
+
+    fn publish(&self) -> Published {
+        self.applied.clone()
+    }
+}
+
+impl Keyspace {
+    /// Updates the in-memory copy of `row`, if there is one. Returns whether the group's slots have changed.
+    fn refresh(&mut self, row: &[u8], value: Option<&[u8]>) -> Result<bool> {
+        if let Some(bucket) = keys::key_count_parts(row) {
+            let delta = self.key_counts.refresh(bucket, value)?;
+            add_owned(&mut self.applied.databases, [(bucket, delta)], &self.applied.slots);
+        } else if row == keys::MIGRATIONS_ROW {
+            self.applied.migrations = Arc::new(Migrations::decode(value.unwrap_or_default())?);
+        } else if row == keys::SLOTS_ROW {
+            let slots = Arc::new(decode_slots(value.unwrap_or_default())?);
+            return Ok(std::mem::replace(&mut self.applied.slots, slots) != self.applied.slots);
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the contents that a mutation gives its row on this replica.
+fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
+    let corrupt = |detail: &str| Error::new(ErrorCode::Corrupt, detail);
+    Ok(Some(match mutation {
+        Mutation::Delete => return Ok(None),
+        Mutation::Put(value) => value.to_vec(),
+        Mutation::PutValue { header: [], .. } | Mutation::LinkValue { header: [], .. } => {
+            return Err(corrupt("a log entry has a record without a header"));
+        }
+        Mutation::PutValue { header, value } => {
+            let in_log = payload.pointer.filter(|_| state.value_log().should_separate(value.len()));
+            match in_log.zip(codec::position(&payload.bytes, value)) {
+                Some((ValuePointer { file, offset }, position)) => {
+                    state.value_log().mark_referenced(file);
+                    let pointer = ValuePointer { file, offset: offset + position as u32 };
+                    record::encode_indirect(header, pointer, value.len())
+                }
+                None => [header, value].concat(),
+            }
+        }
+        Mutation::LinkValue { header, source } => {
+            let missing = || corrupt("a log entry refers to a value that this replica does not have");
+            let record = state.get(source)?.ok_or_else(missing)?;
+            match record::row_pointer(source, &record) {
+                Some((pointer, _, length)) => record::encode_indirect(header, pointer, length),
+                None => [header, record::split_inline(&record).ok_or_else(missing)?.1].concat(),
+            }
+        }
+    }))
+}
+
+fn rows_kept_on_clear(state: &dyn State) -> Result<state::Batch> {
+    let mut rows = state::Batch::default();
+    for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
+        state.scan(from, to, &mut |row, value| {
+            rows.put(row.to_vec(), value.to_vec());
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(rows)
+}

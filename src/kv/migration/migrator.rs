@@ -1,0 +1,369 @@
+//! Decides what a group's leader does next about migrations.
+//!
+//! The [`Migrator`] does no I/O: its driver carries out each [`Action`] and reports the result. It holds no durable
+//! state. A new leader starts with an empty one and asks the target where to continue.
+//!
+//! It never cancels before the target has reported an abort, and never finishes before the target has reported that
+//! it owns the slots.
+
+use super::{
+    Adopt, Import, Migrations, OutPhase, Outgoing, Step, TargetState, TransferChunk, TransferPosition,
+};
+use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
+use crate::cluster::slots::SlotTable;
+
+/// The slots are frozen only if at most this many changes are left to send.
+const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
+/// The slots are frozen only if the target's last reply took at most this long.
+const MAX_LATENCY_TO_FREEZE_MS: u64 = 100;
+/// The target is asked to abort after the slots have been frozen for this long.
+pub(super) const FREEZE_TIMEOUT_MS: u64 = 5000;
+/// Backoff after failures. The maximum is lower while requests are waiting.
+const BASE_BACKOFF_MS: u64 = 20;
+const MAX_BACKOFF_MS: u64 = 2000;
+const MAX_FROZEN_BACKOFF_MS: u64 = 200;
+/// Poll interval when there is nothing to do.
+const IDLE_MS: u64 = 500;
+/// Maximum pause to enforce the bandwidth limit.
+const MAX_RATE_PAUSE_MS: u64 = 10_000;
+/// The period over which the reported rate is measured.
+const RATE_WINDOW_MS: u64 = 3000;
+/// Writes are throttled if the backlog does not shrink by a tenth in this time.
+const BACKLOG_WINDOW_MS: u64 = 2000;
+/// Bounds on how long a throttle holds unless it is renewed.
+const MIN_THROTTLE_MS: u64 = 1000;
+const MAX_THROTTLE_MS: u64 = 5000;
+
+/// The state of the group and the cluster that a decision is based on.
+#[derive(Debug, Clone, Copy)]
+pub struct Inputs<'a> {
+    /// A monotonic clock, in milliseconds.
+    pub now: u64,
+    /// This group.
+    pub group: u32,
+    /// Its incarnation.
+    pub incarnation: u64,
+    /// The incarnation that this member started by a forced promotion, or 0.
+    pub promoted_incarnation: u64,
+    /// The group's applied migration state.
+    pub migrations: &'a Migrations,
+    /// The group's version counter at the same applied index.
+    pub version: u64,
+    /// The unfinished migration that the masters list with this group as the source.
+    pub outgoing_task: Option<&'a MigrationTask>,
+    /// The unfinished migration that the masters list with this group as the target.
+    pub incoming_task: Option<&'a MigrationTask>,
+    /// The masters know of all migrations with lower IDs.
+    pub next_migration_id: u64,
+    /// The masters' slot assignment, provided that they know of this incarnation or a later one.
+    pub slots: Option<&'a SlotTable>,
+    /// Maximum bandwidth of the copy in bytes per second. Without one, the copy pauses for half of the time.
+    pub rate: Option<u64>,
+}
+
+/// What the driver does next. It reports any failure with [`Migrator::on_failure`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Wait until this time, or until the inputs change.
+    WaitUntil(u64),
+    /// Submit the step to this group, then call [`Migrator::on_applied`].
+    Propose(Step),
+    /// Call [`read_chunk`](super::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
+    /// as for [`Action::CallTarget`].
+    Send(Outgoing, TransferPosition),
+    /// Submit the step to the leader of the given group, then call [`Migrator::on_reply`].
+    CallTarget(u32, Step),
+}
+
+/// The volatile migration state of one leader in one term.
+#[derive(Debug, Default)]
+pub struct Migrator {
+    /// The outgoing migration that the other fields describe.
+    id: u64,
+    /// The target's last reply.
+    target: Option<TargetState>,
+    /// When the last request to the target started, and how long it took.
+    sent_at: u64,
+    latency: u64,
+    wait_until: u64,
+    failures: u32,
+    /// The state that the last proposal was based on.
+    proposed_on: Option<Migrations>,
+    /// Whether the last chunk reached the end of the outbox.
+    reached_end: bool,
+    frozen_since: Option<u64>,
+    /// The size of the chunk in flight if it is part of the copy, and 0 otherwise.
+    copy_bytes: u64,
+    catch_up: CatchUp,
+    sent_rows: u64,
+    sent_bytes: u64,
+    rate: RateMeter,
+}
+
+/// Whether the target is gaining on the outbox.
+#[derive(Debug, Default)]
+enum CatchUp {
+    #[default]
+    Unknown,
+    /// The backlog had this size at this time.
+    Watching { since: u64, backlog: u64 },
+    /// Clients may add one change for every two that the target receives, counted from these positions.
+    Throttling { outbox_end: u64, received: u64, needs_renewal: bool },
+}
+
+#[derive(Debug, Default)]
+struct RateMeter {
+    since: u64,
+    bytes_before: u64,
+    bytes_per_second: u64,
+}
+
+impl RateMeter {
+    fn update(&mut self, now: u64, bytes: u64) {
+        let elapsed = now.saturating_sub(self.since);
+        if elapsed >= RATE_WINDOW_MS {
+            let bytes_per_second = (bytes - self.bytes_before) * 1000 / elapsed;
+            *self = RateMeter { since: now, bytes_before: bytes, bytes_per_second };
+        }
+    }
+}
+
+impl Migrator {
+    /// Returns the next action.
+    pub fn next(&mut self, inputs: &Inputs<'_>) -> Action {
+        let out = inputs.migrations.giving();
+        if let Some(out) = out.filter(|out| out.id != self.id) {
+            let rate = RateMeter { since: inputs.now, ..RateMeter::default() };
+            *self = Migrator { id: out.id, rate, ..Migrator::default() };
+        }
+        if inputs.now < self.wait_until {
+            return Action::WaitUntil(self.wait_until);
+        }
+        let action = match out {
+            _ if inputs.migrations.awaits(inputs.promoted_incarnation) => adopt(inputs),
+            Some(out) if out.phase == OutPhase::Frozen => self.switch(inputs, out),
+            _ if inputs.migrations.has_leftovers() => Action::Propose(Step::Purge),
+            Some(out) => self.follow(inputs, out),
+            None => begin(inputs),
+        };
+        match &action {
+            // Follows a reply from the target, so it cannot spin.
+            Action::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
+            // The last proposal changed nothing, so something else has to happen first.
+            Action::Propose(_) if self.proposed_on.as_ref() == Some(inputs.migrations) => {
+                self.proposed_on = None;
+                return Action::WaitUntil(inputs.now + IDLE_MS);
+            }
+            Action::Propose(_) => self.proposed_on = Some(inputs.migrations.clone()),
+            _ => self.sent_at = inputs.now,
+        }
+        action
+    }
+
+    /// Returns the step that sends `chunk`, which was read for [`Action::Send`] at the applied index of `inputs`.
+    pub fn import(
+        &mut self,
+        inputs: &Inputs<'_>,
+        out: Outgoing,
+        at: TransferPosition,
+        chunk: TransferChunk,
+    ) -> Step {
+        let TransferChunk { rows, next, bytes, clock } = chunk;
+        self.reached_end =
+            matches!(next, TransferPosition::Changes(next) if next >= inputs.migrations.outbox_end);
+        self.copy_bytes = if matches!(at, TransferPosition::Copy(_)) { bytes as u64 } else { 0 };
+        self.sent_rows += rows.len() as u64;
+        self.sent_bytes += bytes as u64;
+        let last = (out.phase == OutPhase::Frozen && self.reached_end).then_some(inputs.version);
+        let Outgoing { id, slots, to, .. } = out;
+        Step::Import(Import { id, slots, to, at, next, rows, clock, last })
+    }
+
+    /// Records the target's reply.
+    pub fn on_reply(&mut self, inputs: &Inputs<'_>, state: TargetState) {
+        self.latency = inputs.now.saturating_sub(self.sent_at);
+        self.rate.update(inputs.now, self.sent_bytes);
+        if self.target.replace(state) == self.target {
+            return self.back_off(inputs);
+        }
+        self.failures = 0;
+        if let CatchUp::Throttling { needs_renewal, .. } = &mut self.catch_up {
+            *needs_renewal = true;
+        }
+        if self.copy_bytes > 0 {
+            let at_rate = |rate: u64| (self.copy_bytes * 1000 / rate.max(1)).saturating_sub(self.latency);
+            self.wait_until = inputs.now + inputs.rate.map_or(self.latency, at_rate).min(MAX_RATE_PAUSE_MS);
+        }
+    }
+
+    /// Records that the proposed step has been applied.
+    pub fn on_applied(&mut self) {
+        self.failures = 0;
+    }
+
+    /// Records that the last action failed or got no reply.
+    pub fn on_failure(&mut self, inputs: &Inputs<'_>) {
+        (self.proposed_on, self.latency) = (None, u64::MAX);
+        self.back_off(inputs);
+    }
+
+    /// Describes the latest outgoing migration. `total_bytes` is an estimate of its size.
+    pub fn progress(&self, migrations: &Migrations, total_bytes: u64) -> Option<MigrationProgress> {
+        let out = migrations.outgoing.as_ref()?;
+        let is_current = out.id == self.id;
+        let received = match &self.target {
+            Some(TargetState::Receiving(TransferPosition::Changes(next))) if is_current => Some(*next),
+            _ => None,
+        };
+        let phase = match out.phase {
+            OutPhase::Following if received.is_some() => MigrationPhase::CatchUp,
+            OutPhase::Following => MigrationPhase::Copy,
+            OutPhase::Frozen => MigrationPhase::Frozen,
+            _ if !migrations.has_leftovers() => MigrationPhase::Done,
+            OutPhase::Given => MigrationPhase::Release,
+            OutPhase::Cancelled => MigrationPhase::Abort,
+        };
+        let (keys, bytes, bytes_per_second) = if is_current {
+            (self.sent_rows, self.sent_bytes, self.rate.bytes_per_second)
+        } else {
+            (0, 0, 0)
+        };
+        Some(MigrationProgress {
+            id: out.id,
+            phase,
+            aborted: out.phase == OutPhase::Cancelled,
+            keys,
+            bytes,
+            total_bytes: total_bytes.max(bytes),
+            pending_changes: migrations.outbox_end.saturating_sub(received.unwrap_or(out.first)),
+            bytes_per_second,
+        })
+    }
+
+    /// Sends the copy and then the changes, while this group still serves the slots.
+    fn follow(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
+        let action = match self.target.clone() {
+            Some(TargetState::Aborted) => return Action::Propose(Step::Cancel(out.id)),
+            _ if is_cancelled(inputs, out) => {
+                self.catch_up = CatchUp::Unknown;
+                abort(out)
+            }
+            Some(TargetState::Receiving(TransferPosition::Changes(received))) => {
+                self.send_changes(inputs, out, received)
+            }
+            Some(TargetState::Receiving(at)) => Action::Send(out.clone(), at),
+            _ => Action::Send(out.clone(), TransferPosition::default()),
+        };
+        // A throttle must not outlast a failure or the leader that set it.
+        let is_obsolete =
+            inputs.migrations.throttle.is_some() && !matches!(self.catch_up, CatchUp::Throttling { .. });
+        if is_obsolete && !matches!(action, Action::Propose(_)) {
+            return Action::Propose(Step::Throttle { id: out.id, limit: 0, duration_ms: 0 });
+        }
+        action
+    }
+
+    /// Sends changes until few enough are left to freeze the slots.
+    fn send_changes(&mut self, inputs: &Inputs<'_>, out: &Outgoing, received: u64) -> Action {
+        let backlog = inputs.migrations.outbox_end.saturating_sub(received);
+        if backlog == 0 || self.reached_end && backlog <= MAX_BACKLOG_TO_FREEZE {
+            self.catch_up = CatchUp::Unknown;
+            if self.latency <= MAX_LATENCY_TO_FREEZE_MS {
+                // The expired keys of an abandoned import are never cleaned up, and could prevent the freeze.
+                return Action::Propose(abandoned_import(inputs).map_or(Step::Freeze(out.id), Step::Abort));
+            }
+        } else if let Some(limit) = self.next_throttle(inputs, received, backlog) {
+            let duration_ms = self.latency.saturating_mul(3).clamp(MIN_THROTTLE_MS, MAX_THROTTLE_MS);
+            return Action::Propose(Step::Throttle { id: out.id, limit, duration_ms });
+        }
+        Action::Send(out.clone(), TransferPosition::Changes(received))
+    }
+
+    /// Returns a new limit for the outbox, if one should be proposed now.
+    fn next_throttle(&mut self, inputs: &Inputs<'_>, received: u64, backlog: u64) -> Option<u64> {
+        match &mut self.catch_up {
+            CatchUp::Throttling { outbox_end, received: received_before, needs_renewal } => {
+                let limit = *outbox_end + received.saturating_sub(*received_before) / 2;
+                return std::mem::take(needs_renewal).then_some(limit);
+            }
+            CatchUp::Watching { since, .. } if inputs.now < *since + BACKLOG_WINDOW_MS => {}
+            CatchUp::Watching { backlog: before, .. } if backlog >= *before - *before / 10 => {
+                let outbox_end = inputs.migrations.outbox_end;
+                self.catch_up = CatchUp::Throttling { outbox_end, received, needs_renewal: false };
+            }
+            _ => self.catch_up = CatchUp::Watching { since: inputs.now, backlog },
+        }
+        None
+    }
+
+    /// While the slots are frozen, gets the target to take the last changes or to abort.
+    fn switch(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
+        let frozen_for = inputs.now - *self.frozen_since.get_or_insert(inputs.now);
+        match &self.target {
+            Some(TargetState::Owned) => Action::Propose(Step::Finish(out.id)),
+            Some(TargetState::Aborted) => Action::Propose(Step::Cancel(out.id)),
+            _ if out.revived || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) => abort(out),
+            // The target may have everything already. If not, it replies with its position.
+            None => Action::Send(out.clone(), TransferPosition::Changes(inputs.migrations.outbox_end)),
+            Some(TargetState::Receiving(at @ TransferPosition::Changes(_))) => {
+                Action::Send(out.clone(), at.clone())
+            }
+            // The target was promoted from a replica that lacks what it had acknowledged.
+            Some(_) => abort(out),
+        }
+    }
+
+    fn back_off(&mut self, inputs: &Inputs<'_>) {
+        // Slowing clients down does not help a target that makes no progress.
+        self.catch_up = CatchUp::Unknown;
+        self.failures = self.failures.saturating_add(1);
+        let max = if inputs.migrations.freezes_any() { MAX_FROZEN_BACKOFF_MS } else { MAX_BACKOFF_MS };
+        self.wait_until = inputs.now + (BASE_BACKOFF_MS << self.failures.min(7)).min(max);
+    }
+}
+
+fn is_cancelled(inputs: &Inputs<'_>, out: &Outgoing) -> bool {
+    inputs.outgoing_task.is_some_and(|task| task.id == out.id && task.cancelled)
+}
+
+fn abort(out: &Outgoing) -> Action {
+    Action::CallTarget(out.to, Step::Abort(out.id))
+}
+
+/// A promoted group adopts the masters' assignment once they know of every migration that it knows of. It also waits
+/// for the source to end an incoming migration, because the source may have the only copy of those slots.
+fn adopt(inputs: &Inputs<'_>) -> Action {
+    let is_decided = |task: &MigrationTask| {
+        matches!(inputs.migrations.target_state(task.id), TargetState::Owned | TargetState::Aborted)
+    };
+    let is_current =
+        inputs.migrations.latest() < inputs.next_migration_id && inputs.incoming_task.is_none_or(is_decided);
+    match inputs.slots.filter(|_| is_current) {
+        None => Action::WaitUntil(inputs.now + IDLE_MS),
+        Some(slots) => Action::Propose(Step::Adopt(Adopt {
+            group: inputs.group,
+            incarnation: inputs.incarnation,
+            slots: slots.clone(),
+            task: inputs.outgoing_task.or(inputs.incoming_task).cloned(),
+        })),
+    }
+}
+
+/// Decides while the group has no outgoing migration.
+fn begin(inputs: &Inputs<'_>) -> Action {
+    let last_id = inputs.migrations.outgoing.as_ref().map_or(0, |out| out.id);
+    match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
+        (Some(task), _) if task.cancelled => Action::Propose(Step::Cancel(task.id)),
+        (Some(task), _) => {
+            Action::Propose(Step::Begin { id: task.id, slots: task.slots.clone(), to: task.to })
+        }
+        (None, Some(id)) => Action::Propose(Step::Abort(id)),
+        (None, None) => Action::WaitUntil(inputs.now + IDLE_MS),
+    }
+}
+
+/// Returns the ID of an unfinished import that the masters no longer list, for example because its source is gone.
+fn abandoned_import(inputs: &Inputs<'_>) -> Option<u64> {
+    let id = inputs.migrations.taking()?.id;
+    (id < inputs.next_migration_id && inputs.incoming_task.is_none_or(|task| task.id != id)).then_some(id)
+}

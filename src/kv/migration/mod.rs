@@ -1,0 +1,57 @@
+//! Moves slots from one group, the *source*, to another, the *target*, while the source keeps serving them.
+//!
+//! Each group stores its side of the protocol in one row, [`Migrations`], and changes it by evaluating [`Step`]s.
+//! The source's leader runs a [`Migrator`], which decides on the next step. A group takes part in at most one
+//! migration at a time. It remembers its last one in each direction, so a late or repeated step has no effect.
+//!
+//! | Step | Group | Effect |
+//! |---|---|---|
+//! | `Begin` | source | From now on, the name of each changed row of these slots is appended to the *outbox*. |
+//! | `Import` | target | Stores a chunk if it starts at the target's transfer position. The initial copy is sent in key order, followed by the rows listed in the outbox. The reply says where to continue, which is all that a new source leader needs. |
+//! | `Throttle` | source | Limits writes to these slots if the target is not catching up with the outbox. |
+//! | `Freeze` | source | Requests for these slots wait and cleanup skips them, so the outbox is final. |
+//! | last `Import` | target | Takes ownership, and raises its version counter to the source's. |
+//! | `Finish` | source | Gives up the slots, after the target has reported that it owns them. |
+//! | `Abort` | target | Promises never to take the slots in this migration, unless it already has. |
+//! | `Cancel` | source | Serves the slots again, after the target has reported that it aborted. |
+//! | `Purge` | either | Deletes some obsolete outbox entries, and some rows of slots that the group does not own. A slot cannot return until all its rows are gone. |
+//! | `Adopt` | either | After a forced promotion, takes the slot assignment from the masters. |
+//!
+//! # The outbox holds names, not contents
+//!
+//! A row is read when it is sent, so it is at least as new as the change that named it. Any later change has a
+//! higher number, and sends the row again. The copy therefore needs no long-lived snapshot: whatever changes after
+//! `Begin` follows it. A chunk from a deposed leader is ignored unless it
+//! starts at the current transfer position, in which case its rows are at least as new as the outbox entries
+//! that it covers.
+//!
+//! # The target's log decides
+//!
+//! The outcome is whichever the target applies first: the last `Import`, or `Abort`. The source stays frozen until
+//! it has learned which, and never decides on a timeout. After five seconds, or if anything is inconsistent, it
+//! requests an `Abort`, and the masters start another migration. They learn of a switch from the heartbeats of
+//! either group. Until then, the source redirects requests to the new owner.
+//!
+//! # Corrupt values
+//!
+//! A value that fails its checksum is never sent. The migration waits until it has been repaired from another
+//! replica, or aborts if the slots are already frozen.
+//!
+//! # Forced promotion
+//!
+//! A group that restarts from an old replica, or from nothing, may have lost the end of a migration. It serves no
+//! slots until it has adopted the masters' assignment; see [`Migrations::awaits`].
+
+mod migrator;
+mod outbox;
+mod state;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub use migrator::{Action, Inputs, Migrator};
+pub use outbox::{record_changes, throttle};
+pub use state::{InPhase, Incoming, Migrations, OutPhase, Outgoing, TargetState, Throttle, TransferPosition};
+pub use steps::{Adopt, Import, Step, execute};
+pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

@@ -1,0 +1,373 @@
+//! The steps of a migration, and their evaluation.
+//!
+//! Each step checks that it fits the group's state. One that does not is late or repeated, and changes nothing.
+
+use super::transfer::resume_after;
+use super::{
+    InPhase, Incoming, MigratedRow, Migrations, OutPhase, Outgoing, Throttle, TransferPosition,
+    record_changes,
+};
+use crate::cluster::slot_migration::{MigrationTask, SlotSet};
+use crate::cluster::slots::SlotTable;
+use crate::error::{Error, ErrorCode};
+use crate::kv::{Failure, Reply, Txn, rows};
+use crate::store::keys;
+use crate::store::state::scan_kinds;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+
+/// Versions skipped by a forced promotion, so that the version of a lost write is never reused for another value.
+/// A group would need a hundred days to use this many at 100,000 writes a second.
+const SKIPPED_VERSIONS: u64 = 1 << 40;
+
+/// A change to a group's [`Migrations`]. A bare number is the migration ID. The [module](super) describes the protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Source: starts to record changes to the slots.
+    Begin {
+        /// The migration ID.
+        id: u64,
+        /// The slots to migrate.
+        slots: SlotSet,
+        /// The target group.
+        to: u32,
+    },
+    /// Source: stops serving the slots.
+    Freeze(u64),
+    /// Source: gives up the slots, which the target now owns.
+    Finish(u64),
+    /// Source: keeps the slots, because the target has aborted or was never contacted.
+    Cancel(u64),
+    /// Target: stores rows.
+    Import(Import),
+    /// Target: will not take the slots in this migration, unless it already has.
+    Abort(u64),
+    /// Either group: deletes some leftovers of finished migrations.
+    Purge,
+    /// Either group: takes the masters' slot assignment after a forced promotion.
+    Adopt(Adopt),
+    /// Source: replaces the [`Throttle`] on writes to the slots.
+    Throttle {
+        /// The migration ID.
+        id: u64,
+        /// See [`Throttle::limit`].
+        limit: u64,
+        /// How long the limit holds, in milliseconds. Zero lifts it.
+        duration_ms: u64,
+    },
+}
+
+/// Rows for the target. They are ignored unless `at` is the position that it expects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// The migration ID.
+    pub id: u64,
+    /// The migrating slots.
+    pub slots: SlotSet,
+    /// The target group.
+    pub to: u32,
+    /// Where these rows start.
+    pub at: TransferPosition,
+    /// Where the next ones start.
+    pub next: TransferPosition,
+    /// The rows.
+    pub rows: Vec<MigratedRow>,
+    /// The source's clock when they were read.
+    pub clock: u64,
+    /// In the last import, which transfers ownership: the source's version counter.
+    pub last: Option<u64>,
+}
+
+/// The masters' slot assignment for a promoted group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adopt {
+    /// The promoted group.
+    pub group: u32,
+    /// Its new incarnation.
+    pub incarnation: u64,
+    /// The owner of each slot.
+    pub slots: SlotTable,
+    /// The unfinished migration that involves the group.
+    pub task: Option<MigrationTask>,
+}
+
+impl Step {
+    /// Returns `true` for the steps that another group may request.
+    pub fn is_for_target(&self) -> bool {
+        matches!(self, Step::Import(_) | Step::Abort(_))
+    }
+
+    /// Returns the approximate size of the rows that the step carries, in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Step::Import(import) => import.rows.iter().map(MigratedRow::size).sum(),
+            _ => 0,
+        }
+    }
+}
+
+/// Evaluates `step`, which must be alone in its batch. Replies [`Reply::Migration`] to a step for the target, and
+/// [`Reply::Ok`] to the others.
+///
+/// # Errors
+///
+/// Storage failures, and a full disk for an import that is not the last.
+pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+    match step {
+        Step::Begin { id, slots, to } => begin(txn, *id, slots, *to),
+        Step::Freeze(id) => freeze(txn, *id)?,
+        Step::Finish(id) => finish(txn, *id)?,
+        Step::Cancel(id) => cancel(txn.migrations_mut(), *id),
+        Step::Import(rows) => import(txn, rows)?,
+        Step::Abort(id) => abort(txn.migrations_mut(), *id),
+        Step::Purge => {
+            purge_outbox(txn)?;
+            purge_slots(txn)?;
+        }
+        Step::Adopt(assignment) => adopt(txn, assignment)?,
+        Step::Throttle { id, limit, duration_ms } => set_throttle(txn, *id, *limit, *duration_ms),
+    }
+    Ok(match step {
+        Step::Import(Import { id, .. }) | Step::Abort(id) => {
+            Reply::Migration(txn.migrations().target_state(*id))
+        }
+        _ => Reply::Ok,
+    })
+}
+
+fn is_in_phase(txn: &Txn<'_>, id: u64, phase: OutPhase) -> bool {
+    txn.migrations().outgoing_in(phase).is_some_and(|out| out.id == id)
+}
+
+fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
+    let owns_all = !slots.is_empty() && slots.iter().all(|slot| txn.slots().owner(slot).is_some());
+    let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_over() && out.id < id);
+    if owns_all && is_next {
+        let migrations = txn.migrations_mut();
+        let (slots, phase, first) = (slots.clone(), OutPhase::Following, migrations.outbox_end);
+        migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, revived: false });
+        migrations.throttle = None;
+    }
+}
+
+fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
+    if is_in_phase(txn, id, OutPhase::Following) {
+        let expires = txn.now().saturating_add(duration_ms);
+        txn.migrations_mut().throttle = (duration_ms > 0).then_some(Throttle { limit, expires });
+    }
+}
+
+/// Freezes the slots, unless too many keys are waiting to expire. The migrator then proposes it again.
+///
+/// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
+/// so its deletion must be in the outbox before the outbox becomes final.
+fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
+    if !is_in_phase(txn, id, OutPhase::Following) || txn.expire_keys()? {
+        return Ok(());
+    }
+    // Changes to frozen slots are not recorded, so this cannot wait for the end of the transaction.
+    record_changes(txn)?;
+    if let Some(out) = &mut txn.migrations_mut().outgoing {
+        out.phase = OutPhase::Frozen;
+    }
+    Ok(())
+}
+
+fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
+    if !is_in_phase(txn, id, OutPhase::Frozen) {
+        return Ok(());
+    }
+    let migrations = txn.migrations_mut();
+    let Some(out) = &mut migrations.outgoing else { return Ok(()) };
+    out.phase = OutPhase::Given;
+    let slots = out.slots.clone();
+    schedule_purge(migrations, &slots);
+    update_slots(txn, |table| table.unassign(&slots))
+}
+
+/// A migration that has not begun is recorded as cancelled too, so that a late `Begin` is ignored.
+fn cancel(migrations: &mut Migrations, id: u64) {
+    match &mut migrations.outgoing {
+        Some(out) if out.id == id && !out.is_over() => out.phase = OutPhase::Cancelled,
+        Some(out) if out.id >= id || !out.is_over() => {}
+        outgoing => {
+            let (slots, phase) = (SlotSet::default(), OutPhase::Cancelled);
+            *outgoing = Some(Outgoing { id, slots, to: 0, phase, first: 0, revived: false });
+        }
+    }
+}
+
+fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
+    let Import { id, slots, to, at, next, rows, clock, last } = import;
+    // The last import may use the reserve, because requests are waiting for it.
+    if last.is_none() {
+        txn.require_disk_space();
+    }
+    if *at == TransferPosition::default() {
+        begin_import(txn, *id, slots);
+    }
+    let fits = |incoming: &Incoming| {
+        incoming.id == *id && incoming.at == *at && rows.iter().all(|row| is_valid(&incoming.slots, row))
+    };
+    if !txn.migrations().taking().is_some_and(fits) {
+        return Ok(());
+    }
+    // Each row keeps the TTL that it had left when it was read, so a delay can only make it expire late. The offset
+    // includes that delay, so it must not be used to move this group's clock.
+    let ahead = txn.now() as i64 - *clock as i64;
+    for MigratedRow { row, value } in rows {
+        match value {
+            Some(value) => txn.import_row(row, value, |time| time.saturating_add_signed(ahead).max(1))?,
+            None => txn.purge_row(row)?,
+        }
+    }
+    if let Some(incoming) = &mut txn.migrations_mut().incoming {
+        (incoming.at, incoming.ahead) = (next.clone(), ahead);
+        if last.is_some() {
+            incoming.phase = InPhase::Owned;
+        }
+    }
+    let Some(version) = *last else { return Ok(()) };
+    txn.counters_mut().version = txn.counters().version.max(version);
+    update_slots(txn, |table| table.assign(slots, *to))
+}
+
+/// Returns `true` if a row may migrate with `slots` and is intact.
+fn is_valid(slots: &SlotSet, migrated: &MigratedRow) -> bool {
+    let MigratedRow { row, value } = migrated;
+    let belongs =
+        keys::slot_of(row).map_or_else(|| keys::decode_session(row).is_some(), |slot| slots.contains(slot));
+    belongs
+        && keys::kind_of(row).is_some_and(|kind| kind.migrates)
+        && value.as_ref().is_none_or(|value| rows::is_valid(row, value))
+}
+
+/// Starts to receive a migration that is newer than the last one, once no rows of its slots are left here.
+fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
+    if txn.migrations().incoming.as_ref().is_some_and(|incoming| incoming.id >= id) {
+        return;
+    }
+    let owns_any = slots.iter().any(|slot| txn.slots().owner(slot).is_some());
+    let migrations = txn.migrations_mut();
+    abandon_import(migrations);
+    if !owns_any && !migrations.purge.overlaps(slots) {
+        let (slots, phase, at) = (slots.clone(), InPhase::Receiving, TransferPosition::default());
+        migrations.incoming = Some(Incoming { id, slots, phase, at, ahead: 0 });
+    }
+}
+
+fn abandon_import(migrations: &mut Migrations) {
+    if let Some(incoming) =
+        migrations.incoming.as_mut().filter(|incoming| incoming.phase == InPhase::Receiving)
+    {
+        incoming.phase = InPhase::Aborted;
+        let slots = incoming.slots.clone();
+        schedule_purge(migrations, &slots);
+    }
+}
+
+/// A migration that has not begun is recorded as aborted too, so that a late `Import` is ignored.
+fn abort(migrations: &mut Migrations, id: u64) {
+    let last_id = migrations.incoming.as_ref().map_or(0, |incoming| incoming.id);
+    if id >= last_id {
+        abandon_import(migrations);
+    }
+    if id > last_id {
+        let (slots, phase, at) = (SlotSet::default(), InPhase::Aborted, TransferPosition::default());
+        migrations.incoming = Some(Incoming { id, slots, phase, at, ahead: 0 });
+    }
+}
+
+/// Takes the masters' slot assignment, except for an unfinished migration, which the target's log still decides.
+/// Outgoing slots are frozen until the target has been asked. Incoming slots are owned if this log says so.
+fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
+    let Adopt { group, incarnation, slots, task } = assignment;
+    if !txn.migrations().awaits(*incarnation) || slots.validate().is_err() {
+        return Ok(());
+    }
+    let mut owned = slots.slots_of(*group);
+    let migrations = txn.migrations_mut();
+    let is_listed = |id: u64| task.as_ref().is_some_and(|task| task.id == id);
+    if let Some(out) = migrations.outgoing.as_mut().filter(|out| !out.is_over() && !is_listed(out.id)) {
+        out.phase = OutPhase::Cancelled;
+    }
+    if let Some(task) = task {
+        let owns = if task.to == *group {
+            migrations.received() == Some(task.id)
+        } else {
+            let known = migrations.outgoing.take().filter(|out| out.id == task.id && out.is_over());
+            let (id, slots, phase) = (task.id, task.slots.clone(), OutPhase::Frozen);
+            let frozen = Outgoing { id, slots, to: task.to, phase, first: 0, revived: true };
+            migrations.outgoing.insert(known.unwrap_or(frozen)).phase != OutPhase::Given
+        };
+        owned = if owns { owned.union(&task.slots) } else { owned.difference(&task.slots) };
+    }
+    abandon_import(migrations);
+    (migrations.purge, migrations.purge_cursor) = (SlotSet::all().difference(&owned), Vec::new());
+    migrations.adopted = *incarnation;
+    let counters = txn.counters_mut();
+    counters.version = counters.version.max(incarnation * SKIPPED_VERSIONS) + SKIPPED_VERSIONS;
+    update_slots(txn, |table| {
+        *table = SlotTable::default();
+        table.assign(&owned, *group);
+    })
+}
+
+fn update_slots(txn: &mut Txn<'_>, update: impl FnOnce(&mut SlotTable)) -> Result<(), Failure> {
+    update(txn.slots_mut());
+    Ok(txn.slots().validate().map_err(|reason| Error::new(ErrorCode::Internal, reason))?)
+}
+
+fn schedule_purge(migrations: &mut Migrations, slots: &SlotSet) {
+    (migrations.purge, migrations.purge_cursor) = (migrations.purge.union(slots), Vec::new());
+}
+
+fn purge_outbox(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    let start = txn.migrations().outbox_start;
+    let end = txn.migrations().first_needed_change().min(start + txn.config().step_rows as u64);
+    for number in start..end {
+        txn.delete_row(&keys::outbox(number))?;
+        txn.migrations_mut().outbox_start = number + 1;
+        if txn.is_half_spent() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Examines a bounded number of rows, and deletes those of slots that are being purged.
+fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    let migrations = txn.migrations();
+    if migrations.purge.is_empty() || txn.is_half_spent() {
+        return Ok(());
+    }
+    let (mut examined, mut stopped_at, mut obsolete) = (0, None, Vec::new());
+    let (from, max_rows) = (resume_after(&migrations.purge_cursor), txn.config().step_rows);
+    scan_kinds(txn.view(), |kind| kind.purged, &from, &mut |row, _| {
+        if keys::slot_of(row).is_some_and(|slot| migrations.purge.contains(slot)) {
+            obsolete.push(row.to_vec());
+        }
+        examined += 1;
+        if examined < max_rows {
+            return ControlFlow::Continue(());
+        }
+        stopped_at = Some(row.to_vec());
+        ControlFlow::Break(())
+    })?;
+    for row in obsolete {
+        txn.purge_row(&row)?;
+        if txn.is_half_spent() {
+            stopped_at = Some(row);
+            break;
+        }
+    }
+    let migrations = txn.migrations_mut();
+    match stopped_at {
+        Some(row) => migrations.purge_cursor = row,
+        None => {
+            (migrations.purge, migrations.purge_cursor) = (SlotSet::default(), Vec::new());
+            txn.request_compaction();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,85 @@
+//! The data model: keys, commands, replies and transactions, and the state machine that stores them.
+//!
+//! Every protocol translates its requests into [`Transaction`]s, so each command and each limit is
+//! implemented once.
+//!
+//! # Writes
+//!
+//! The leader *evaluates* a transaction: it runs the commands against a [`Txn`], which collects row changes
+//! in an overlay on the applied state. The log entry carries those changes rather than the commands, so
+//! *applying* it only writes rows. Budgets, panics and corrupt values therefore fail one transaction on the
+//! leader and never stop a replica. This is CockroachDB's proposer-evaluated KV.
+//!
+//! # Reads
+//!
+//! [`read()`] runs the same command code on a snapshot, without a log entry.
+//!
+//! # Terms
+//!
+//! - **Record**: the header row of a key, which holds its metadata and a value of up to [`CHUNK_SIZE`] bytes.
+//! - **Chunk**: a row that holds a piece of a larger value.
+//! - **Batch**: the transactions that are evaluated into one log entry.
+//! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.
+//! - **Session**: the last request, and its reply, of a client that sends request IDs.
+//!
+//! # Adding a command
+//!
+//! Add a variant and a function to the file of its data type in [`types`].
+
+pub mod backup;
+mod batch;
+mod budget;
+pub mod chunks;
+mod cleanup;
+mod command;
+mod config;
+mod counters;
+mod entry;
+mod execute;
+mod failure;
+mod key;
+mod machine;
+pub mod migration;
+mod overlay;
+mod read;
+mod records;
+mod reply;
+mod request;
+pub mod rows;
+pub mod sessions;
+#[cfg(test)]
+mod tests;
+mod txn;
+pub mod types;
+pub mod verify;
+mod watch;
+
+pub use crate::cluster::view::Condition;
+pub use crate::store::clock::wall_clock_ms;
+pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, ValueType, checksum};
+pub use batch::Batch;
+pub use chunks::{ChunkLease, ChunkPin, ChunkedValue};
+pub use command::{Command, Gather, Keys};
+pub use config::{Config, Limits};
+pub use counters::{Counters, DatabaseCounts, KeyCount};
+pub use failure::Failure;
+pub use key::{Key, MAX_KEY_LEN};
+pub use machine::{Keyspace, Published, initial_rows};
+pub use read::{ReadBudget, ReadProgress, read};
+pub use reply::{CommandError, Outcome, Reply, Response, Stop, Value, ValueData};
+pub use request::{
+    Atomicity, Expected, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Precondition, Request,
+    Transaction, check_value_size, too_many_bytes, too_many_keys,
+};
+pub use txn::Txn;
+pub use types::internal::InternalCommand;
+pub use types::key::{ExpireFlags, KeyCommand};
+pub use types::keyspace::{GroupCounts, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page};
+pub use types::lock::LockCommand;
+pub use types::number::parse_integer;
+pub use types::string::{Set, StringCommand};
+pub use types::ttl::{Expiry, Ttl};
+pub use types::upload::{FinishUpload, UploadCommand, UploadId};
+
+/// A consistent view of a group's keyspace at one applied index.
+pub type Snapshot = crate::replica::Snapshot<Keyspace>;

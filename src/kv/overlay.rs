@@ -1,0 +1,190 @@
+//! The uncommitted writes of a batch, with savepoints.
+//!
+//! Writes are appended to a list, and an ordered index names the latest one for each row. Rolling back pops
+//! writes off the list.
+
+use super::KeyCount;
+use super::counters::Bucket;
+use super::entry::{Change, Instruction, Item, Mutation};
+use crate::codec::Blob;
+use crate::error::Result;
+use smallvec::SmallVec;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+type RowKey = SmallVec<[u8; 32]>;
+
+/// The new contents of a row. See [`Mutation`].
+#[derive(Debug)]
+pub(super) enum Contents {
+    Deleted,
+    Row(Vec<u8>),
+    Value {
+        header: Vec<u8>,
+        value: Blob,
+    },
+    Link {
+        header: Vec<u8>,
+        source: Vec<u8>,
+        /// The new record as this replica stores it, with the source's value pointer.
+        record: Vec<u8>,
+    },
+}
+
+impl Contents {
+    /// The row as the store would return it.
+    pub(super) fn encoded(&self) -> Option<Cow<'_, [u8]>> {
+        match self {
+            Contents::Deleted => None,
+            Contents::Row(row) | Contents::Link { record: row, .. } => Some(Cow::Borrowed(row)),
+            Contents::Value { header, value } => Some(Cow::Owned([&header[..], &value[..]].concat())),
+        }
+    }
+
+    fn mutation(&self) -> Mutation<'_> {
+        match self {
+            Contents::Deleted => Mutation::Delete,
+            Contents::Row(row) => Mutation::Put(row),
+            Contents::Value { header, value } => Mutation::PutValue { header, value },
+            Contents::Link { header, source, .. } => Mutation::LinkValue { header, source },
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Write {
+    row: RowKey,
+    contents: Contents,
+    change: Option<Change>,
+    /// The position of the previous write to the same row.
+    previous: Option<usize>,
+    /// Whether a later write of the same transaction replaces this one, so that it stays out of the log.
+    superseded: bool,
+}
+
+impl Write {
+    fn encoded_size(&self) -> u64 {
+        self.contents.mutation().encoded_size(&self.row)
+    }
+}
+
+/// A state that [`Overlay::roll_back`] can return to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Savepoint {
+    writes: usize,
+    count_deltas: usize,
+    instructions: usize,
+    pending_bytes: u64,
+}
+
+/// The effects of the transactions in a batch.
+#[derive(Debug, Default)]
+pub(super) struct Overlay {
+    writes: Vec<Write>,
+    latest: BTreeMap<RowKey, usize>,
+    /// Changes to the key counts, which are added up when the batch is closed.
+    pub(super) count_deltas: Vec<(Bucket, KeyCount)>,
+    pub(super) instructions: Vec<Instruction>,
+    /// Where the current transaction began.
+    committed: Savepoint,
+    /// The encoded size of the current transaction's writes.
+    pending_bytes: u64,
+}
+
+impl Overlay {
+    pub(super) fn get(&self, row: &[u8]) -> Option<&Contents> {
+        self.latest.get(row).map(|position| &self.writes[*position].contents)
+    }
+
+    /// The written rows with `from <= row < to`, where `from < to`.
+    pub(super) fn range(
+        &self,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl DoubleEndedIterator<Item = (&[u8], &Contents)> {
+        let rows = self.latest.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        rows.map(|(row, position)| (&row[..], &self.writes[*position].contents))
+    }
+
+    pub(super) fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) {
+        let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
+        if let Some(position) = previous.filter(|position| *position >= self.committed.writes) {
+            self.writes[position].superseded = true;
+            self.pending_bytes -= self.writes[position].encoded_size();
+        }
+        let write = Write { row: RowKey::from_slice(row), contents, change, previous, superseded: false };
+        self.pending_bytes += write.encoded_size();
+        self.writes.push(write);
+    }
+
+    /// The bytes that the current transaction adds to the log entry.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
+    }
+
+    /// Whether the current transaction has any effect.
+    pub(super) fn has_pending(&self) -> bool {
+        self.writes.len() > self.committed.writes || self.instructions.len() > self.committed.instructions
+    }
+
+    /// The rows that were written after `savepoint`, without duplicates.
+    pub(super) fn rows_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &[u8]> {
+        self.writes
+            .iter()
+            .skip(savepoint.writes)
+            .filter(|write| !write.superseded)
+            .map(|write| &write.row[..])
+    }
+
+    pub(super) fn savepoint(&self) -> Savepoint {
+        Savepoint {
+            writes: self.writes.len(),
+            count_deltas: self.count_deltas.len(),
+            instructions: self.instructions.len(),
+            pending_bytes: self.pending_bytes,
+        }
+    }
+
+    /// Discards the effects since `savepoint`, which must belong to the current transaction.
+    pub(super) fn roll_back(&mut self, savepoint: Savepoint) {
+        while self.writes.len() > savepoint.writes
+            && let Some(write) = self.writes.pop()
+        {
+            match write.previous {
+                Some(position) => {
+                    self.writes[position].superseded &= position < self.committed.writes;
+                    self.latest.insert(write.row, position);
+                }
+                None => drop(self.latest.remove(&write.row)),
+            }
+        }
+        self.count_deltas.truncate(savepoint.count_deltas);
+        self.instructions.truncate(savepoint.instructions);
+        self.pending_bytes = savepoint.pending_bytes;
+    }
+
+    /// Discards the current transaction.
+    pub(super) fn abort(&mut self) {
+        self.roll_back(self.committed);
+    }
+
+    /// Appends the current transaction to `payload`, and starts the next one.
+    pub(super) fn commit(&mut self, payload: &mut Vec<u8>) -> Result<()> {
+        if self.has_pending() {
+            // The extra capacity keeps the end of the entry from reallocating a large payload.
+            payload.reserve(self.pending_bytes as usize + 256);
+            Item::Transaction.append_to(payload)?;
+        }
+        for instruction in &self.instructions[self.committed.instructions..] {
+            Item::Instruction(instruction.clone()).append_to(payload)?;
+        }
+        for write in self.writes[self.committed.writes..].iter().filter(|write| !write.superseded) {
+            Item::Write { row: &write.row, mutation: write.contents.mutation(), change: write.change }
+                .append_to(payload)?;
+        }
+        self.pending_bytes = 0;
+        self.committed = self.savepoint();
+        Ok(())
+    }
+}

@@ -1,0 +1,244 @@
+//! Replies to commands, and the response to a request.
+
+use super::migration::TargetState;
+use super::{ChunkedValue, GroupCounts, Meta, Page};
+use crate::cluster::slot_migration::SlotSet;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::borrow::Cow;
+
+/// The reply to one command. Its shape is the one that Redis uses for that command.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// `OK`.
+    Ok,
+    /// A short status text other than `OK`.
+    Status(Cow<'static, str>),
+    /// A missing value.
+    Nil,
+    /// A missing array.
+    NilArray,
+    /// An integer.
+    Integer(i64),
+    /// A floating-point number.
+    Double(f64),
+    /// A byte string.
+    Bytes(Blob),
+    /// An ordered list.
+    Array(Vec<Reply>),
+    /// An unordered list without duplicates.
+    Set(Vec<Reply>),
+    /// Key-value pairs.
+    Map(Vec<(Reply, Reply)>),
+    /// The command failed and changed nothing. The other commands of the transaction still execute.
+    Error(CommandError),
+    /// A stored value with its metadata. A bulk string in Redis.
+    Value(Box<Value>),
+    /// A value was stored. `OK` in Redis.
+    Stored {
+        /// The key's new version.
+        version: u64,
+        /// Whether the key did not exist before.
+        created: bool,
+    },
+    /// The command's condition did not hold, so it changed nothing. Nil in Redis.
+    ConditionFailed {
+        /// The key's version, if it exists.
+        current: Option<u64>,
+    },
+    /// A page of one group's keys.
+    Page(Box<Page>),
+    /// One group's key counts.
+    Counts(Box<GroupCounts>),
+    /// The flushed database has no keys in these slots. The caller must delete the keys of all other slots.
+    Flushed(SlotSet),
+    /// The state of a migration at its target.
+    Migration(TargetState),
+}
+
+impl Reply {
+    /// Returns `1` or `0`.
+    pub fn from_bool(value: bool) -> Reply {
+        Reply::Integer(value.into())
+    }
+
+    /// The approximate memory usage in bytes. Chunked values are not in memory and do not count.
+    pub fn size(&self) -> usize {
+        size_of::<Reply>()
+            + match self {
+                Reply::Bytes(bytes) => bytes.len(),
+                Reply::Array(elements) | Reply::Set(elements) => elements.iter().map(Reply::size).sum(),
+                Reply::Map(pairs) => pairs.iter().map(|(key, value)| key.size() + value.size()).sum(),
+                Reply::Value(value) => {
+                    let inline = if let ValueData::Inline(bytes) = &value.data { bytes.len() } else { 0 };
+                    size_of::<Value>() + value.meta.content_type.len() + inline
+                }
+                Reply::Page(page) => page.entries.iter().map(super::ListEntry::weight).sum(),
+                _ => 0,
+            }
+    }
+
+    /// Calls `visit` for each chunked value in this reply.
+    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
+        match self {
+            Reply::Array(elements) | Reply::Set(elements) => {
+                elements.iter_mut().for_each(|element| element.for_each_chunked(visit));
+            }
+            Reply::Map(pairs) => pairs.iter_mut().for_each(|(_, value)| value.for_each_chunked(visit)),
+            Reply::Value(value) => {
+                if let ValueData::Chunked(chunked) = &mut value.data {
+                    visit(chunked);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The error for a reply whose shape does not match its command. The command may have been executed.
+    pub fn unexpected(&self) -> Error {
+        log::error!("unexpected reply from the replica: {:?}", std::mem::discriminant(self));
+        Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
+            .hint("check that the Catstore-Request-Id was not used for another request")
+    }
+}
+
+/// The error of a single command, as Redis words it. The first word is the error class, such as `ERR`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandError(pub Cow<'static, str>);
+
+impl From<String> for CommandError {
+    fn from(text: String) -> CommandError {
+        CommandError(text.into())
+    }
+}
+
+impl CommandError {
+    /// A value or an argument is not a 64-bit integer.
+    pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
+    /// A value or an argument is not a number.
+    pub const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
+
+    /// Creates an error with a fixed text.
+    pub const fn new(text: &'static str) -> CommandError {
+        CommandError(Cow::Borrowed(text))
+    }
+}
+
+/// A stored value with its metadata.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Value {
+    /// The metadata. Its expiry time is on the group clock; clients need `ttl_ms` instead.
+    pub meta: Meta,
+    /// Milliseconds until the key expires. `None` if it does not, and for stale reads, because only the
+    /// leader knows the group's current time.
+    pub ttl_ms: Option<u64>,
+    /// The contents.
+    pub data: ValueData,
+}
+
+/// The contents of a [`Value`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ValueData {
+    /// The bytes, at most [`super::CHUNK_SIZE`] of them.
+    Inline(Blob),
+    /// A reference to chunks that have yet to be read.
+    Chunked(ChunkedValue),
+    /// The command asked only for the metadata.
+    Omitted,
+}
+
+/// The result of a transaction that was not aborted.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// One reply per command.
+    Executed(SmallVec<[Reply; 1]>),
+    /// No command was executed.
+    PreconditionFailed {
+        /// The position of the first precondition that did not hold.
+        index: usize,
+        /// The version of its key, if that exists.
+        current: Option<u64>,
+    },
+}
+
+impl Outcome {
+    /// The approximate memory usage in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Outcome::Executed(replies) => replies.iter().map(Reply::size).sum(),
+            Outcome::PreconditionFailed { .. } => size_of::<Outcome>(),
+        }
+    }
+
+    /// Returns the reply of a transaction with one command. A failed precondition becomes
+    /// [`Reply::ConditionFailed`].
+    pub fn into_reply(self) -> Reply {
+        match self {
+            Outcome::Executed(replies) => replies.into_iter().next().unwrap_or(Reply::Nil),
+            Outcome::PreconditionFailed { current, .. } => Reply::ConditionFailed { current },
+        }
+    }
+
+    /// Calls `visit` for each chunked value in the replies.
+    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
+        if let Outcome::Executed(replies) = self {
+            replies.iter_mut().for_each(|reply| reply.for_each_chunked(visit));
+        }
+    }
+}
+
+/// A group's response to a [`super::Request`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Response {
+    /// The results of a prefix of the transactions. An error is final, and its transaction wrote nothing.
+    pub results: Vec<Result<Outcome>>,
+    /// Why the remaining transactions were not executed. `None` if there are none.
+    pub stop: Option<Stop>,
+    /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
+    pub lag_ms: Option<u64>,
+}
+
+impl Response {
+    /// Returns the reply to a request with one command.
+    ///
+    /// # Errors
+    ///
+    /// The transaction's error, or [`Stop::into_error`] if it was not executed.
+    pub fn into_reply(self) -> Result<Reply> {
+        match self.results.into_iter().next() {
+            Some(result) => result.map(Outcome::into_reply),
+            None => Err(self.stop.unwrap_or(Stop::Yield).into_error()),
+        }
+    }
+}
+
+/// Why a group did not execute the rest of a request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Stop {
+    /// The batch or the response is full. Submit the rest again immediately.
+    Yield,
+    /// The next transaction accesses a slot that the group does not own.
+    NotOwner {
+        /// The slot.
+        slot: u16,
+        /// The group that the slot was recently migrated to, which the routes may not show yet.
+        new_owner: Option<u32>,
+    },
+    /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
+    Retry(Error),
+}
+
+impl Stop {
+    /// The error to report if the rest of the request is not submitted again.
+    pub fn into_error(self) -> Error {
+        match self {
+            Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
+            Stop::NotOwner { slot, .. } => {
+                Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
+            }
+            Stop::Retry(error) => error,
+        }
+    }
+}

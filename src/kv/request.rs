@@ -1,0 +1,195 @@
+//! Requests and transactions, and the limits that can be checked without reading any data.
+
+use super::{Command, Key, Reply};
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
+use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
+
+/// The upper bound of `--max-value`, in bytes. Chunks are numbered with 32 bits.
+pub const MAX_VALUE_SIZE: u64 = 1 << 46;
+/// Maximum encoded size of a transaction in bytes, including its preconditions.
+pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
+/// Maximum number of keys in a transaction, including those of its preconditions.
+pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
+
+/// Transactions for one group, which take effect in order.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    /// The client's permissions.
+    pub caller: Caller,
+    /// The transactions. The group may execute only a prefix; see [`super::Response`].
+    pub transactions: Vec<Transaction>,
+    /// Execution stops after the transaction whose reply brings the total above this many bytes.
+    pub reply_target_bytes: usize,
+    /// Whether a replica may answer reads from its own state, however old that is.
+    pub stale: bool,
+}
+
+impl Request {
+    /// Creates a linearizable request with a single transaction.
+    pub fn single(caller: Caller, transaction: Transaction) -> Request {
+        Request { caller, transactions: vec![transaction], reply_target_bytes: usize::MAX, stale: false }
+    }
+
+    /// Creates a request that a node issues itself, such as a migration step.
+    pub fn internal(command: impl Into<Command>) -> Request {
+        Request::single(Caller::admin(), Transaction::single(command))
+    }
+
+    /// Whether no transaction can write.
+    pub fn is_read_only(&self) -> bool {
+        self.transactions.iter().all(Transaction::is_read_only)
+    }
+}
+
+/// Commands that execute atomically, provided that all preconditions hold.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Transaction {
+    /// The client's request ID. A repeat within ten minutes gets the first reply; see [`super::sessions`].
+    pub id: Option<String>,
+    /// Checked before the first command.
+    pub preconditions: Vec<Precondition>,
+    /// The commands, in order.
+    pub commands: SmallVec<[Command; 1]>,
+    /// What the router does if the keys belong to several groups.
+    pub atomicity: Atomicity,
+}
+
+/// Whether a transaction may be split across groups.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Atomicity {
+    /// All keys must belong to one group.
+    #[default]
+    Atomic,
+    /// Each group executes its share atomically.
+    PerGroup,
+}
+
+/// A condition on the state of a key before a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Precondition {
+    /// The key.
+    pub key: Key,
+    /// Its required state.
+    pub expected: Expected,
+}
+
+/// The state that a [`Precondition`] requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expected {
+    /// The key exists and has this version.
+    Version(u64),
+    /// The key exists.
+    Exists,
+    /// The key does not exist.
+    Absent,
+    /// The key has not existed since the group's version counter had this value. This may fail spuriously,
+    /// for example after a failover.
+    AbsentSince(u64),
+}
+
+impl Expected {
+    /// Converts an element of the reply to [`super::KeyCommand::Watch`] into the condition that the key is
+    /// unchanged.
+    pub fn from_watch_reply(reply: &Reply) -> Option<Expected> {
+        match *reply {
+            Reply::Integer(version @ 1..) => Some(Expected::Version(version.unsigned_abs())),
+            Reply::Integer(version) => Some(Expected::AbsentSince(version.unsigned_abs())),
+            _ => None,
+        }
+    }
+}
+
+impl Transaction {
+    /// Creates a transaction with one command. It may be split across groups if the command can scatter.
+    pub fn single(command: impl Into<Command>) -> Transaction {
+        let command = command.into();
+        let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
+        Transaction { id: None, preconditions: Vec::new(), commands: smallvec![command], atomicity }
+    }
+
+    /// Creates an atomic transaction without preconditions.
+    pub fn atomic(commands: impl IntoIterator<Item = Command>) -> Transaction {
+        Transaction { commands: commands.into_iter().collect(), ..Transaction::default() }
+    }
+
+    /// Sets the request ID.
+    pub fn with_id(self, id: Option<String>) -> Transaction {
+        Transaction { id, ..self }
+    }
+
+    /// The keys of the preconditions and of the commands, in that order and with duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        let guarded = self.preconditions.iter().map(|precondition| &precondition.key);
+        guarded.chain(self.commands.iter().flat_map(Command::keys))
+    }
+
+    /// Whether no command can write.
+    pub fn is_read_only(&self) -> bool {
+        self.commands.iter().all(Command::is_read)
+    }
+
+    /// Whether it is safe to send the transaction again after an unknown outcome.
+    pub fn is_repeatable(&self) -> bool {
+        self.id.is_some() || self.commands.iter().all(Command::is_idempotent)
+    }
+
+    /// The encoded size in bytes.
+    pub fn size(&self) -> usize {
+        postcard::experimental::serialized_size(self).unwrap_or_default()
+    }
+
+    /// Checks the limits that do not depend on stored data. The leader checks them again, with its own
+    /// `max_value`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`], naming the limit;
+    /// [`ErrorCode::BadRequest`] if a command that must run alone is combined with others.
+    pub fn check_limits(&self, max_value: u64) -> Result<()> {
+        if self.commands.len() > 1 && self.commands.iter().any(Command::is_exclusive) {
+            let detail = "a command on the whole group cannot be combined with other commands";
+            return Err(Error::new(ErrorCode::BadRequest, detail));
+        }
+        if let [Command::Internal(_)] = self.commands[..] {
+            return Ok(());
+        }
+        self.commands.iter().try_for_each(|command| check_value_size(command.value_size(), max_value))?;
+        if self.commands.len().max(self.keys().count()) > MAX_TRANSACTION_KEYS {
+            return Err(too_many_keys());
+        }
+        if self.size() + self.commands.iter().map(Command::repeated_bytes).sum::<usize>()
+            > MAX_TRANSACTION_BYTES
+        {
+            return Err(too_many_bytes());
+        }
+        Ok(())
+    }
+}
+
+/// Checks the size of a value against the worker's `--max-value`.
+///
+/// # Errors
+///
+/// [`ErrorCode::ValueTooLarge`].
+pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
+    if size <= limit {
+        return Ok(());
+    }
+    Err(Error::new(ErrorCode::ValueTooLarge, format!("the value is {size} bytes long; the limit is {limit}"))
+        .hint("raise the limit with the worker's --max-value option"))
+}
+
+/// The error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`].
+pub fn too_many_keys() -> Error {
+    let detail = format!("a command or transaction is limited to {MAX_TRANSACTION_KEYS} keys");
+    Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
+}
+
+/// The error for a transaction that exceeds [`MAX_TRANSACTION_BYTES`].
+pub fn too_many_bytes() -> Error {
+    let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
+    Error::new(ErrorCode::RequestTooLarge, detail)
+        .hint("split it, and store larger values with a plain SET or over HTTP")
+}

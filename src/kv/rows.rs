@@ -1,0 +1,90 @@
+//! Importing and purging the rows of migrating slots. Derived rows and counts do not migrate, and are
+//! maintained here instead.
+
+use super::chunks::{Garbage, Upload};
+use super::counters::{Quota, adjust_quota};
+use super::sessions::{self, Session};
+use super::{Failure, Txn, UploadId};
+use crate::cluster::slots::slot;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::store::{keys, record};
+
+/// Whether a row from another group can be imported: it is well formed, and holds an intact value rather than
+/// a pointer.
+pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
+    if keys::holds_value(row) {
+        return record::decode_meta(value).is_ok_and(|(meta, offset)| {
+            !meta.indirect && record::verify_checksum(value, &meta, offset).is_ok()
+        });
+    }
+    match keys::decode_session(row) {
+        Some(_) => Session::decode(value).is_ok(),
+        None => loose_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
+    }
+}
+
+/// The size of the chunks that an upload or garbage row stands for. `None` for other rows.
+fn loose_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
+    if keys::is_upload(row) {
+        return Ok(Some(Upload::decode(value)?.bytes()));
+    }
+    keys::decode_garbage(row).map(|_| Garbage::decode(value).map(|garbage| garbage.bytes)).transpose()
+}
+
+impl Txn<'_> {
+    /// Sets a row to the value that it has in another group, which must be [valid](is_valid). `to_local_time`
+    /// converts from that group's clock.
+    pub fn import_row(
+        &mut self,
+        row: &[u8],
+        value: &Blob,
+        to_local_time: impl Fn(u64) -> u64,
+    ) -> Result<(), Failure> {
+        if let Some(session) = keys::decode_session(row) {
+            return sessions::import(self, &session, value);
+        }
+        if keys::holds_value(row) {
+            let (mut meta, offset) = record::decode_meta(value)?;
+            if let Some(key) = keys::record_key(row) {
+                meta.expires = meta.expires.map(to_local_time);
+                let old = self.load(row.to_vec())?.map(|stored| stored.meta);
+                self.update_indexes(key, slot(key), old.as_ref(), Some(&meta))?;
+            }
+            return match meta.chunks {
+                Some(_) => self.put(row, record::encode(&meta, &[])),
+                None => self.put_value(row, &meta, Blob(value.0.slice(offset..))),
+            };
+        }
+        self.purge_row(row)?;
+        if let Some(bytes) = loose_bytes(row, value)? {
+            let counters = self.counters_mut();
+            counters.loose += 1;
+            counters.loose_bytes += bytes;
+        }
+        let Some(id) = keys::upload_name(row) else { return self.put(row, value.to_vec()) };
+        adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), 1)?;
+        let mut upload = Upload::decode(value)?;
+        upload.expires = to_local_time(upload.expires);
+        self.put(row, upload.encode()?)
+    }
+
+    /// Removes a row of a slot that the group does not serve. The chunks of a record are rows of the same slot,
+    /// and are purged separately. Sessions belong to no slot and are left alone.
+    pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
+        if let Some(key) = keys::record_key(row) {
+            let stored = self.load(row.to_vec())?;
+            return stored.map_or(Ok(()), |stored| self.remove_record(key, slot(key), &stored.meta, None));
+        }
+        let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {
+            return Ok(());
+        };
+        if let Some(bytes) = loose_bytes(row, &value)? {
+            self.counters_mut().remove_loose(1, bytes);
+        }
+        if let Some(id) = keys::upload_name(row) {
+            adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), -1)?;
+        }
+        self.delete_row(row)
+    }
+}

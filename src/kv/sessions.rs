@@ -1,0 +1,291 @@
+//! Request IDs, which make it safe to repeat a write whose outcome is unknown.
+//!
+//! A request ID consists of a session and a number. A session has one request in flight at a time and numbers
+//! its requests, so only the last one can still be repeated. Each session has one row with that request's
+//! reply, and one row that orders it by age and moves at most once per [`RETENTION_MS`]. The client library
+//! sends `SESSION:NUMBER`; any other ID is a session with a single request. See Ongaro, "Consensus: Bridging
+//! Theory and Practice", section 6.3.
+
+use super::counters::{Quota, adjust_quota};
+use super::entry::encoding_error;
+use super::{
+    Command, Failure, FinishUpload, KeyCommand, Outcome, Reply, Set, StringCommand, Transaction, Txn,
+    UploadCommand, UploadId,
+};
+use crate::access::Tenant;
+use crate::cluster::slots::SLOT_COUNT;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::keys;
+use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
+
+/// A session is remembered for this many milliseconds of the group clock after its last request.
+pub const RETENTION_MS: u64 = 10 * 60 * 1000;
+
+type SessionId = [u8; 16];
+
+/// The row of a session.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Session {
+    /// The number of the last request.
+    pub number: u64,
+    /// When it was executed, on the group clock.
+    pub time: u64,
+    /// The tenant whose quota the session counts against.
+    pub tenant: Tenant,
+    fingerprint: u32,
+    reply: Remembered,
+}
+
+/// An outcome in a form that keeps every session row small.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+enum Remembered {
+    Outcome(Outcome),
+    /// The outcome of an HTTP batch, whose commands took consecutive versions after this one. Which keys it
+    /// created is not remembered.
+    Batch {
+        version_before: u64,
+    },
+    TooLarge,
+}
+
+impl Session {
+    /// Decodes a session row.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if it is malformed.
+    pub fn decode(row: &[u8]) -> Result<Session> {
+        postcard::from_bytes(row)
+            .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a session record").cause(error))
+    }
+
+    fn load(txn: &Txn<'_>, id: &SessionId) -> Result<Option<Session>, Failure> {
+        Ok(txn.get(&keys::session(id))?.map(|row| Session::decode(&row)).transpose()?)
+    }
+
+    fn save(&self, txn: &mut Txn<'_>, id: &SessionId) -> Result<(), Failure> {
+        txn.put(&keys::session(id), postcard::to_allocvec(self).map_err(encoding_error)?)
+    }
+}
+
+/// A request that has not been executed before.
+pub(super) struct NewRequest {
+    session: SessionId,
+    number: u64,
+    fingerprint: u32,
+    version_before: u64,
+    opens_session: bool,
+}
+
+/// What is known about a request ID.
+pub(super) enum Lookup {
+    New(NewRequest),
+    Repeat(Outcome),
+}
+
+/// Looks up the request ID of `transaction`. This does not depend on the ownership of any slot: a group that
+/// executed a request can repeat its reply after the slot has migrated.
+pub(super) fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Lookup, Failure> {
+    let slot = transaction.keys().next().map_or(SLOT_COUNT, |key| key.slot());
+    let (session, number) = parse_id(txn.caller().tenant(), id, slot);
+    let (last, fingerprint) = (Session::load(txn, &session)?, fingerprint(transaction)?);
+    let (version_before, opens_session) = (txn.counters().version, last.is_none());
+    let new = Lookup::New(NewRequest { session, number, fingerprint, version_before, opens_session });
+    let Some(last) = last else { return Ok(new) };
+    let (code, detail, hint) = match (number.cmp(&last.number), last.reply) {
+        (Ordering::Greater, _) => return Ok(new),
+        (Ordering::Less, _) => (
+            ErrorCode::UnknownOutcome,
+            "a later request of the same session has completed, so the outcome of this one is no longer known",
+            "send one request at a time per session; read the key to check whether the write was applied",
+        ),
+        _ if last.fingerprint != fingerprint => (
+            ErrorCode::Conflict,
+            "the request ID was used for a different request in the last ten minutes",
+            "use a unique ID for each request, and reuse it only for retries",
+        ),
+        (_, Remembered::Outcome(outcome)) => return Ok(Lookup::Repeat(outcome)),
+        (_, Remembered::Batch { version_before }) => {
+            let replies = batch_replies(transaction, version_before).flatten().collect();
+            return Ok(Lookup::Repeat(Outcome::Executed(replies)));
+        }
+        (_, Remembered::TooLarge) => (
+            ErrorCode::UnknownOutcome,
+            "the request was already executed, but its reply was too large to be remembered",
+            "read the keys to check the result",
+        ),
+    };
+    Err(Error::new(code, detail).hint(hint).into())
+}
+
+impl NewRequest {
+    /// Stores the outcome for a repeat of the request.
+    pub(super) fn remember(
+        self,
+        txn: &mut Txn<'_>,
+        transaction: &Transaction,
+        outcome: &mut Outcome,
+    ) -> Result<(), Failure> {
+        let tenant = txn.caller().tenant();
+        if self.opens_session && open(txn, &self.session, tenant)? > tenant.max_sessions() {
+            let detail = "this token used too many request IDs in the last ten minutes (65536 with a prefix, \
+                          otherwise 1048576)";
+            let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
+            return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
+        }
+        let mut has_chunks = false;
+        outcome.for_each_chunked(&mut |_| has_chunks = true);
+        let size = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
+        let reply = if size <= txn.config().max_remembered_bytes && !has_chunks {
+            Remembered::Outcome(outcome.clone())
+        } else if is_batch_outcome(transaction, outcome, self.version_before) {
+            Remembered::Batch { version_before: self.version_before }
+        } else {
+            Remembered::TooLarge
+        };
+        let session =
+            Session { number: self.number, time: txn.now(), tenant, fingerprint: self.fingerprint, reply };
+        session.save(txn, &self.session)
+    }
+}
+
+/// The reply to each command of an HTTP batch, or `None` for a command that cannot occur in one.
+fn batch_replies(transaction: &Transaction, version_before: u64) -> impl Iterator<Item = Option<Reply>> {
+    transaction.commands.iter().zip(version_before + 1..).map(|(command, version)| match command {
+        Command::String(StringCommand::Set(Set { get: false, .. })) => {
+            Some(Reply::Stored { version, created: false })
+        }
+        Command::Key(KeyCommand::BatchDelete(_)) => Some(Reply::Nil),
+        _ => None,
+    })
+}
+
+fn is_batch_outcome(transaction: &Transaction, outcome: &Outcome, version_before: u64) -> bool {
+    let Outcome::Executed(replies) = outcome else { return false };
+    batch_replies(transaction, version_before).zip(replies).all(|pair| match pair {
+        (Some(Reply::Stored { version: expected, .. }), Reply::Stored { version, .. }) => {
+            expected == *version
+        }
+        (expected, reply) => expected.as_ref() == Some(reply),
+    })
+}
+
+/// Counts a new session and schedules its expiry. Returns the number of sessions of `tenant`.
+fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
+    txn.counters_mut().requests += 1;
+    txn.put(&keys::session_age(txn.now(), id), Vec::new())?;
+    adjust_quota(txn, Quota::Sessions, tenant, 1)
+}
+
+/// Merges a session row from another group. The one with the higher request number wins.
+pub(super) fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failure> {
+    let imported = Session::decode(row)?;
+    match Session::load(txn, id)? {
+        Some(local) if local.number >= imported.number => return Ok(()),
+        Some(_) => {}
+        None => drop(open(txn, id, imported.tenant)?),
+    }
+    // The clocks of the two groups may differ. Restarting the retention period never forgets a session early.
+    Session { time: txn.now(), ..imported }.save(txn, id)
+}
+
+/// Forgets a bounded number of idle sessions. Returns whether more may be due.
+pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
+    let Some(cutoff) = txn.now().checked_sub(RETENTION_MS).filter(|_| txn.counters().requests > 0) else {
+        return Ok(false);
+    };
+    let (from, to) = keys::session_ages_until(cutoff);
+    let rows = txn.scan_keys(&from, &to, txn.config().step_rows)?;
+    for row in &rows {
+        txn.delete_row(row)?;
+        let Some((_, id)) = keys::decode_session_age(row) else { continue };
+        match Session::load(txn, &id)? {
+            Some(session) if session.time > cutoff => {
+                txn.put(&keys::session_age(session.time, &id), Vec::new())?
+            }
+            Some(session) => {
+                txn.delete_row(&keys::session(&id))?;
+                txn.counters_mut().requests = txn.counters().requests.saturating_sub(1);
+                adjust_quota(txn, Quota::Sessions, session.tenant, -1)?;
+            }
+            None => {}
+        }
+    }
+    Ok(rows.len() >= txn.config().step_rows)
+}
+
+/// Splits a request ID into its session and number. The same ID names different sessions for different
+/// tenants and, unless it is numbered, for different slots.
+fn parse_id(tenant: Tenant, id: &str, slot: u16) -> (SessionId, u64) {
+    let (mut session, number) = parse_numbered(id).unwrap_or_else(|| {
+        let mut session = [0; 16];
+        blake3::Hasher::new()
+            .update(&slot.to_be_bytes())
+            .update(id.as_bytes())
+            .finalize_xof()
+            .fill(&mut session);
+        (session, 1)
+    });
+    if tenant != Tenant::ADMIN {
+        let mut hasher = blake3::Hasher::new_derive_key("catstore tenant session");
+        hasher.update(&tenant.0.to_be_bytes()).update(&session).finalize_xof().fill(&mut session);
+    }
+    (session, number)
+}
+
+/// Parses 32 lowercase hexadecimal digits, a colon, and a positive number without leading zeros. Any other
+/// spelling is a different ID.
+fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
+    let (session, number) = id.split_once(':')?;
+    let is_canonical = session.len() == 32
+        && session.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+        && number.starts_with(|digit| matches!(digit, '1'..='9'));
+    let session = u128::from_str_radix(session, 16).ok().filter(|_| is_canonical)?;
+    Some((session.to_be_bytes(), number.parse().ok()?))
+}
+
+/// A checksum that tells a repeat from a different transaction with the same request ID.
+fn fingerprint(transaction: &Transaction) -> Result<u32> {
+    struct Crc(crc32fast::Hasher);
+    impl std::io::Write for Crc {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0.update(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let crc = Crc(crc32fast::Hasher::new());
+    let crc = match &transaction.commands[..] {
+        // A repeated request body is streamed into a new upload, but has the same checksum.
+        [Command::Upload(UploadCommand::Finish(finish @ FinishUpload { checksum: Some(_), .. }))] => {
+            postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, crc)
+        }
+        commands => postcard::to_io(&(&transaction.preconditions, commands), crc),
+    };
+    Ok(crc.map_err(encoding_error)?.0.finalize())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_canonical_ids_are_numbered() {
+        let session = "00112233445566778899aabbccddeeff";
+        let bytes = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff_u128.to_be_bytes();
+        assert_eq!(parse_id(Tenant::ADMIN, &format!("{session}:20"), 7), (bytes, 20));
+        assert_ne!(parse_id(Tenant::WRITERS, &format!("{session}:20"), 7).0, bytes);
+        for number in ["", "0", "01", "+1", "1:2", "18446744073709551616"] {
+            assert_eq!(parse_numbered(&format!("{session}:{number}")), None, "{number}");
+        }
+        for session in [&session.to_uppercase(), &session[1..], &format!("+{}", &session[1..]), ""] {
+            assert_eq!(parse_numbered(&format!("{session}:1")), None, "{session}");
+        }
+        assert_ne!(parse_id(Tenant::ADMIN, "7f3a", 7), parse_id(Tenant::ADMIN, "7f3a", 8));
+    }
+}

@@ -1,0 +1,408 @@
+//! The interface between commands and the rows. Operations on whole records are in [`super::records`].
+
+use super::budget::Budget;
+use super::counters::add_owned;
+use super::entry::{Change, Instruction};
+use super::machine::migrating;
+use super::migration::{self, Migrations};
+use super::overlay::{Contents, Overlay, Savepoint};
+use super::watch::DeletionHistory;
+use super::{Config, Counters, DatabaseCounts, Failure, Key, Meta, Published};
+use crate::access::Caller;
+use crate::cluster::slots::SlotTable;
+use crate::codec::Blob;
+use crate::store::record;
+use crate::store::state::View;
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::ops::ControlFlow;
+
+/// A group clock that is within this many milliseconds of the wall clock counts as equal to it, so that an
+/// absolute expiry time reads back exactly as it was set.
+const CLOCK_TOLERANCE_MS: i64 = 5;
+
+/// The inputs that all transactions of a batch, or of a read, share.
+pub(super) struct Environment<'a> {
+    pub(super) view: &'a dyn View,
+    /// The in-memory state that corresponds to `view`.
+    pub(super) applied: &'a Published,
+    /// The current time on the group clock.
+    pub(super) now: u64,
+    pub(super) wall_clock: u64,
+    /// Whether this is a stale read, for which `now` is only the time of the last applied entry.
+    pub(super) stale: bool,
+    /// See [`Instruction::AdvanceExpiryCursor`].
+    pub(super) expiry_cursor: &'a [u8],
+    /// Set when a key was treated as expired although the log's clock has not reached its expiry time. A later
+    /// leader with a slower clock could return the key again, unless the current time is logged.
+    pub(super) saw_unlogged_expiry: Cell<bool>,
+}
+
+/// The in-memory state that a transaction can change.
+#[derive(Debug)]
+pub(super) struct GroupState<'a> {
+    pub(super) counters: Counters,
+    pub(super) slots: Cow<'a, SlotTable>,
+    pub(super) migrations: Cow<'a, Migrations>,
+}
+
+impl<'a> GroupState<'a> {
+    pub(super) fn of(applied: &'a Published) -> GroupState<'a> {
+        let (slots, migrations) = (Cow::Borrowed(&*applied.slots), Cow::Borrowed(&*applied.migrations));
+        GroupState { counters: applied.counters, slots, migrations }
+    }
+}
+
+/// What a transaction changed besides its rows.
+pub(super) struct StateChanges {
+    pub(super) counters: Counters,
+    pub(super) slots: Option<SlotTable>,
+    pub(super) migrations: Option<Migrations>,
+    /// See [`Txn::require_disk_space`].
+    pub(super) grows: bool,
+}
+
+/// A transaction that is being evaluated. It reads the applied state merged with the earlier writes of its
+/// batch, and charges its budget for every access.
+///
+/// All fallible methods fail if the budget is exceeded or the store cannot be read.
+pub struct Txn<'a> {
+    pub(super) environment: &'a Environment<'a>,
+    caller: &'a Caller,
+    pub(super) budget: &'a Budget<'a>,
+    pub(super) overlay: &'a mut Overlay,
+    /// A copy, so that dropping the transaction rolls it back.
+    state: GroupState<'a>,
+    /// `None` for a read from a snapshot.
+    pub(super) deletions: Option<&'a mut DeletionHistory>,
+    /// The limit on the bytes that the transaction adds to the log entry.
+    pub(super) max_written_bytes: u64,
+    /// Whether the transaction is a client's write that has yet to pass [`migration::throttle`].
+    pub(super) may_throttle: bool,
+    touched_migrating_slot: bool,
+    /// See [`Txn::take_written_rows`].
+    rows_taken: Savepoint,
+    pub(super) has_chunked_reply: bool,
+    /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
+    grows: bool,
+}
+
+impl<'a> Txn<'a> {
+    pub(super) fn new(
+        environment: &'a Environment<'a>,
+        caller: &'a Caller,
+        budget: &'a Budget<'a>,
+        state: &'a GroupState<'_>,
+        overlay: &'a mut Overlay,
+        deletions: Option<&'a mut DeletionHistory>,
+    ) -> Txn<'a> {
+        Txn {
+            environment,
+            caller,
+            budget,
+            rows_taken: overlay.savepoint(),
+            overlay,
+            state: GroupState {
+                counters: state.counters,
+                slots: Cow::Borrowed(&state.slots),
+                migrations: Cow::Borrowed(&state.migrations),
+            },
+            deletions,
+            max_written_bytes: budget.max_written_bytes(),
+            may_throttle: false,
+            touched_migrating_slot: false,
+            has_chunked_reply: false,
+            grows: false,
+        }
+    }
+
+    pub(super) fn into_changes(self) -> StateChanges {
+        fn modified<T: Clone>(value: Cow<'_, T>) -> Option<T> {
+            if let Cow::Owned(value) = value { Some(value) } else { None }
+        }
+        let GroupState { counters, slots, migrations } = self.state;
+        StateChanges { counters, slots: modified(slots), migrations: modified(migrations), grows: self.grows }
+    }
+
+    /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`].
+    pub(super) fn with_savepoint<T>(
+        &mut self,
+        action: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (savepoint, counters) = (self.overlay.savepoint(), self.state.counters);
+        let result = action(self);
+        if let Err(Failure::Command(_)) = result {
+            self.overlay.roll_back(savepoint);
+            self.state.counters = counters;
+        }
+        result
+    }
+
+    /// The replica's settings.
+    pub fn config(&self) -> &'a Config {
+        &self.environment.applied.config
+    }
+
+    /// The client that sent the transaction.
+    pub fn caller(&self) -> &'a Caller {
+        self.caller
+    }
+
+    /// The rows as they were before the batch.
+    pub fn view(&self) -> &'a dyn View {
+        self.environment.view
+    }
+
+    /// The current time on the group clock, in milliseconds.
+    pub fn now(&self) -> u64 {
+        self.environment.now
+    }
+
+    /// The group clock of the last applied entry.
+    pub fn logged_clock(&self) -> u64 {
+        self.environment.applied.counters.clock
+    }
+
+    /// The milliseconds by which the wall clock is ahead of the group clock.
+    pub fn wall_clock_offset(&self) -> i64 {
+        let offset = self.environment.wall_clock as i64 - self.now() as i64;
+        if offset.abs() <= CLOCK_TOLERANCE_MS { 0 } else { offset }
+    }
+
+    /// The group's counters, including the changes of this transaction.
+    pub fn counters(&self) -> &Counters {
+        &self.state.counters
+    }
+
+    /// Mutable access to [`Txn::counters`].
+    pub fn counters_mut(&mut self) -> &mut Counters {
+        &mut self.state.counters
+    }
+
+    /// Allocates a version.
+    pub fn next_version(&mut self) -> u64 {
+        let counters = self.counters_mut();
+        counters.version += 1;
+        counters.version
+    }
+
+    /// The slots that the group owns.
+    pub fn slots(&self) -> &SlotTable {
+        &self.state.slots
+    }
+
+    /// Mutable access to [`Txn::slots`]. The row is written when the batch is closed.
+    pub fn slots_mut(&mut self) -> &mut SlotTable {
+        self.state.slots.to_mut()
+    }
+
+    /// The group's migrations.
+    pub fn migrations(&self) -> &Migrations {
+        &self.state.migrations
+    }
+
+    /// Mutable access to [`Txn::migrations`]. The row is written when the batch is closed.
+    pub fn migrations_mut(&mut self) -> &mut Migrations {
+        self.state.migrations.to_mut()
+    }
+
+    /// The number of keys in the slots that the group owns.
+    pub fn database_counts(&self) -> DatabaseCounts {
+        let mut totals = self.environment.applied.databases;
+        add_owned(&mut totals, self.overlay.count_deltas.iter().copied(), self.slots());
+        totals
+    }
+
+    /// Whether the group owns `slot` and has not frozen it.
+    pub fn serves(&self, slot: u16) -> bool {
+        self.slots().owner(slot).is_some() && !self.migrations().freezes(slot)
+    }
+
+    /// Checks that the caller may use `key` and that the group serves it, and returns its slot.
+    pub(super) fn check_access(&mut self, key: &Key) -> Result<u16, Failure> {
+        self.caller.check_key(key)?;
+        let slot = key.slot();
+        if self.slots().owner(slot).is_none() {
+            return Err(Failure::NotOwner(slot));
+        }
+        if self.migrations().freezes(slot) {
+            return Err(Failure::Retry(migrating(slot)));
+        }
+        if self.migrations().follows(slot) {
+            self.touched_migrating_slot = true;
+            if std::mem::take(&mut self.may_throttle) {
+                migration::throttle(self, slot)?;
+            }
+        }
+        Ok(slot)
+    }
+
+    /// Whether the transaction accessed a key in a slot whose changes are being recorded for a migration.
+    pub fn touched_migrating_slot(&self) -> bool {
+        self.touched_migrating_slot
+    }
+
+    /// Returns the rows that the transaction has put or deleted since the last call.
+    pub fn take_written_rows(&mut self) -> Vec<Vec<u8>> {
+        let since = std::mem::replace(&mut self.rows_taken, self.overlay.savepoint());
+        self.overlay.rows_since(since).map(<[u8]>::to_vec).collect()
+    }
+
+    /// Reads a row. A record may hold a pointer instead of its value.
+    pub fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        self.budget.charge_row()?;
+        match self.overlay.get(row) {
+            Some(contents) => Ok(contents.encoded().map(Cow::into_owned)),
+            None => Ok(self.view().get(row)?),
+        }
+    }
+
+    /// Visits the rows with `from <= row < to` in ascending order.
+    pub fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        self.scan_merged(from, to, false, &mut visit)
+    }
+
+    /// Visits the rows with `from <= row < to` in descending order.
+    pub fn scan_reverse(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        self.scan_merged(from, to, true, &mut visit)
+    }
+
+    /// Returns the first `limit` rows with `from <= row < to`, without their values.
+    pub fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, Failure> {
+        let mut rows = Vec::new();
+        self.scan(from, to, |row, _| {
+            rows.push(row.to_vec());
+            Ok(if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        Ok(rows)
+    }
+
+    fn scan_merged(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        reverse: bool,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Failure> {
+        if from >= to {
+            return Ok(());
+        }
+        let mut written = self.overlay.range(from, to);
+        let mut written =
+            std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
+        let mut emit = |row: &[u8], value: &[u8]| self.budget.charge_row().and_then(|()| visit(row, value));
+        // Emits the written rows up to a stored row, and then that row unless it is shadowed. `None` stands for
+        // the end of the stored rows.
+        let mut advance = |stored: Option<(&[u8], &[u8])>| {
+            let is_due =
+                |row: &[u8]| stored.is_none_or(|(next, _)| if reverse { row >= next } else { row <= next });
+            let mut shadowed = false;
+            while let Some((row, contents)) = written.next_if(|(row, _)| is_due(row)) {
+                shadowed = stored.is_some_and(|(next, _)| row == next);
+                if let Some(value) = contents.encoded()
+                    && emit(row, &value)?.is_break()
+                {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+            stored
+                .filter(|_| !shadowed)
+                .map_or(Ok(ControlFlow::Continue(())), |(row, value)| emit(row, value))
+        };
+        let mut flow = Ok(ControlFlow::Continue(()));
+        let mut visit_stored = |row: &[u8], value: &[u8]| {
+            flow = advance(Some((row, value)));
+            flow.as_ref().map_or(ControlFlow::Break(()), |flow| *flow)
+        };
+        if reverse {
+            self.view().scan_reverse(from, to, &mut visit_stored)?;
+        } else {
+            self.view().scan(from, to, &mut visit_stored)?;
+        }
+        if flow?.is_continue() { advance(None).map(drop) } else { Ok(()) }
+    }
+
+    /// Writes a row, without any access check.
+    pub fn put(&mut self, row: &[u8], value: Vec<u8>) -> Result<(), Failure> {
+        self.write(row, Contents::Row(value), None)
+    }
+
+    /// Deletes a row, without any access check.
+    pub fn delete_row(&mut self, row: &[u8]) -> Result<(), Failure> {
+        self.write(row, Contents::Deleted, None)
+    }
+
+    /// Writes a row in the record format, without updating any count.
+    pub(super) fn put_value(&mut self, row: &[u8], meta: &Meta, value: Blob) -> Result<(), Failure> {
+        self.budget.charge_work(value.len() as u64)?;
+        self.write(row, Contents::Value { header: record::encode(meta, &[]), value }, None)
+    }
+
+    pub(super) fn write(
+        &mut self,
+        row: &[u8],
+        contents: Contents,
+        change: Option<Change>,
+    ) -> Result<(), Failure> {
+        self.overlay.write(row, contents, change);
+        if self.overlay.pending_bytes() > self.max_written_bytes {
+            Err(self.budget.too_much_data())
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn instruct(&mut self, instruction: Instruction) {
+        self.overlay.instructions.push(instruction);
+    }
+
+    /// Makes the replicas reclaim the space of deleted rows soon.
+    pub fn request_compaction(&mut self) {
+        self.instruct(Instruction::Compact);
+    }
+
+    /// Marks the transaction as adding data, so that it is rejected if the disk is nearly full.
+    pub fn require_disk_space(&mut self) {
+        self.grows = true;
+    }
+
+    /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
+    pub(super) fn clear(&mut self) {
+        let Counters { index, term, version, clock, requests, .. } = *self.counters();
+        *self.counters_mut() =
+            Counters { index, term, version: version + 1, clock, requests, ..Counters::default() };
+        self.migrations_mut().forget_leftovers();
+        self.instruct(Instruction::Clear);
+    }
+
+    /// Whether a step that can be resumed later should stop now.
+    pub fn is_half_spent(&self) -> bool {
+        self.budget.is_half_spent(self.overlay.pending_bytes())
+    }
+
+    /// Defers the transaction if it runs with a reduced budget.
+    pub(super) fn require_full_budget(&self) -> Result<(), Failure> {
+        if self.budget.is_reduced() { Err(Failure::NeedsFullBudget) } else { Ok(()) }
+    }
+
+    /// Fails early if reading and writing `bytes` of values would exceed the budget.
+    pub(super) fn check_work(&self, bytes: u64) -> Result<(), Failure> {
+        self.budget.check_work(bytes)
+    }
+
+    pub(super) fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {
+        self.budget.charge_reply(bytes)
+    }
+}
+
+type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure> + 'a;

@@ -1,0 +1,34 @@
+//! Commands that nodes issue themselves. They require the admin role.
+
+use crate::kv::entry::Instruction;
+use crate::kv::{Failure, Reply, Txn, cleanup, migration};
+use serde::{Deserialize, Serialize};
+
+/// Maintenance of a group.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum InternalCommand {
+    /// Removes a bounded number of expired keys, old sessions and unreferenced chunks. Replies `OK`.
+    Cleanup,
+    /// Makes replicas compute a digest of their rows as of this entry. Replies `OK`.
+    Digest {
+        /// Identifies the digest.
+        id: u64,
+        /// The Raft IDs of the replicas.
+        members: Vec<u64>,
+    },
+    /// A step of a slot migration.
+    Migration(Box<migration::Step>),
+}
+
+impl InternalCommand {
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            InternalCommand::Cleanup => cleanup::run(txn)?,
+            InternalCommand::Digest { id, members } => {
+                txn.instruct(Instruction::Digest { id: *id, members: members.clone() });
+            }
+            InternalCommand::Migration(step) => return migration::execute(step, txn),
+        }
+        Ok(Reply::Ok)
+    }
+}

@@ -1,0 +1,267 @@
+//! Commands that apply to keys of any type.
+
+use crate::kv::entry::Change;
+use crate::kv::{
+    Command, CommandError, Condition, Expiry, Failure, Gather, Key, Keys, Reply, Txn, ValueData,
+};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+/// The bytes that `MEMORY USAGE` adds to the size of a value.
+const KEY_OVERHEAD: i64 = 64;
+
+/// A command on keys of any type.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum KeyCommand {
+    /// `DEL` and `UNLINK`. Replies with the number of keys that existed.
+    Delete(Vec<Key>),
+    /// HTTP `DELETE`. Replies 1, 0 if the key does not exist, or [`Reply::ConditionFailed`].
+    DeleteIf {
+        /// The key.
+        key: Key,
+        /// Its required state.
+        condition: Condition,
+    },
+    /// A delete in an HTTP batch. Replies nil. It takes one version even if the key does not exist, so that
+    /// the versions of a whole batch follow from the first.
+    BatchDelete(Key),
+    /// `EXISTS` and `TOUCH`. Replies with the number of keys that exist.
+    Exists(Vec<Key>),
+    /// HTTP `HEAD`. Replies with a [`Reply::Value`] that omits the data, or nil.
+    Stat(Key),
+    /// `WATCH`. Replies with an array for [`crate::kv::Expected::from_watch_reply`].
+    Watch(Vec<Key>),
+    /// `TYPE`. Replies with a status.
+    Type(Key),
+    /// `MEMORY USAGE`. Replies with an integer or nil.
+    MemoryUsage(Key),
+    /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 without a TTL and -2 without a key.
+    Ttl {
+        /// The key.
+        key: Key,
+        /// Whether to reply with a Unix time rather than the remaining time.
+        absolute: bool,
+        /// Whether to reply in milliseconds rather than seconds.
+        milliseconds: bool,
+    },
+    /// `EXPIRE` and its variants. A time in the past deletes the key. Replies 1 or 0.
+    Expire {
+        /// The key.
+        key: Key,
+        /// The new expiry time.
+        expiry: Expiry,
+        /// Conditions on the current one.
+        flags: ExpireFlags,
+    },
+    /// `PERSIST`. Replies 1 or 0.
+    Persist(Key),
+    /// `RENAME`, which replies `OK`, or `RENAMENX`, which replies 1 or 0.
+    Rename {
+        /// The source.
+        from: Key,
+        /// The destination.
+        to: Key,
+        /// Whether an existing destination is overwritten (`RENAME`).
+        replace: bool,
+    },
+    /// `COPY`. Replies 1 or 0.
+    Copy {
+        /// The source.
+        from: Key,
+        /// The destination.
+        to: Key,
+        /// Whether an existing destination is overwritten.
+        replace: bool,
+    },
+}
+
+/// The options of `EXPIRE`. A key without a TTL counts as expiring infinitely late.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpireFlags {
+    /// Only if the key has no TTL.
+    pub nx: bool,
+    /// Only if the key has a TTL.
+    pub xx: bool,
+    /// Only if the new time is later.
+    pub gt: bool,
+    /// Only if the new time is earlier.
+    pub lt: bool,
+}
+
+impl ExpireFlags {
+    fn allow(self, current: Option<u64>, new: u64) -> bool {
+        match current {
+            None => !self.xx && !self.gt,
+            Some(current) => !self.nx && (!self.gt || new > current) && (!self.lt || new < current),
+        }
+    }
+}
+
+impl KeyCommand {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::DeleteIf { key, .. }
+            | Self::BatchDelete(key)
+            | Self::Stat(key)
+            | Self::Type(key)
+            | Self::MemoryUsage(key)
+            | Self::Ttl { key, .. }
+            | Self::Expire { key, .. }
+            | Self::Persist(key) => smallvec![key],
+            Self::Delete(keys) | Self::Exists(keys) | Self::Watch(keys) => keys.iter().collect(),
+            Self::Rename { from, to, .. } | Self::Copy { from, to, .. } => smallvec![from, to],
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(
+            self,
+            Self::Exists(_)
+                | Self::Stat(_)
+                | Self::Watch(_)
+                | Self::Type(_)
+                | Self::MemoryUsage(_)
+                | Self::Ttl { .. }
+        )
+    }
+
+    pub(crate) fn gather(&self) -> Option<Gather> {
+        match self {
+            Self::Delete(_) | Self::Exists(_) => Some(Gather::Sum),
+            Self::Watch(_) => Some(Gather::Concatenate),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn split(&self) -> Vec<Command> {
+        let (keys, variant): (_, fn(Vec<Key>) -> Self) = match self {
+            Self::Delete(keys) => (keys, Self::Delete),
+            Self::Exists(keys) => (keys, Self::Exists),
+            Self::Watch(keys) => (keys, Self::Watch),
+            _ => return vec![self.clone().into()],
+        };
+        keys.iter().map(|key| variant(vec![key.clone()]).into()).collect()
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Delete(keys) => count(keys, |key| delete(txn, key)),
+            Self::DeleteIf { key, condition } => delete_if(txn, key, *condition),
+            Self::BatchDelete(key) => batch_delete(txn, key),
+            Self::Exists(keys) => count(keys, |key| Ok(txn.lookup(key)?.exists())),
+            Self::Stat(key) => stat(txn, key),
+            Self::Watch(keys) => {
+                keys.iter().map(|key| watch(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
+            }
+            Self::Type(key) => value_type(txn, key),
+            Self::MemoryUsage(key) => memory_usage(txn, key),
+            Self::Ttl { key, absolute, milliseconds } => ttl(txn, key, *absolute, *milliseconds),
+            Self::Expire { key, expiry, flags } => expire(txn, key, *expiry, *flags).map(Reply::from_bool),
+            Self::Persist(key) => persist(txn, key).map(Reply::from_bool),
+            Self::Rename { from, to, replace } => rename(txn, from, to, *replace),
+            Self::Copy { from, to, replace } => copy(txn, from, to, *replace).map(Reply::from_bool),
+        }
+    }
+}
+
+/// Replies with the number of keys for which `action` returns `true`.
+pub(super) fn count(
+    keys: &[Key],
+    mut action: impl FnMut(&Key) -> Result<bool, Failure>,
+) -> Result<Reply, Failure> {
+    keys.iter().map(|key| action(key).map(i64::from)).sum::<Result<_, _>>().map(Reply::Integer)
+}
+
+fn delete(txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
+    let entry = txn.lookup(key)?;
+    txn.delete(&entry, Change::Delete)
+}
+
+fn delete_if(txn: &mut Txn<'_>, key: &Key, condition: Condition) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    if !entry.satisfies(condition) {
+        return Ok(Reply::ConditionFailed { current: entry.version() });
+    }
+    txn.delete(&entry, Change::Delete).map(Reply::from_bool)
+}
+
+fn batch_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let version = txn.counters().version + 1;
+    delete(txn, key)?;
+    txn.counters_mut().version = version;
+    Ok(Reply::Nil)
+}
+
+fn stat(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    Ok(entry.meta().map_or(Reply::Nil, |meta| txn.describe(meta.clone(), ValueData::Omitted)))
+}
+
+/// Replies with the key's version or, if it is absent, with the group's version negated.
+fn watch(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let version = txn.lookup(key)?.version();
+    Ok(Reply::Integer(version.map_or(-(txn.counters().version as i64), |version| version as i64)))
+}
+
+fn value_type(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    Ok(Reply::Status(txn.lookup(key)?.meta().map_or("none", |meta| meta.value_type.as_str()).into()))
+}
+
+fn memory_usage(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    Ok(txn.lookup(key)?.meta().map_or(Reply::Nil, |meta| Reply::Integer(meta.size as i64 + KEY_OVERHEAD)))
+}
+
+fn ttl(txn: &mut Txn<'_>, key: &Key, absolute: bool, milliseconds: bool) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let Some(expires) = entry.expires() else {
+        return Ok(Reply::Integer(if entry.exists() { -1 } else { -2 }));
+    };
+    let time = if absolute {
+        expires.saturating_add_signed(txn.wall_clock_offset())
+    } else {
+        expires.saturating_sub(txn.now())
+    };
+    let time = if milliseconds { time } else { time.saturating_add(500) / 1000 };
+    Ok(Reply::Integer(time.try_into().unwrap_or(i64::MAX)))
+}
+
+fn expire(txn: &mut Txn<'_>, key: &Key, expiry: Expiry, flags: ExpireFlags) -> Result<bool, Failure> {
+    let (entry, time) = (txn.lookup(key)?, expiry.resolve(txn));
+    if !entry.exists() || !flags.allow(entry.expires(), time) {
+        return Ok(false);
+    }
+    txn.set_expiry(&entry, Some(time)).map(|()| true)
+}
+
+fn persist(txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
+    let entry = txn.lookup(key)?;
+    if entry.expires().is_none() {
+        return Ok(false);
+    }
+    txn.set_expiry(&entry, None).map(|()| true)
+}
+
+fn rename(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<Reply, Failure> {
+    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    if !source.exists() {
+        return Err(CommandError::new("ERR no such key").into());
+    }
+    if !replace && destination.exists() {
+        return Ok(Reply::Integer(0));
+    }
+    if from != to {
+        txn.rename(&source, &destination)?;
+    }
+    Ok(if replace { Reply::Ok } else { Reply::Integer(1) })
+}
+
+fn copy(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<bool, Failure> {
+    if from == to {
+        return Err(CommandError::new("ERR source and destination objects are the same").into());
+    }
+    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    if !source.exists() || (!replace && destination.exists()) {
+        return Ok(false);
+    }
+    txn.copy(&source, &destination).map(|()| true)
+}

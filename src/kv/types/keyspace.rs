@@ -1,0 +1,234 @@
+//! Commands on all keys of one group.
+//!
+//! The router sends them to every group. Slots may migrate in between, so each reply names the slots that it
+//! covers.
+
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::{DATABASE_MARKER, slot};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::kv::records::is_expired;
+use crate::kv::{DatabaseCounts, Failure, Reply, Txn, ValueType};
+use crate::store::keys;
+use crate::store::record;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+
+/// A page ends before the [`ListEntry::weight`] of its entries exceeds this. It holds at least one entry.
+pub const MAX_PAGE_BYTES: usize = 1 << 20;
+/// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
+const MAX_SCANNED_ROWS: usize = 100_000;
+const MAX_SCANNED_BYTES: usize = 16 << 20;
+/// Applying a clear copies two rows per session, so a flush avoids it above this number of sessions.
+const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
+
+/// A command that is addressed to a group. All but `List` require a token without a prefix.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum KeyspaceCommand {
+    /// Replies with [`Reply::Page`].
+    List(ListQuery),
+    /// Replies with [`Reply::Counts`], without reading any row.
+    Count,
+    /// Empties a database if that is possible without visiting its keys. Replies with [`Reply::Flushed`].
+    Flush {
+        /// The database, or `None` for all of them.
+        database: Option<u8>,
+    },
+    /// Removes every key. Replies with their number.
+    Clear,
+}
+
+/// The arguments of a listing. Keys are in their stored form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListQuery {
+    /// Lists only keys with this prefix, which the caller must be allowed to read. Databases 1 to 15 are
+    /// listed only if it starts with the database marker.
+    pub prefix: Blob,
+    /// Lists only keys after this one.
+    pub after: Option<Blob>,
+    /// The maximum number of keys, at least 1.
+    pub limit: usize,
+    /// Whether to include the values that are not chunked.
+    pub values: bool,
+}
+
+/// A page of one group's keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The keys, in byte order.
+    pub entries: Vec<ListEntry>,
+    /// The key after which the next page begins, or `None` on the last page. It need not be among `entries`:
+    /// a page can be short or empty without being the last.
+    pub after: Option<Blob>,
+    /// The slots that the page covers.
+    pub slots: SlotSet,
+    /// The target of the group's last migration, which the routes may not show yet.
+    pub migrated_to: Option<u32>,
+}
+
+/// A key in a [`Page`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListEntry {
+    /// The key in its stored form.
+    pub key: Blob,
+    /// The type of its value.
+    pub value_type: ValueType,
+    /// Its version.
+    pub version: u64,
+    /// The size of its value in bytes.
+    pub size: u64,
+    /// The modification time, in milliseconds since the Unix epoch.
+    pub modified: u64,
+    /// The content type, without the content encoding.
+    pub content_type: String,
+    /// The value, if it was requested and is not chunked.
+    pub value: Option<Blob>,
+}
+
+impl ListEntry {
+    /// The approximate size of the entry in a response, in bytes.
+    pub fn weight(&self) -> usize {
+        const OVERHEAD: usize = 96;
+        OVERHEAD
+            + self.key.len()
+            + self.content_type.len()
+            + self.value.as_ref().map_or(0, |value| value.len())
+    }
+}
+
+/// The key counts of one group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCounts {
+    /// The keys in `slots`.
+    pub databases: DatabaseCounts,
+    /// The slots that the group owned when it was counted.
+    pub slots: SlotSet,
+    /// The target of the group's last migration, which the routes may not show yet.
+    pub migrated_to: Option<u32>,
+}
+
+impl KeyspaceCommand {
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(self, Self::List(_) | Self::Count)
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        txn.caller().check_key(if let Self::List(query) = self { &query.prefix } else { &[] })?;
+        match self {
+            Self::List(query) => list(txn, query),
+            Self::Count => Ok(Reply::Counts(Box::new(GroupCounts {
+                databases: txn.database_counts(),
+                slots: txn.slots().assigned_slots(),
+                migrated_to: migrated_to(txn),
+            }))),
+            Self::Flush { database } => flush(txn, *database),
+            Self::Clear => clear(txn),
+        }
+    }
+}
+
+fn migrated_to(txn: &Txn<'_>) -> Option<u32> {
+    let outgoing = txn.migrations().outgoing.as_ref()?;
+    txn.migrations().given_to(outgoing.slots.spans().first()?.first)
+}
+
+fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
+    // The target may already accept writes to the frozen slots.
+    if txn.migrations().freezes_any() {
+        let error = Error::new(ErrorCode::Migrating, "slots of this group are being migrated");
+        return Err(error.hint("retry in a moment").into());
+    }
+    // Even a short scan may have to step over many deleted rows.
+    txn.require_full_budget()?;
+    let (mut from, to) = keys::records_with_prefix(&query.prefix);
+    if let Some(after) = &query.after {
+        from = from.max([&keys::record(after)[..], &[0]].concat());
+    }
+    let ranges = if query.prefix.starts_with(&DATABASE_MARKER) {
+        vec![(from, to)]
+    } else {
+        let clip = |(start, end): (Vec<u8>, Vec<u8>)| (start.max(from.clone()), end.min(to.clone()));
+        keys::database_ranges(0).into_iter().map(clip).collect()
+    };
+    let mut page =
+        Page { slots: txn.slots().assigned_slots(), migrated_to: migrated_to(txn), ..Page::default() };
+    let (mut weight, mut scanned_rows, mut scanned_bytes) = (0, 0, 0);
+    for (from, to) in ranges {
+        if page.after.is_some() {
+            break;
+        }
+        txn.scan(&from, &to, |row, value| {
+            let key = keys::record_key(row).unwrap_or_default();
+            if let Some(entry) = list_entry(txn, row, value, query.values)? {
+                let is_full = page.entries.len() >= query.limit || weight + entry.weight() > MAX_PAGE_BYTES;
+                if let Some(last) = page.entries.last().filter(|_| is_full) {
+                    page.after = Some(last.key.clone());
+                    return Ok(ControlFlow::Break(()));
+                }
+                weight += entry.weight();
+                page.entries.push(entry);
+            }
+            scanned_rows += 1;
+            scanned_bytes += row.len() + value.len();
+            if scanned_rows >= MAX_SCANNED_ROWS || scanned_bytes >= MAX_SCANNED_BYTES || txn.is_half_spent() {
+                page.after = Some(key.to_vec().into());
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    txn.charge_reply(weight as u64)?;
+    Ok(Reply::Page(Box::new(page)))
+}
+
+/// Converts a record row. Returns `None` if it has expired or the group does not own its slot.
+fn list_entry(
+    txn: &Txn<'_>,
+    row: &[u8],
+    value: &[u8],
+    with_value: bool,
+) -> Result<Option<ListEntry>, Failure> {
+    let key = keys::record_key(row).unwrap_or_default();
+    let (meta, _) = record::decode_meta(value)?;
+    // A key is listed until the log shows that it has expired, so that a listing never needs a log entry.
+    if is_expired(&meta, txn.logged_clock()) || txn.slots().owner(slot(key)).is_none() {
+        return Ok(None);
+    }
+    let with_value = with_value && meta.chunks.is_none();
+    Ok(Some(ListEntry {
+        key: key.to_vec().into(),
+        value_type: meta.value_type,
+        version: meta.version,
+        size: meta.size,
+        modified: meta.modified,
+        content_type: meta.content_type_and_encoding().0.to_owned(),
+        value: with_value.then(|| txn.load_row_value(row)).transpose()?,
+    }))
+}
+
+fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
+    let counts = txn.database_counts();
+    let total: i64 = counts.iter().map(|count| count.keys).sum();
+    let to_remove =
+        database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
+    let can_clear = to_remove == total
+        && txn.migrations().touches().is_none()
+        && txn.counters().requests <= MAX_SESSIONS_FOR_CLEAR;
+    if can_clear {
+        txn.clear();
+    }
+    // The target of a migration may already accept writes to slots that are frozen here.
+    let is_empty = can_clear || (to_remove == 0 && !txn.migrations().freezes_any());
+    Ok(Reply::Flushed(if is_empty { txn.slots().assigned_slots() } else { SlotSet::default() }))
+}
+
+fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+    if let Some(id) = txn.migrations().touches() {
+        let detail = format!("migration {id} is in progress in this group; nothing was removed");
+        let hint = "retry when the migration has finished; `catstore status` shows its progress";
+        return Err(Error::new(ErrorCode::Migrating, detail).hint(hint).into());
+    }
+    let keys = txn.counters().keys;
+    txn.clear();
+    Ok(Reply::Integer(keys as i64))
+}

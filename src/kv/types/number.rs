@@ -1,0 +1,94 @@
+//! Numbers as Redis parses and formats them.
+
+use crate::kv::CommandError;
+
+/// The length of the longest 64-bit integer in decimal.
+pub const MAX_INTEGER_LEN: usize = 20;
+/// Redis rejects longer floating-point numbers.
+pub const MAX_FLOAT_LEN: usize = (5 << 10) - 1;
+/// The decimal places that [`add_decimals`] keeps.
+const DECIMAL_PLACES: usize = 17;
+
+/// Parses an integer without whitespace, a plus sign or leading zeros.
+pub fn parse_integer(text: &[u8]) -> Option<i64> {
+    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    if !is_canonical || text.len() > MAX_INTEGER_LEN {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Adds two decimal numbers and formats the sum without trailing zeros.
+///
+/// Redis uses a `long double` and prints 17 decimal places, so 0.1 + 0.2 is 0.3. Fixed-point arithmetic gives
+/// the same result. Numbers beyond 10^20 have the precision of an `f64`.
+pub(super) fn add_decimals(left: &[u8], right: &[u8]) -> Result<String, CommandError> {
+    let (left, right) = parse_decimal(left).zip(parse_decimal(right)).ok_or(CommandError::NOT_A_FLOAT)?;
+    if let Some((left, right)) = left.fixed.zip(right.fixed) {
+        let (sign, sum) = (if left + right < 0 { "-" } else { "" }, (left + right).unsigned_abs());
+        let unit = 10u128.pow(DECIMAL_PLACES as u32);
+        let text = format!("{sign}{}.{:0DECIMAL_PLACES$}", sum / unit, sum % unit);
+        return Ok(text.trim_end_matches('0').trim_end_matches('.').to_owned());
+    }
+    let sum = left.float + right.float;
+    if sum.is_finite() {
+        Ok(sum.to_string())
+    } else {
+        Err(CommandError::new("ERR increment would produce NaN or Infinity"))
+    }
+}
+
+struct Decimal {
+    float: f64,
+    /// The number in units of the last decimal place, unless it is too large for that.
+    fixed: Option<i128>,
+}
+
+fn parse_decimal(text: &[u8]) -> Option<Decimal> {
+    let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= MAX_FLOAT_LEN)?;
+    let float = text.parse::<f64>().ok().filter(|float| !float.is_nan())?;
+    if float.abs() > 1e20 {
+        return Some(Decimal { float, fixed: None });
+    }
+    let digits = text.trim_start_matches(['+', '-']);
+    let has_exponent = digits.contains(['e', 'E']);
+    let digits = if has_exponent { float.abs().to_string() } else { digits.to_owned() };
+    let (whole, fraction) = digits.split_once('.').unwrap_or((&digits, ""));
+    let units: i128 = format!("{whole}{fraction:0<DECIMAL_PLACES$.DECIMAL_PLACES$}").parse().ok()?;
+    Some(Decimal { float, fixed: Some(if float.is_sign_negative() { -units } else { units }) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decimals_add_without_rounding_noise() {
+        for (left, right, expected) in [
+            ("0.1", "0.2", Some("0.3")),
+            ("10.50", ".1", Some("10.6")),
+            ("5.0e3", "2.0e2", Some("5200")),
+            ("1e-1", "0", Some("0.1")),
+            ("3", "-3", Some("0")),
+            ("1", "-1.1", Some("-0.1")),
+            ("-0", "0", Some("0")),
+            ("17179869184", "1.5", Some("17179869185.5")),
+            ("1e308", "1e308", None),
+            ("inf", "1", None),
+            ("cat", "1", None),
+            (" 1", "1", None),
+        ] {
+            let sum = add_decimals(left.as_bytes(), right.as_bytes());
+            assert_eq!(sum.ok().as_deref(), expected, "{left} + {right}");
+        }
+    }
+
+    #[test]
+    fn integers_have_one_spelling() {
+        assert_eq!((parse_integer(b"-12"), parse_integer(b"0")), (Some(-12), Some(0)));
+        assert_eq!(parse_integer(b"-9223372036854775808"), Some(i64::MIN));
+        for text in ["", " 1", "1 ", "+1", "01", "-0", "-", "1.0", "9223372036854775808"] {
+            assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Commands on strings.
+
+use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use crate::codec::Blob;
+use crate::kv::entry::Change;
+use crate::kv::records::Entry;
+use crate::kv::{
+    CHUNK_SIZE, Command, CommandError, Condition, Failure, Gather, Key, Keys, Meta, Reply, Ttl, Txn,
+    check_value_size, checksum,
+};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+use std::ops::Range;
+
+/// A command on string values.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum StringCommand {
+    /// `GET`. Replies with [`Reply::Value`] or nil.
+    Get(Key),
+    /// `MGET`. Replies with an array of [`Reply::Value`] or nil.
+    GetMany(Vec<Key>),
+    /// `GETDEL`. Replies like `Get`.
+    GetDelete(Key),
+    /// `GETEX`. Replies like `Get`.
+    GetExpire {
+        /// The key.
+        key: Key,
+        /// The new TTL.
+        ttl: Ttl,
+    },
+    /// `GETRANGE`. Replies with bytes. Negative offsets count from the end.
+    GetRange {
+        /// The key.
+        key: Key,
+        /// The offset of the first byte.
+        start: i64,
+        /// The offset of the last byte.
+        end: i64,
+    },
+    /// `STRLEN`. Replies with an integer.
+    Length(Key),
+    /// `SET`, `SETEX`, `GETSET` and HTTP `PUT`.
+    Set(Set),
+    /// `MSET`. Replies `OK`.
+    SetMany(Vec<(Key, Blob)>),
+    /// `MSETNX` and `SETNX`. Stores nothing if any key exists. Replies 1 or 0.
+    SetManyIfAbsent(Vec<(Key, Blob)>),
+    /// `DELEX key IFEQ value`. Replies 1 or 0.
+    DeleteIfEqual {
+        /// The key.
+        key: Key,
+        /// The value that it must have.
+        value: Blob,
+    },
+    /// `INCR`, `DECR`, `INCRBY` and `DECRBY`. Replies with the new value as an integer.
+    Increment {
+        /// The key.
+        key: Key,
+        /// The amount to add.
+        by: i64,
+    },
+    /// `INCRBYFLOAT`. Replies with the new value as bytes.
+    IncrementFloat {
+        /// The key.
+        key: Key,
+        /// The amount to add, as decimal text.
+        by: Blob,
+    },
+    /// `APPEND`. Replies with the new length.
+    Append {
+        /// The key.
+        key: Key,
+        /// The bytes to append.
+        value: Blob,
+    },
+    /// `SETRANGE`. Replies with the new length.
+    SetRange {
+        /// The key.
+        key: Key,
+        /// Where to write. A gap is filled with zeros.
+        offset: u64,
+        /// The bytes to write.
+        value: Blob,
+    },
+}
+
+/// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Set {
+    /// The key.
+    pub key: Key,
+    /// The value.
+    pub value: Blob,
+    /// The CRC-32 of the value, computed by the node that received it from the client.
+    pub checksum: u32,
+    /// The content type, or empty. An optional second line holds the content encoding.
+    pub content_type: String,
+    /// The new TTL.
+    pub ttl: Ttl,
+    /// The required state of the key.
+    pub condition: Condition,
+    /// The value that the key must have (`IFEQ`).
+    pub if_value: Option<Blob>,
+    /// Whether to reply with the previous value, like [`StringCommand::Get`].
+    pub get: bool,
+}
+
+impl Set {
+    /// Creates an unconditional write without a TTL or a content type.
+    pub fn new(key: Key, value: Blob) -> Set {
+        Set {
+            key,
+            checksum: checksum(&value),
+            value,
+            content_type: String::new(),
+            ttl: Ttl::Never,
+            condition: Condition::Any,
+            if_value: None,
+            get: false,
+        }
+    }
+}
+
+impl StringCommand {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Get(key)
+            | Self::GetDelete(key)
+            | Self::GetExpire { key, .. }
+            | Self::GetRange { key, .. }
+            | Self::Length(key)
+            | Self::Set(Set { key, .. })
+            | Self::DeleteIfEqual { key, .. }
+            | Self::Increment { key, .. }
+            | Self::IncrementFloat { key, .. }
+            | Self::Append { key, .. }
+            | Self::SetRange { key, .. } => smallvec![key],
+            Self::GetMany(keys) => keys.iter().collect(),
+            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) => pairs.iter().map(|(key, _)| key).collect(),
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(
+            self,
+            Self::Get(_)
+                | Self::GetMany(_)
+                | Self::GetRange { .. }
+                | Self::Length(_)
+                | Self::GetExpire { ttl: Ttl::Keep, .. }
+        )
+    }
+
+    pub(crate) fn gather(&self) -> Option<Gather> {
+        match self {
+            Self::GetMany(_) => Some(Gather::Concatenate),
+            Self::SetMany(_) => Some(Gather::Ok),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn split(&self) -> Vec<Command> {
+        match self {
+            Self::GetMany(keys) => keys.iter().map(|key| Self::GetMany(vec![key.clone()]).into()).collect(),
+            Self::SetMany(pairs) => {
+                pairs.iter().map(|pair| Self::SetMany(vec![pair.clone()]).into()).collect()
+            }
+            _ => vec![self.clone().into()],
+        }
+    }
+
+    pub(crate) fn value_size(&self) -> u64 {
+        match self {
+            Self::Set(set) => set.value.len() as u64,
+            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) => {
+                pairs.iter().map(|(_, value)| value.len() as u64).max().unwrap_or(0)
+            }
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Get(key) => get(txn, key),
+            Self::GetMany(keys) => {
+                keys.iter().map(|key| get(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
+            }
+            Self::GetDelete(key) => get_delete(txn, key),
+            Self::GetExpire { key, ttl } => get_expire(txn, key, *ttl),
+            Self::GetRange { key, start, end } => get_range(txn, key, *start, *end),
+            Self::Length(key) => Ok(Reply::Integer(txn.lookup(key)?.size() as i64)),
+            Self::Set(arguments) => set(txn, arguments),
+            Self::SetMany(pairs) => set_many(txn, pairs).map(|()| Reply::Ok),
+            Self::SetManyIfAbsent(pairs) => set_many_if_absent(txn, pairs).map(Reply::from_bool),
+            Self::DeleteIfEqual { key, value } => delete_if_equal(txn, key, value).map(Reply::from_bool),
+            Self::Increment { key, by } => increment(txn, key, *by),
+            Self::IncrementFloat { key, by } => increment_float(txn, key, by),
+            Self::Append { key, value } => append(txn, key, value),
+            Self::SetRange { key, offset, value } => set_range(txn, key, *offset, value),
+        }
+    }
+}
+
+fn get(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    txn.value_reply(entry)
+}
+
+fn get_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let reply = txn.value_reply(entry.clone())?;
+    txn.delete(&entry, Change::Delete)?;
+    Ok(reply)
+}
+
+fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: Ttl) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let reply = txn.value_reply(entry.clone())?;
+    match ttl {
+        Ttl::Until(expiry) => txn.set_expiry(&entry, Some(expiry.resolve(txn)))?,
+        Ttl::Never if entry.expires().is_some() => txn.set_expiry(&entry, None)?,
+        Ttl::Never | Ttl::Keep => {}
+    }
+    Ok(reply)
+}
+
+fn get_range(txn: &mut Txn<'_>, key: &Key, start: i64, end: i64) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let range = byte_range(start, end, entry.size());
+    txn.charge_reply(range.end - range.start)?;
+    txn.read_range(&entry, range).map(Reply::Bytes)
+}
+
+/// Converts the inclusive offsets of `GETRANGE` to a range within a value of `length` bytes.
+fn byte_range(start: i64, end: i64, length: u64) -> Range<u64> {
+    let length = length as i64;
+    let absolute = |offset: i64| if offset < 0 { (length + offset).max(0) } else { offset };
+    if start < 0 && end < 0 && start > end {
+        return 0..0;
+    }
+    let (start, end) = (absolute(start), absolute(end).min(length - 1));
+    if start > end { 0..0 } else { start as u64..end as u64 + 1 }
+}
+
+fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
+    let entry = txn.lookup(&set.key)?;
+    let previous = set.get.then(|| txn.value_reply(entry.clone())).transpose()?;
+    let allowed = entry.satisfies(set.condition)
+        && set.if_value.as_ref().map_or(Ok(true), |value| txn.value_equals(&entry, value))?;
+    if !allowed {
+        return Ok(previous.unwrap_or(Reply::ConditionFailed { current: entry.version() }));
+    }
+    let meta = Meta {
+        expires: set.ttl.resolve(txn, entry.expires()),
+        checksum: set.checksum,
+        content_type: set.content_type.clone(),
+        ..Meta::default()
+    };
+    let version = txn.store(&entry, meta, set.value.clone())?;
+    Ok(previous.unwrap_or(Reply::Stored { version, created: !entry.exists() }))
+}
+
+/// Stores a value without a content type. `expires` is on the group clock.
+pub(super) fn store_plain(
+    txn: &mut Txn<'_>,
+    entry: &Entry<'_>,
+    value: Blob,
+    expires: Option<u64>,
+) -> Result<(), Failure> {
+    txn.store(entry, Meta { expires, checksum: checksum(&value), ..Meta::default() }, value).map(drop)
+}
+
+fn set_many(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<(), Failure> {
+    pairs.iter().try_for_each(|(key, value)| {
+        let entry = txn.lookup(key)?;
+        store_plain(txn, &entry, value.clone(), None)
+    })
+}
+
+fn set_many_if_absent(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<bool, Failure> {
+    for (key, _) in pairs {
+        if txn.lookup(key)?.exists() {
+            return Ok(false);
+        }
+    }
+    set_many(txn, pairs).map(|()| true)
+}
+
+pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Result<bool, Failure> {
+    let entry = txn.lookup(key)?;
+    Ok(txn.value_equals(&entry, value)? && txn.delete(&entry, Change::Delete)?)
+}
+
+/// Reads a value that should be a number. An absent key counts as 0, and one longer than `max_len` fails with
+/// `error` without being read.
+fn read_number(
+    txn: &mut Txn<'_>,
+    entry: &Entry<'_>,
+    max_len: usize,
+    error: CommandError,
+) -> Result<Blob, Failure> {
+    match entry.meta() {
+        None => Ok("0".into()),
+        Some(meta) if meta.size > max_len as u64 => Err(error.into()),
+        Some(_) => txn.read_value(entry),
+    }
+}
+
+fn increment(txn: &mut Txn<'_>, key: &Key, by: i64) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let text = read_number(txn, &entry, MAX_INTEGER_LEN, CommandError::NOT_AN_INTEGER)?;
+    let current = parse_integer(&text).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let sum =
+        current.checked_add(by).ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
+    store_plain(txn, &entry, sum.to_string().into(), entry.expires())?;
+    Ok(Reply::Integer(sum))
+}
+
+fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let text = read_number(txn, &entry, MAX_FLOAT_LEN, CommandError::NOT_A_FLOAT)?;
+    let sum = Blob::from(add_decimals(&text, by)?);
+    store_plain(txn, &entry, sum.clone(), entry.expires())?;
+    Ok(Reply::Bytes(sum))
+}
+
+fn append(txn: &mut Txn<'_>, key: &Key, bytes: &[u8]) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    write_at(txn, &entry, entry.size(), bytes)
+}
+
+fn set_range(txn: &mut Txn<'_>, key: &Key, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    if bytes.is_empty() {
+        return Ok(Reply::Integer(entry.size() as i64));
+    }
+    write_at(txn, &entry, offset, bytes)
+}
+
+/// Overwrites part of a value and replies with its new length. This rewrites the whole value, so the result
+/// is limited to one chunk.
+fn write_at(txn: &mut Txn<'_>, entry: &Entry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
+    const TOO_LONG: CommandError =
+        CommandError::new("ERR string exceeds maximum allowed size (proto-max-bulk-len): the limit is 1 MiB");
+    let end = offset.saturating_add(bytes.len() as u64);
+    let length = end.max(entry.size());
+    if offset < CHUNK_SIZE as u64 {
+        check_value_size(length, txn.config().max_value)?;
+    }
+    if length > CHUNK_SIZE as u64 {
+        return Err(TOO_LONG.into());
+    }
+    txn.check_work(entry.size() + length)?;
+    let mut value = Vec::with_capacity(length as usize);
+    value.extend_from_slice(&txn.read_value(entry)?);
+    value.resize(length as usize, 0);
+    value[offset as usize..end as usize].copy_from_slice(bytes);
+    store_plain(txn, entry, value.into(), entry.expires())?;
+    Ok(Reply::Integer(length as i64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_ranges_match_redis() {
+        let value = "This is a string";
+        for ((start, end), expected) in [
+            ((0, 3), "This"),
+            ((0, -1), value),
+            ((-3, -1), "ing"),
+            ((10, 100), "string"),
+            ((5, 3), ""),
+            ((-1, -100), ""),
+            ((-100, 3), "This"),
+            ((16, 20), ""),
+            ((i64::MIN, i64::MAX), value),
+        ] {
+            let range = byte_range(start, end, value.len() as u64);
+            assert_eq!(&value[range.start as usize..range.end as usize], expected, "{start} {end}");
+        }
+        assert_eq!((byte_range(0, -1, 0), byte_range(-1, 0, 0)), (0..0, 0..0));
+    }
+}

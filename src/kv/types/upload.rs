@@ -1,0 +1,249 @@
+//! Chunked uploads, which store a value that is too large for one transaction.
+//!
+//! Each chunk is an ordinary write with a row of its own, so large values are replicated, migrated and
+//! verified like small ones. One row per upload tracks its progress, and the last command turns the chunks
+//! into the value of a key.
+
+use crate::access::Tenant;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::kv::chunks::{Garbage, MAX_CHUNKS_AHEAD, ReceivedChunk, Upload};
+use crate::kv::counters::{self, Quota};
+use crate::kv::{CHUNK_SIZE, ChunkLayout, Condition, Failure, Key, Keys, Meta, Reply, Ttl, Txn, checksum};
+use crate::store::keys;
+use crate::store::record;
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+/// An idle upload expires after this many milliseconds of the group clock.
+pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
+
+/// Identifies an upload: 8 bytes for its tenant, and 8 bytes of a hash of its key and name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct UploadId(pub [u8; 16]);
+
+impl UploadId {
+    /// The ID of the upload to `key` that `tenant` calls `name`.
+    pub fn new(tenant: Tenant, key: &[u8], name: &str) -> UploadId {
+        let (mut hasher, mut id) = (blake3::Hasher::new(), [0; 16]);
+        hasher.update(&(key.len() as u64).to_be_bytes()).update(key).update(name.as_bytes());
+        hasher.finalize_xof().fill(&mut id);
+        id[..8].copy_from_slice(&tenant.0.to_be_bytes());
+        UploadId(id)
+    }
+
+    /// The tenant whose quota the upload counts against.
+    pub fn tenant(self) -> Tenant {
+        Tenant((u128::from_be_bytes(self.0) >> 64) as u64)
+    }
+}
+
+/// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
+/// [`ErrorCode::NotFound`]. A step that does not fit the earlier ones fails with [`ErrorCode::Conflict`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum UploadCommand {
+    /// Stores a chunk, and starts the upload if necessary. Replies `OK`.
+    PutChunk {
+        /// The key.
+        key: Key,
+        /// The upload.
+        upload: UploadId,
+        /// The number of the chunk, from 0.
+        number: u32,
+        /// 1 to [`CHUNK_SIZE`] bytes. All chunks but the last must have the same size.
+        value: Blob,
+        /// The CRC-32 of `value`, computed by the node that received it from the client.
+        checksum: u32,
+    },
+    /// Makes the chunks the value of the key.
+    Finish(FinishUpload),
+    /// Discards the upload. Replies `OK`.
+    Abort {
+        /// The key.
+        key: Key,
+        /// The upload.
+        upload: UploadId,
+    },
+    /// Replies with the number of the first missing chunk.
+    NextChunk {
+        /// The key.
+        key: Key,
+        /// The upload.
+        upload: UploadId,
+    },
+}
+
+/// Completes an upload. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct FinishUpload {
+    /// The key.
+    pub key: Key,
+    /// The upload.
+    pub upload: UploadId,
+    /// The size of the value in bytes.
+    pub size: u64,
+    /// The CRC-32 of the value, if the client supplied it.
+    pub checksum: Option<u32>,
+    /// The content type, as in [`crate::kv::Set`].
+    pub content_type: String,
+    /// The new TTL.
+    pub ttl: Ttl,
+    /// The required state of the key.
+    pub condition: Condition,
+}
+
+impl UploadCommand {
+    /// Creates a `PutChunk` command, computing the checksum.
+    pub fn put_chunk(key: Key, upload: UploadId, number: u32, value: Blob) -> UploadCommand {
+        UploadCommand::PutChunk { key, upload, number, checksum: checksum(&value), value }
+    }
+
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::PutChunk { key, .. }
+            | Self::Finish(FinishUpload { key, .. })
+            | Self::Abort { key, .. }
+            | Self::NextChunk { key, .. } => smallvec![key],
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(self, Self::NextChunk { .. })
+    }
+
+    pub(crate) fn value_size(&self) -> u64 {
+        match self {
+            // Earlier chunks are at least as long as this one.
+            Self::PutChunk { number, value, .. } => (u64::from(*number) + 1) * value.len() as u64,
+            Self::Finish(finish) => finish.size,
+            Self::Abort { .. } | Self::NextChunk { .. } => 0,
+        }
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::PutChunk { key, upload, number, value, checksum } => {
+                let chunk = ReceivedChunk { number: *number, size: value.len() as u32, checksum: *checksum };
+                put_chunk(txn, key, *upload, chunk, value).map(|()| Reply::Ok)
+            }
+            Self::Finish(arguments) => finish(txn, arguments),
+            Self::Abort { key, upload } => {
+                let (slot, state) = find(txn, key, *upload)?;
+                discard(txn, slot, *upload, &state.ok_or_else(not_found)?).map(|()| Reply::Ok)
+            }
+            Self::NextChunk { key, upload } => {
+                Ok(Reply::Integer(find(txn, key, *upload)?.1.ok_or_else(not_found)?.next.into()))
+            }
+        }
+    }
+}
+
+/// Returns the slot of `key`, and the state of the upload if it exists.
+fn find(txn: &mut Txn<'_>, key: &Key, id: UploadId) -> Result<(u16, Option<Upload>), Failure> {
+    let slot = txn.check_access(key)?;
+    let upload = txn.get(&keys::upload(slot, &id.0))?.map(|row| Upload::decode(&row)).transpose()?;
+    Ok((slot, upload))
+}
+
+fn put_chunk(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    id: UploadId,
+    chunk: ReceivedChunk,
+    value: &Blob,
+) -> Result<(), Failure> {
+    if !(1..=CHUNK_SIZE).contains(&value.len()) {
+        let detail = format!("a chunk must be 1 to {CHUNK_SIZE} bytes long");
+        return Err(Error::new(ErrorCode::BadRequest, detail).into());
+    }
+    let (slot, existing) = find(txn, key, id)?;
+    let mut upload = match existing {
+        Some(upload) => upload,
+        None => start(txn, id)?,
+    };
+    let row = keys::chunk(slot, upload.number, chunk.number);
+    if upload.has(chunk.number) {
+        let stored = txn.get(&row)?.map(|row| record::decode_meta(&row)).transpose()?;
+        let same =
+            stored.is_some_and(|(meta, _)| (meta.checksum, meta.size) == (chunk.checksum, chunk.size.into()));
+        return if same { Ok(()) } else { Err(unexpected_chunk(upload.next)) };
+    }
+    if chunk.number >= upload.next.saturating_add(MAX_CHUNKS_AHEAD) {
+        return Err(unexpected_chunk(upload.next));
+    }
+    txn.require_disk_space();
+    txn.put_value(&row, &Meta { checksum: chunk.checksum, ..Meta::default() }, value.clone())?;
+    txn.counters_mut().loose_bytes += u64::from(chunk.size);
+    upload.expires = txn.now().saturating_add(UPLOAD_TTL_MS);
+    upload.add(chunk);
+    txn.put(&keys::upload(slot, &id.0), upload.encode()?)
+}
+
+fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
+    if counters::adjust_quota(txn, Quota::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
+        let detail =
+            "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)";
+        let hint = "complete or delete some of them; an idle upload expires after an hour";
+        return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
+    }
+    txn.counters_mut().loose += 1;
+    Ok(Upload::new(txn.next_version()))
+}
+
+fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
+    let (slot, upload) = find(txn, &finish.key, finish.upload)?;
+    let upload = upload.ok_or_else(not_found)?;
+    if upload.size != finish.size || upload.has_gaps() {
+        return Err(unexpected_chunk(upload.next));
+    }
+    if upload.uneven || finish.checksum.is_some_and(|checksum| checksum != upload.checksum) {
+        discard(txn, slot, finish.upload, &upload)?;
+        let detail = "the uploaded chunks do not match the value's size or checksum; nothing was written";
+        let hint = "all chunks except the last must have the same size; if the file changed, start again with a \
+                    new ID";
+        return Err(Failure::AbortAfterCleanup(Error::new(ErrorCode::Conflict, detail).hint(hint)));
+    }
+    let entry = txn.lookup(&finish.key)?;
+    if !entry.satisfies(finish.condition) {
+        discard(txn, slot, finish.upload, &upload)?;
+        return Ok(Reply::ConditionFailed { current: entry.version() });
+    }
+    remove(txn, slot, finish.upload, &upload)?;
+    let meta = Meta {
+        expires: finish.ttl.resolve(txn, entry.expires()),
+        checksum: upload.checksum,
+        content_type: finish.content_type.clone(),
+        size: upload.size,
+        chunks: Some(ChunkLayout { upload: upload.number, chunk_size: upload.chunk_size }),
+        ..Meta::default()
+    };
+    let version = txn.store_chunked(&entry, meta)?;
+    Ok(Reply::Stored { version, created: !entry.exists() })
+}
+
+/// Removes an upload and leaves its chunks to the cleanup.
+pub(crate) fn discard(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
+    remove(txn, slot, id, upload)?;
+    // The chunks were never a value, so no reader can have seen them.
+    let end = upload.next.saturating_add(MAX_CHUNKS_AHEAD);
+    Garbage { unreferenced_since: 0, next: 0, end, bytes: upload.bytes() }.create(txn, slot, upload.number)
+}
+
+fn remove(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
+    counters::adjust_quota(txn, Quota::Uploads, id.tenant(), -1)?;
+    txn.counters_mut().remove_loose(1, upload.bytes());
+    txn.delete_row(&keys::upload(slot, &id.0))
+}
+
+fn not_found() -> Error {
+    Error::new(ErrorCode::NotFound, "the upload does not exist; nothing was written")
+        .hint("an idle upload expires after an hour; start again with part 0")
+}
+
+fn unexpected_chunk(next: u32) -> Failure {
+    let detail = format!(
+        "the upload expects part {next}, or this part differs from an earlier attempt; nothing was written"
+    );
+    let hint = "GET /kv/KEY?upload=ID returns the next part number; use a new ID for a different value";
+    Error::new(ErrorCode::Conflict, detail).hint(hint).into()
+}

@@ -1,0 +1,59 @@
+//! Online verification: reads every value of one replica and compares it with its checksum.
+
+use super::Keyspace;
+use crate::cluster::verification::VerificationStats;
+use crate::error::Result;
+use crate::replica::Replica;
+use crate::store::record::Record;
+use crate::store::{inspect, keys};
+use crate::system::lower_thread_priority;
+use parking_lot::Mutex;
+use std::time::{Duration, Instant};
+
+/// Keys listed from one snapshot. No snapshot is held for long, because it delays value-log GC and shutdown.
+const PAGE_ROWS: usize = 2000;
+/// How long to wait for a corrupt value to be repaired from another replica, and how often to check.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Verifies all values, and updates `stats` as it goes. Reading a corrupt value triggers its repair.
+///
+/// Blocks until it is done, and permanently lowers the priority of the calling thread.
+///
+/// # Errors
+///
+/// `Corrupt` if the index itself is corrupt; `Closed` or `StorageFailure` if the replica stops.
+pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
+    lower_thread_priority();
+    replica.snapshot()?.state.value_log().clear_unrecoverable();
+    let (first, to) = keys::RECORDS;
+    let mut from = first.to_vec();
+    loop {
+        let rows = replica.snapshot()?.view.scan_keys(&from, to, PAGE_ROWS)?;
+        for key in rows.iter().filter_map(|row| keys::record_key(row)) {
+            inspect::verify_value(key, &mut |row| read_repaired(replica, row, stats), stats)?;
+        }
+        let Some(last) = rows.last() else { return Ok(()) };
+        from = [&last[..], &[0]].concat();
+    }
+}
+
+/// Reads a row with its value, waiting for a repair if necessary.
+fn read_repaired(
+    replica: &Replica<Keyspace>,
+    row: &[u8],
+    stats: &Mutex<VerificationStats>,
+) -> Result<Option<Record>> {
+    let (started, mut waited) = (Instant::now(), false);
+    loop {
+        // Not the snapshot's view: a repair changes the row without a log entry.
+        let read = replica.snapshot()?.state.record_at(row);
+        let is_repairing = read.as_ref().is_err_and(|error| error.code().is_data_in_transit());
+        if !is_repairing || started.elapsed() > REPAIR_TIMEOUT {
+            stats.lock().repaired += u64::from(waited && matches!(read, Ok(Some(_))));
+            return read;
+        }
+        waited = true;
+        std::thread::sleep(REPAIR_POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,329 @@
+//! Operations on a node or on the cluster, as opposed to data requests.
+
+use super::bootstrap::read_topology;
+use super::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
+use super::master::requests;
+use super::worker::{Worker, verify};
+use super::{
+    Node, NodeInfo, NodeRole, SOFTWARE_VERSION, health, lifecycle, metrics, not_leader_error, starting_error,
+};
+use crate::access::{Caller, Role};
+use crate::cluster::view::{BackupView, ClusterView, RecoveryReport, WorkerReport};
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::kv::backup;
+use crate::limits::blocking;
+use crate::replica::Leader;
+use crate::router::{DEFAULT_TIMEOUT, no_leader};
+use crate::rpc::{CallError, Json};
+use crate::system::random_u64;
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How long a node that is being closed may take to transfer leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one member may take to start a backup before the next is tried.
+const BACKUP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl AdminRequest {
+    fn required_role(&self) -> Role {
+        match self {
+            AdminRequest::WorkerStatus { .. }
+            | AdminRequest::MasterStatus
+            | AdminRequest::Cluster
+            | AdminRequest::Health
+            | AdminRequest::Metrics
+            | AdminRequest::VerificationStatus { .. } => Role::Read,
+            _ => Role::Admin,
+        }
+    }
+}
+
+impl Node {
+    /// Executes an administrative request on the node at `target`, or on this node if `target` is `None`.
+    ///
+    /// # Errors
+    ///
+    /// In addition to the errors of the operation:
+    ///
+    /// - [`ErrorCode::Forbidden`] if the caller lacks the required role.
+    /// - [`ErrorCode::NotFound`] if the cluster has no node at `target`.
+    /// - [`ErrorCode::Unreachable`] if that node does not respond, or [`ErrorCode::UnknownOutcome`] if it may
+    ///   have made a change.
+    pub async fn admin(
+        self: &Arc<Self>,
+        caller: &Caller,
+        target: Option<&str>,
+        request: AdminRequest,
+    ) -> Result<AdminResponse> {
+        caller.check_role(request.required_role())?;
+        let (role, deadline) = (caller.role, Instant::now() + DEFAULT_TIMEOUT);
+        match (target.filter(|target| *target != self.address()), request) {
+            (_, AdminRequest::BeginBackup { group }) => begin_backup_on_leader(self, group, deadline).await,
+            (Some(target), request) => relay(self, target, role, request, deadline).await,
+            (None, request) => execute(self, role, request, deadline).await,
+        }
+    }
+}
+
+/// Executes a request that another node has authorized and relayed.
+pub async fn serve_relayed(
+    node: &Arc<Node>,
+    relayed: RelayedAdminRequest,
+    deadline: Instant,
+) -> Result<AdminResponse> {
+    execute(node, relayed.role, relayed.request, deadline).await
+}
+
+async fn relay(
+    node: &Node,
+    target: &str,
+    role: Role,
+    request: AdminRequest,
+    deadline: Instant,
+) -> Result<AdminResponse> {
+    // The call carries this node's admin token, so it must never go to an address chosen by the client.
+    let view = node.current_view();
+    let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+    if !view.masters.iter().chain(workers).any(|address| address == target) {
+        let detail = "the cluster has no node at the address in Catstore-Node";
+        return Err(Error::new(ErrorCode::NotFound, detail));
+    }
+    let is_change = request.required_role() == Role::Admin;
+    let request = Json(RelayedAdminRequest { role, request });
+    node.peers.client().call::<Admin>(target, &request, deadline).await.map_err(|error| match error {
+        CallError::NoReply(cause) if is_change => {
+            let detail = format!("{target} did not reply; the request may have been executed");
+            Error::new(ErrorCode::UnknownOutcome, detail).cause(cause)
+        }
+        error => error.into_error(),
+    })
+}
+
+async fn execute(
+    node: &Arc<Node>,
+    role: Role,
+    request: AdminRequest,
+    deadline: Instant,
+) -> Result<AdminResponse> {
+    match request {
+        AdminRequest::WorkerStatus { index } => worker_status(node, role, index).await,
+        AdminRequest::MasterStatus => master_status(node, role).await,
+        AdminRequest::Close { index } => close(node, index).await,
+        AdminRequest::Cluster => json(&ClusterDocument { view: node.current_view(), info: node.info() }),
+        AdminRequest::Health => {
+            health::check(node)?;
+            json(&serde_json::json!({
+                "ok": true,
+                "role": if node.is_worker() { "worker" } else { "master" },
+                "state": node.store_state(),
+                "address": node.address(),
+                "software_version": SOFTWARE_VERSION,
+            }))
+        }
+        AdminRequest::Metrics => metrics::encode(node).map(AdminResponse::Metrics),
+        AdminRequest::StartVerification { index } => {
+            json(&verify::start(node, expect_worker(node, Some(index))?, index)?)
+        }
+        AdminRequest::VerificationStatus { index } => {
+            json(&verify::status(expect_worker(node, Some(index))?, index)?)
+        }
+        AdminRequest::Promote(request) => json(&requests::promote(node, request, deadline).await?),
+        AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
+        AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
+        AdminRequest::BeginBackup { group } => begin_backup(node, group, deadline).await,
+        AdminRequest::ReadBackup { id, after } => {
+            let replica = node.replica()?;
+            let chunk = blocking(move || backup::read(&replica, id, Some(&after))).await?;
+            Ok(AdminResponse::Bytes(chunk.into()))
+        }
+        AdminRequest::EndBackup { id } => {
+            let replica = node.replica()?;
+            // Releasing the snapshot can delete files.
+            blocking(move || {
+                backup::end(&replica, id);
+                Ok(AdminResponse::NoContent)
+            })
+            .await
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct ClusterDocument<'a> {
+    #[serde(flatten)]
+    view: ClusterView,
+    #[serde(flatten)]
+    info: Option<&'a NodeInfo>,
+}
+
+#[derive(Serialize)]
+struct WorkerDocument<'a> {
+    #[serde(flatten)]
+    report: WorkerReport,
+    error: Option<String>,
+    masters: &'a [String],
+    heartbeat: serde_json::Value,
+}
+
+async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Result<AdminResponse> {
+    let worker = expect_worker(node, index)?;
+    reopen(node, role).await?;
+    pretty_json(&WorkerDocument {
+        report: worker.report(node),
+        error: health::check(node).err().map(|error| error.to_string()),
+        masters: &worker.masters,
+        heartbeat: worker.heartbeat.describe(),
+    })
+}
+
+async fn master_status(node: &Arc<Node>, role: Role) -> Result<AdminResponse> {
+    let master = node.master()?;
+    reopen(node, role).await?;
+    match master.store.replica() {
+        Err(starting) if starting.code().is_unavailable() => Err(starting),
+        _ => pretty_json(&master.status(node)),
+    }
+}
+
+/// Reopens a closed store if the caller is an administrator. A store that is starting or has failed is not an
+/// error, so that the node can still describe itself.
+async fn reopen(node: &Arc<Node>, role: Role) -> Result<()> {
+    if role < Role::Admin {
+        return Ok(());
+    }
+    let node = Arc::clone(node);
+    blocking(move || {
+        match node.store().open() {
+            Ok(true) => {
+                log::info!("this node was reopened");
+                match &node.state.role {
+                    NodeRole::Worker(worker) => worker.heartbeat.wake(),
+                    NodeRole::Master(master) => {
+                        master.restart_warm_up();
+                        master.refresh(&node);
+                    }
+                }
+            }
+            Ok(false) => {}
+            Err(error) if matches!(error.code(), ErrorCode::Closed | ErrorCode::DataDirInUse) => {
+                return Err(error);
+            }
+            Err(error) => log::debug!("cannot reopen the store: {error}"),
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn close(node: &Arc<Node>, index: Option<u32>) -> Result<AdminResponse> {
+    let message = match index {
+        Some(index) => {
+            expect_worker(node, Some(index))?;
+            format!("worker {index} is closed; request /worker/{index} to reopen it")
+        }
+        None if node.is_worker() => {
+            let detail = "/close without an index closes a master, but this node is a worker";
+            return Err(Error::new(ErrorCode::BadRequest, detail).hint("close a worker with /close/IDX"));
+        }
+        None => "the master is closed; request /master to reopen it".to_owned(),
+    };
+    let node = Arc::clone(node);
+    blocking(move || {
+        lifecycle::transfer_leadership(&node, TRANSFER_TIMEOUT);
+        node.store().close()?;
+        log::info!("{message}");
+        if let Some(worker) = node.as_worker() {
+            worker.heartbeat.wake();
+        }
+        Ok(AdminResponse::Text(message))
+    })
+    .await
+}
+
+/// Starts a backup on the leader of `group`, trying its members until `deadline`.
+async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant) -> Result<AdminResponse> {
+    if node.view().group(group).is_none_or(|group| group.members.is_empty()) {
+        return Err(Error::new(ErrorCode::Moved, format!("group {group} has no known members"))
+            .hint("refresh your routes from /cluster"));
+    }
+    let request =
+        Json(RelayedAdminRequest { role: Role::Admin, request: AdminRequest::BeginBackup { group } });
+    let is_final = |error: &Error| {
+        matches!(error.code(), ErrorCode::Overloaded | ErrorCode::Migrating)
+            || error.code().retry_advice() == RetryAdvice::Never
+    };
+    while Instant::now() < deadline {
+        match begin_backup(node, group, deadline).await {
+            Err(error) if !is_final(&error) => {}
+            result => return result,
+        }
+        for peer in node.router.members_by_preference(group) {
+            let attempt_deadline = deadline.min(Instant::now() + BACKUP_ATTEMPT_TIMEOUT);
+            match node.peers.client().call::<Admin>(&peer.address, &request, attempt_deadline).await {
+                Ok(response) => return Ok(response),
+                Err(CallError::Remote(error)) if is_final(&error) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(BACKUP_RETRY_DELAY).await;
+    }
+    Err(no_leader(group))
+}
+
+/// Starts a backup on this node. Fails with `NotLeader` unless it is the leader of `group`.
+async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<AdminResponse> {
+    let replica = node.replica().ok().filter(|_| node.group() == Some(group));
+    let replica = replica.filter(|replica| replica.leader() == Leader::Local).ok_or_else(not_leader_error)?;
+    let snapshot = match replica.leased_snapshot()? {
+        Some(snapshot) => snapshot,
+        None => replica.confirmed_snapshot(deadline).await?,
+    };
+    let id = random_u64()?;
+    let view = blocking(move || backup::begin(&replica, &snapshot, id)).await?;
+    json(&BackupView { node: node.address().to_owned(), ..view })
+}
+
+/// Returns this worker's input to master recovery. A closed store stays closed.
+pub fn recovery_report(node: &Node) -> Result<RecoveryReport> {
+    let worker = expect_worker(node, None)?;
+    let topology = node.info().and_then(|info| read_topology(&info.data));
+    let topology = topology.filter(|_| worker.assignment().is_some()).ok_or_else(starting_error)?;
+    let run_id = worker.store.run_id.load(Ordering::Relaxed);
+    Ok(RecoveryReport { report: worker.report(node), run_id, topology })
+}
+
+/// Returns this node as a worker. Fails if it is a master, or if `index` names a different worker.
+fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
+    let (actual, index) = match (node.as_worker(), index) {
+        (Some(worker), None) => return Ok(worker),
+        (Some(worker), Some(index)) => match worker.index().ok_or_else(starting_error)? {
+            actual if actual == index => return Ok(worker),
+            actual => (format!("worker {actual}"), index),
+        },
+        (None, Some(index)) => ("a master".to_owned(), index),
+        (None, None) => {
+            let detail = "this node is a master, but /worker is served only by workers";
+            return Err(Error::new(ErrorCode::NotFound, detail).hint("/master lists the workers"));
+        }
+    };
+    let error = Error::new(ErrorCode::Conflict, format!("this is {actual}, not worker {index}"));
+    Err(match node.view().worker(index) {
+        Some((_, member)) => error.hint(format!("worker {index} is at {}", node.url(&member.address))),
+        None => error.hint(format!("worker {index} is unknown; /cluster lists the workers")),
+    })
+}
+
+fn json(document: &impl Serialize) -> Result<AdminResponse> {
+    serde_json::to_string(document).map(AdminResponse::Json).map_err(encoding_error)
+}
+
+fn pretty_json(document: &impl Serialize) -> Result<AdminResponse> {
+    serde_json::to_string_pretty(document).map(AdminResponse::PrettyJson).map_err(encoding_error)
+}
+
+fn encoding_error(error: serde_json::Error) -> Error {
+    Error::new(ErrorCode::Internal, "cannot encode the response as JSON").cause(error)
+}

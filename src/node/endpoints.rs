@@ -1,0 +1,183 @@
+//! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
+
+use super::NodeInfo;
+use crate::access::Role;
+use crate::cluster::view::{
+    ClusterView, DrainRequest, HeartbeatReply, HeartbeatRequest, PromoteRequest, RebalanceRequest,
+    RecoveryReport, RegisterReply, RegisterRequest,
+};
+use crate::codec::Blob;
+use crate::kv::migration::{Step, TargetState};
+use crate::replica;
+use crate::rpc::{Channel, Endpoint, Json, Method};
+use serde::{Deserialize, Serialize};
+
+/// Declares an endpoint for the [`Method`] of the same name.
+macro_rules! endpoints {
+    ($($(#[$doc:meta])* $name:ident on $channel:ident: $request:ty => $response:ty;)*) => {$(
+        $(#[$doc])*
+        pub struct $name;
+
+        impl Endpoint for $name {
+            const METHOD: Method = Method::$name;
+            const CHANNEL: Channel = Channel::$channel;
+            type Request = $request;
+            type Response = $response;
+        }
+    )*};
+}
+
+endpoints! {
+    /// Raft messages other than appends. One-way.
+    RaftControl on RaftControl: RaftEnvelope => ();
+    /// Raft appends. One-way.
+    RaftAppend on RaftAppend: RaftEnvelope => ();
+    /// Fetches a chunk of a Raft snapshot.
+    SnapshotChunk on Bulk: SnapshotChunkRequest => Blob;
+    /// Fetches a row to repair a corrupt copy. The request is a replica envelope.
+    Row on Bulk: Blob => Blob;
+    /// Executes a migration step on the leader of the target group.
+    Migrate on Bulk: MigrateRequest => TargetState;
+    /// Orders or fetches a consistency digest.
+    Digest on Control: DigestRequest => DigestResponse;
+    /// Executes an operator's request that another node received.
+    Admin on Control: Json<RelayedAdminRequest> => AdminResponse;
+    /// Registers a worker with the master leader.
+    Register on Control: Json<RegisterRequest> => Json<RegisterReply>;
+    /// Registers a master with the master leader.
+    RegisterMaster on Control: Json<RegisterRequest> => Json<RegisterReply>;
+    /// Reports a worker's status to a master.
+    Heartbeat on Control: Json<HeartbeatRequest> => Json<HeartbeatReply>;
+    /// Fetches a worker's status and cached topology.
+    Recovery on Control: () => Json<RecoveryReport>;
+    /// Finds out which node serves at an address.
+    Identify on Control: () => Json<Identification>;
+    /// Succeeds if the node is healthy.
+    Ready on Control: () => ();
+}
+
+/// A batch of Raft messages for one member.
+#[derive(Serialize, Deserialize)]
+pub struct RaftEnvelope {
+    /// The sender's Raft ID.
+    pub from: u64,
+    pub bytes: Blob,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct SnapshotChunkRequest {
+    pub snapshot_id: u64,
+    /// The Raft ID of the receiving member.
+    pub member: u64,
+    /// The last row received. `None` only keeps the snapshot alive.
+    pub after: Option<Blob>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct MigrateRequest {
+    pub cluster: String,
+    /// The source group and its incarnation.
+    pub from: (u32, u64),
+    /// The target group and its incarnation, as far as the source knows.
+    pub to: (u32, u64),
+    pub step: Step,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum DigestRequest {
+    /// Makes the leader log an entry at which `members`, given as Raft IDs, compute digest `id`.
+    Order { id: u64, members: Vec<u64> },
+    /// Fetches the result.
+    Fetch { id: u64 },
+}
+
+/// The digest, once the member has computed it.
+pub type DigestResponse = Option<replica::Digest>;
+
+/// A node's routes and identity.
+#[derive(Serialize, Deserialize)]
+pub struct Identification {
+    pub view: ClusterView,
+    /// `None` until the node has opened its data directory.
+    pub info: Option<NodeInfo>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RelayedAdminRequest {
+    /// The role of the original caller.
+    pub role: Role,
+    pub request: AdminRequest,
+}
+
+/// An operation on a node or on the cluster. See [`Node::admin`](super::Node::admin).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum AdminRequest {
+    /// Describes a worker. For an administrator, this also reopens a closed store.
+    WorkerStatus {
+        /// If set, the request fails unless the node is this worker.
+        index: Option<u32>,
+    },
+    /// Describes the cluster as a master sees it. For an administrator, this also reopens a closed store.
+    MasterStatus,
+    /// Transfers leadership and closes the store.
+    Close {
+        /// The worker's index, or `None` for a master.
+        index: Option<u32>,
+    },
+    /// Returns the routes and the node's identity.
+    Cluster,
+    /// Fails if the node is unhealthy.
+    Health,
+    /// Returns the Prometheus metrics.
+    Metrics,
+    /// Starts verifying a worker's data, unless a verification is running, and returns the progress.
+    StartVerification {
+        /// The worker's index.
+        index: u32,
+    },
+    /// Returns the progress or result of the latest verification.
+    VerificationStatus {
+        /// The worker's index.
+        index: u32,
+    },
+    /// Restarts a group from one replica. Needs the master leader.
+    Promote(PromoteRequest),
+    /// Starts or cancels a rebalance. Needs the master leader.
+    Rebalance(RebalanceRequest),
+    /// Drains a group or a worker. Needs the master leader.
+    Drain(DrainRequest),
+    /// Makes the leader of a group hold a snapshot for a backup. Any node accepts this.
+    BeginBackup {
+        /// The group ID.
+        group: u32,
+    },
+    /// Reads a chunk of a backup that this node holds.
+    ReadBackup {
+        /// The backup ID.
+        id: u64,
+        /// The last row received. Empty for the first chunk.
+        after: Vec<u8>,
+    },
+    /// Releases a backup that this node holds.
+    EndBackup {
+        /// The backup ID.
+        id: u64,
+    },
+}
+
+/// The result of an [`AdminRequest`]. JSON and text have no trailing newline.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum AdminResponse {
+    /// A compact JSON document.
+    Json(String),
+    /// An indented JSON document.
+    PrettyJson(String),
+    /// One line of text.
+    Text(String),
+    /// Metrics with the content type [`CONTENT_TYPE`](super::metrics::CONTENT_TYPE).
+    Metrics(String),
+    /// Binary data.
+    Bytes(Blob),
+    /// Success without a result.
+    NoContent,
+}

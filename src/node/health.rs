@@ -1,0 +1,104 @@
+//! Whether a request to this node can succeed. `/health`, `/readyz`, `PING` and `ROLE` all use [`check`].
+//!
+//! A node is healthy if its own replica works and knows a leader, and if the nodes that it forwards to
+//! respond. For a member of a group that owns slots, that is the group's leader. For a master, or a worker
+//! without slots, it is any group that owns slots: requiring all of them would let one failed group take
+//! every node out of a load balancer. A cluster without workers has nothing to reach, and is healthy.
+//!
+//! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
+//! nodes.
+
+use super::endpoints::Ready;
+use super::worker::awaits_slots;
+use super::{Node, spawn_thread};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::Leader;
+use crate::router::NO_QUORUM_HINT;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const UPSTREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval after a failed probe. It is short so that recovery is noticed quickly.
+const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node is unhealthy after this long without a successful probe. An election takes less.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Checks that a request to this node can succeed now. Does no I/O.
+pub fn check(node: &Node) -> Result<()> {
+    if node.is_stopping() {
+        return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
+    }
+    node.store().check_health()?;
+    if let Some(worker) = node.as_worker() {
+        let replica = worker.store.replica()?;
+        if replica.is_catching_up() || awaits_slots(&replica)? {
+            return Err(Error::new(ErrorCode::NotReady, "this worker is still catching up with its group")
+                .hint("use another node; catstore status shows the progress"));
+        }
+    }
+    if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
+        let detail = "this node cannot reach a worker that is able to serve its requests";
+        return Err(Error::new(ErrorCode::NoQuorum, detail).hint(NO_QUORUM_HINT));
+    }
+    Ok(())
+}
+
+/// Starts the threads that probe the disk and the upstream nodes until the node stops.
+pub fn start_probes(node: &Arc<Node>) -> Result<()> {
+    let (for_disk, for_upstream) = (Arc::clone(node), Arc::clone(node));
+    spawn_thread("disk-probe", move || probe_disk(&for_disk))?;
+    spawn_thread("upstream-probe", move || probe_upstream(&for_upstream)).map(drop)
+}
+
+fn probe_disk(node: &Node) {
+    while !node.is_stopping() {
+        node.store().probe_disk();
+        sleep(DISK_PROBE_INTERVAL);
+    }
+}
+
+fn probe_upstream(node: &Node) {
+    let responds = |address: &String| node.peers.call::<Ready>(address, &(), UPSTREAM_PROBE_TIMEOUT).is_ok();
+    let mut last_good = None;
+    *node.upstream_seen.lock() = Some(Instant::now());
+    while !node.is_stopping() {
+        let reachable = upstream(node).is_none_or(|mut addresses| {
+            // Otherwise every round would wait for the same unresponsive nodes first.
+            addresses.sort_by_key(|address| Some(address) != last_good.as_ref());
+            last_good = addresses.into_iter().find(responds);
+            last_good.is_some()
+        });
+        if reachable {
+            *node.upstream_seen.lock() = Some(Instant::now());
+        }
+        sleep(if reachable { UPSTREAM_PROBE_INTERVAL } else { UPSTREAM_RETRY_INTERVAL });
+    }
+}
+
+/// Returns the upstream addresses, at least one of which must be healthy, or `None` if this node depends on no
+/// other node.
+fn upstream(node: &Node) -> Option<Vec<String>> {
+    let (groups, view) = (node.router.groups_with_slots().ok()?, node.view());
+    if let Some(group) = node.group().filter(|group| groups.contains(group)) {
+        let replica = node.replica().ok()?;
+        return match replica.leader() {
+            Leader::Local => None,
+            // A stuck member that is the only voter cannot have been replaced, and can still serve reads.
+            Leader::Unknown if replica.is_thread_stuck() && replica.has_lease() => None,
+            Leader::Unknown => Some(Vec::new()),
+            Leader::Remote(leader) => {
+                // A drained member may lead until its removal is committed.
+                let group = view.group(group).into_iter();
+                let members = group.flat_map(|group| group.members.iter().chain(&group.drained));
+                let leader = members.filter(|member| member.index == leader);
+                Some(leader.map(|member| member.address.clone()).collect())
+            }
+        };
+    }
+    let groups = groups.into_iter().filter_map(|group| view.group(group));
+    let members = groups.flat_map(|group| group.preferred_member().into_iter().chain(&group.members));
+    Some(members.map(|member| member.address.clone()).collect())
+}

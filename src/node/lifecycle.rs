@@ -1,0 +1,207 @@
+//! Startup, supervision and graceful shutdown of a node process.
+//!
+//! The port is bound before the data directory is touched, so that a second node on the same port changes
+//! nothing. A background thread then starts the node, while the main thread supervises it. Requests that
+//! arrive before the node is ready fail with `Starting`.
+//!
+//! Shutdown takes at most five seconds: transfer leadership, stop accepting connections, finish the accepted
+//! requests, and close the store.
+
+use super::address::host_of;
+use super::options::NodeOptions;
+use super::{Event, Node, health, spawn_thread};
+use crate::error::{Error, ErrorCode, Result};
+use crate::{stderr, system};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// The time limit for the entire shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4800);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long accepted requests may take to finish.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The part of [`SHUTDOWN_TIMEOUT`] that is reserved for closing the store.
+const CLOSE_RESERVE: Duration = Duration::from_millis(1200);
+/// Draining ends after this many consecutive polls without an open connection. A connection that was just
+/// accepted may not be counted yet.
+const IDLE_POLLS: u32 = 10;
+/// How often the main thread checks the replica, the token file and the certificate.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ROUTER_TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Binds the node's port and serves it on background threads.
+pub type Listen = fn(&NodeOptions, &Arc<Node>) -> Result<Box<dyn Listener>>;
+
+/// A running network listener.
+pub trait Listener {
+    /// Returns the bound port.
+    fn port(&self) -> u16;
+    /// Called after the token file was reloaded, so that connections with revoked tokens lose their slots.
+    fn tokens_changed(&self);
+    /// Stops accepting connections. Those that are already open are still served.
+    fn stop_accepting(&mut self);
+    /// Closes all connections and stops the network threads.
+    fn stop(self: Box<Self>);
+}
+
+/// Runs `node` until it stops. `start` receives the bound port and returns the ready line.
+pub(super) fn run(
+    options: &NodeOptions,
+    node: &Arc<Node>,
+    events: &Receiver<Event>,
+    listen: Listen,
+    start: impl FnOnce(&Arc<Node>, u16) -> Result<String> + Send + 'static,
+) -> Result<()> {
+    raise_open_file_limit();
+    stderr::init_non_blocking()
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
+    handle_signals(node)?;
+    let listener = listen(options, node)?;
+    health::start_probes(node)?;
+    let (starting, port) = (Arc::clone(node), listener.port());
+    spawn_thread("start", move || match start(&starting, port) {
+        Ok(line) => {
+            // A blocked standard output stalls only this thread, and a closed one is no reason to stop.
+            let mut out = io::stdout().lock();
+            let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+        }
+        Err(error) => starting.fail(error),
+    })?;
+    let outcome = supervise(node, &*listener, events);
+    shut_down(node, listener);
+    outcome
+}
+
+/// Does periodic housekeeping until the node must stop.
+fn supervise(node: &Node, listener: &dyn Listener, events: &Receiver<Event>) -> Result<()> {
+    let mut next_warning = Instant::now();
+    let mut next_router_tick = Instant::now();
+    let mut was_stalled = false;
+    loop {
+        match events.recv_timeout(POLL_INTERVAL) {
+            Ok(Event::Fatal(error)) => return Err(error),
+            Ok(Event::Stop) => {
+                log::info!("stopping");
+                return Ok(());
+            }
+            Ok(Event::ListenerStopped) | Err(RecvTimeoutError::Disconnected) => {
+                return Err(Error::new(ErrorCode::Io, "the HTTP server stopped unexpectedly"));
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        system::retry_pending_spawns();
+        node.failed_logins.tick();
+        if Instant::now() >= next_router_tick {
+            next_router_tick = Instant::now() + ROUTER_TICK_INTERVAL;
+            node.router.tick();
+        }
+        if let Some(tokens) = &node.tokens {
+            let before = tokens.get();
+            tokens.reload();
+            if !Arc::ptr_eq(&before, &tokens.get()) {
+                listener.tokens_changed();
+            }
+        }
+        // A new certificate cannot be checked before the node knows its own address.
+        if !node.address().is_empty() {
+            node.tls.iter().for_each(|tls| tls.reload(host_of(node.address())));
+        }
+        if Instant::now() > next_warning && !node.address().is_empty() {
+            next_warning += Duration::from_secs(3600);
+            if let Err(error) = node.check_certificate(node.address(), 30) {
+                log::warn!("in 30 days, {error}");
+            }
+        }
+        let stalled = node.store().state() == "stalled";
+        match (std::mem::replace(&mut was_stalled, stalled), stalled) {
+            (false, true) => log::warn!("the store is stalled: its disk is not completing writes"),
+            (true, false) => log::info!("the store is no longer stalled"),
+            _ => {}
+        }
+        if let Some(failure) = node.store().poll_failure() {
+            log::error!("the store stopped: {failure}");
+            if failure.code() == ErrorCode::Corrupt {
+                return Err(failure);
+            }
+        }
+    }
+}
+
+fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    // The node still accepts connections: its group needs them, and new requests go to the next leader.
+    transfer_leadership(node, TRANSFER_TIMEOUT);
+    // This comes first, because a client whose connection is closed reconnects immediately.
+    listener.stop_accepting();
+    node.stopping.send_replace(true);
+    let mut idle_polls = 0;
+    wait_until((Instant::now() + DRAIN_TIMEOUT).min(deadline - CLOSE_RESERVE), || {
+        let connections = [&node.metrics.connections, &node.draining_connections];
+        let is_idle = connections.iter().all(|count| count.load(Ordering::Relaxed) == 0);
+        idle_polls = if is_idle { idle_polls + 1 } else { 0 };
+        idle_polls >= IDLE_POLLS
+    });
+    listener.stop();
+    let closing = spawn_thread("close", {
+        let node = Arc::clone(node);
+        move || match node.store().close() {
+            Ok(()) => log::info!("closed"),
+            Err(error) => log::debug!("cannot close the store: {error}"),
+        }
+    });
+    if !wait_until(deadline, || closing.as_ref().map_or(true, JoinHandle::is_finished)) {
+        log::warn!("timed out closing the store; the next start will replay its log");
+    }
+}
+
+/// Transfers leadership if possible, and waits for the requests that this node accepted as the leader. Blocks
+/// for up to `timeout`.
+pub(super) fn transfer_leadership(node: &Node, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    if !node.store().transfer_leadership(timeout) {
+        wait_until(deadline, || node.router.stats().submitting == 0);
+    }
+}
+
+/// Polls `done` every 5 ms until `deadline`. Returns whether it became true.
+pub fn wait_until(deadline: Instant, mut done: impl FnMut() -> bool) -> bool {
+    while !done() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    true
+}
+
+/// The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits immediately. SIGHUP is
+/// ignored, so that closing the terminal does not stop the node.
+fn handle_signals(node: &Node) -> Result<()> {
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot install the signal handlers").cause(error))?;
+    let events = node.events.clone();
+    let listen = move || {
+        for (count, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
+            if count > 0 || events.send(Event::Stop).is_err() {
+                std::process::exit(130);
+            }
+        }
+    };
+    spawn_thread("signals", listen).map(drop)
+}
+
+/// Raises the soft limit on open files to the hard limit.
+pub fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        log::debug!("cannot raise the open file limit from {:?}: {error}", limit.current);
+    }
+}

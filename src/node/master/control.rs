@@ -1,0 +1,269 @@
+//! The master's background loop.
+//!
+//! Every master follows the applied topology and registers with the leader, so that the others know its
+//! address. The leader also applies its command-line settings, marks nodes as dead or alive, and schedules
+//! migrations.
+
+use super::recovery::check_with_workers;
+use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
+use crate::cluster::planning;
+use crate::cluster::topology::{NodeEntry, Settings, TopologyCommand, TopologyReply};
+use crate::cluster::view::RegisterRequest;
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::Node;
+use crate::node::endpoints::Identification;
+use crate::node::options::MasterOptions;
+use crate::node::registration::is_rejection;
+use crate::node::topology::TopologyMachine;
+use crate::replica::{Leader, Replica};
+use crate::store::identity::Role;
+use crate::system::parallel_map;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How often the applied topology is loaded.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How often all other work is done.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a request to another master.
+const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The state of the background loop.
+pub struct ControlLoop {
+    node: Arc<Node>,
+    request: RegisterRequest,
+    options: MasterOptions,
+    settings_applied: bool,
+    /// Whether the leader has accepted this start.
+    registered: bool,
+    /// The last contact with each node, or the time at which this master became the leader, if that is later.
+    workers_seen: BTreeMap<u32, Instant>,
+    masters_seen: BTreeMap<u32, Instant>,
+}
+
+impl ControlLoop {
+    pub fn new(node: Arc<Node>, request: RegisterRequest, options: MasterOptions) -> ControlLoop {
+        ControlLoop {
+            node,
+            request,
+            options,
+            settings_applied: false,
+            registered: false,
+            workers_seen: BTreeMap::new(),
+            masters_seen: BTreeMap::new(),
+        }
+    }
+
+    /// Runs until the node stops.
+    pub fn run(mut self) {
+        let node = Arc::clone(&self.node);
+        let Ok(master) = node.master() else { return };
+        let mut next = Instant::now();
+        while !node.is_stopping() {
+            master.refresh(&node);
+            if Instant::now() >= next {
+                next = Instant::now() + ROUND_INTERVAL;
+                match self.round(master) {
+                    Err(error) if is_rejection(&error) => return node.fail(error),
+                    Err(error) => log::debug!("master control loop: {error}"),
+                    Ok(()) => {}
+                }
+            }
+            std::thread::sleep(REFRESH_INTERVAL);
+        }
+    }
+
+    /// Registers this master with the leader, which may be itself. Blocks.
+    pub fn register(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        match replica.leader() {
+            Leader::Local => {
+                let alive = replica.stats().active;
+                let command = TopologyCommand::RegisterMaster { request: self.request.clone(), alive };
+                match self.submit(master, replica, command)? {
+                    TopologyReply::Registered { .. } => {}
+                    reply => return Err(rejection_error(&reply)),
+                }
+            }
+            Leader::Remote(leader) => self.register_with(master, |index| index == leader)?,
+            // The leader may be unable to reach this master because its address has changed.
+            Leader::Unknown => self.register_with(master, |index| Some(&index) != master.index.get())?,
+        }
+        replica.confirm_start()?;
+        self.registered = true;
+        Ok(())
+    }
+
+    /// Registers with the leader among the masters that match `filter`.
+    ///
+    /// If all masters restarted at new addresses, the topology is outdated, so this also tries the `--join`
+    /// addresses and the masters that any responding node knows.
+    fn register_with(&self, master: &Master, filter: impl Fn(u32) -> bool) -> Result<()> {
+        let mut addresses = master.addresses(&self.node, filter);
+        addresses.extend(self.options.join.iter().cloned());
+        let discovered = Mutex::new(Vec::new());
+        let attempt = |address: &str| {
+            let peers = &self.node.peers;
+            let result = peers.register(Role::Master, address, &self.request, PEER_TIMEOUT);
+            let is_unreachable = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
+            if !is_unreachable
+                && let Ok(Identification { view, info: Some(info) }) = peers.identify(address, PEER_TIMEOUT)
+            {
+                master.record_address(&self.node, &info.uuid, address);
+                discovered.lock().extend(view.masters);
+            }
+            result
+        };
+        let mut last = Error::new(ErrorCode::NoQuorum, "the masters have no leader");
+        let mut tried = BTreeSet::from([self.request.address.clone()]);
+        for _ in 0..2 {
+            addresses.retain(|address| tried.insert(address.clone()));
+            for result in parallel_map(&addresses, |address| attempt(address)) {
+                match result {
+                    Ok(_) => return Ok(()),
+                    Err(error) if !is_rejection(&last) => last = error,
+                    Err(_) => {}
+                }
+            }
+            addresses = std::mem::take(&mut *discovered.lock());
+        }
+        Err(last)
+    }
+
+    fn round(&mut self, master: &Master) -> Result<()> {
+        let Ok(replica) = master.store.replica() else {
+            self.registered = false;
+            return Ok(());
+        };
+        if master.suspected_stale.swap(false, Ordering::Relaxed) {
+            check_with_workers(&self.node, master)?;
+        }
+        if replica.start_count() != self.request.start_count {
+            // The store was closed and reopened.
+            self.request.start_count = replica.start_count();
+            self.registered = false;
+        }
+        if !self.registered {
+            self.register(master, &replica)?;
+        }
+        if replica.leader() != Leader::Local {
+            self.workers_seen.clear();
+            self.masters_seen.clear();
+            return Ok(());
+        }
+        self.apply_settings(master, &replica)?;
+        self.update_liveness(master, &replica)?;
+        self.migrate_slots(master, &replica)
+    }
+
+    /// Starts migrations, records their progress, and removes the members of drained groups.
+    fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        // A worker that has not reported yet is not necessarily down.
+        if master.check_warmed_up().is_err() {
+            return Ok(());
+        }
+        for command in planning::next_commands(&master.topology(), &master.group_reports()) {
+            match self.submit(master, replica, command.clone())? {
+                TopologyReply::Rejected { detail, .. } => {
+                    log::debug!("{command:?} no longer applies: {detail}")
+                }
+                _ => log::info!("{}", describe(&command)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the command-line settings to the topology, once per process.
+    fn apply_settings(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        let current = master.topology().settings;
+        let MasterOptions { replicas, dead_after, rebalance, move_rate, split_transactions, .. } =
+            self.options;
+        let desired = Settings {
+            replicas: replicas.unwrap_or(current.replicas),
+            dead_after_ms: dead_after.map_or(current.dead_after_ms, |after| after.as_millis() as u64),
+            rebalance: rebalance.unwrap_or(current.rebalance),
+            move_rate: move_rate.or(current.move_rate),
+            split_transactions: split_transactions.unwrap_or(current.split_transactions),
+        };
+        if !self.settings_applied && desired != current {
+            self.submit(master, replica, TopologyCommand::UpdateSettings(desired))?;
+        }
+        self.settings_applied = true;
+        Ok(())
+    }
+
+    /// Marks nodes as dead after `--dead-after`, and as alive when they return.
+    fn update_liveness(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        let topology = master.topology();
+        let active = replica.stats().active;
+        let is_up = |index: u32| Some(&index) == master.index.get() || active.contains(&index);
+        let heartbeats: BTreeMap<u32, Instant> =
+            master.heartbeats().iter().map(|(index, heartbeat)| (*index, heartbeat.received_at)).collect();
+        let limit = Duration::from_millis(topology.settings.dead_after_ms);
+        let workers = liveness_changes(&mut self.workers_seen, &topology.workers, limit, |index| {
+            heartbeats.get(&index).copied()
+        });
+        let masters = liveness_changes(&mut self.masters_seen, &topology.master_nodes, limit, |index| {
+            is_up(index).then(Instant::now)
+        });
+        let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
+        let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
+        for command in workers.chain(masters) {
+            log::warn!("{}", describe(&command));
+            self.submit(master, replica, command)?;
+        }
+        Ok(())
+    }
+
+    fn submit(
+        &self,
+        master: &Master,
+        replica: &Replica<TopologyMachine>,
+        command: TopologyCommand,
+    ) -> Result<TopologyReply> {
+        let reply = replica.submit_blocking(command, Instant::now() + COMMAND_TIMEOUT);
+        master.refresh(&self.node);
+        reply?
+    }
+}
+
+/// Updates `seen` from `last_contact`, and returns the nodes whose `dead` flag must change, with the new
+/// value.
+fn liveness_changes(
+    seen: &mut BTreeMap<u32, Instant>,
+    nodes: &BTreeMap<u32, NodeEntry>,
+    limit: Duration,
+    last_contact: impl Fn(u32) -> Option<Instant>,
+) -> Vec<(u32, bool)> {
+    let mut changes = Vec::new();
+    for (index, entry) in nodes.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
+        let last = seen.entry(*index).or_insert_with(Instant::now);
+        *last = last_contact(*index).map_or(*last, |at| at.max(*last));
+        let dead = last.elapsed() > if entry.dead { HEARTBEAT_TIMEOUT } else { limit };
+        if dead != entry.dead {
+            changes.push((*index, dead));
+        }
+    }
+    changes
+}
+
+/// Describes a topology change that the leader made on its own, for the log.
+fn describe(command: &TopologyCommand) -> String {
+    let liveness = |dead| if dead { "has been down for longer than --dead-after" } else { "is back" };
+    match command {
+        TopologyCommand::StartMigration { from, to, slots } => {
+            format!("migrating {} slots from group {from} to group {to}", slots.count())
+        }
+        TopologyCommand::MigrationSwitched { id } => format!("migration {id}: the target now owns the slots"),
+        TopologyCommand::MigrationDone { id, aborted: false } => format!("migration {id} finished"),
+        TopologyCommand::MigrationDone { id, aborted: true } => format!("migration {id} was aborted"),
+        TopologyCommand::DrainMember { index } => format!("removing worker {index} from its drained group"),
+        TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
+        TopologyCommand::SetWorkerDead { index, dead } => format!("worker {index} {}", liveness(*dead)),
+        TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),
+        other => format!("topology liveness_changes: {other:?}"),
+    }
+}

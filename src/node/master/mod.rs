@@ -1,0 +1,427 @@
+//! The master role: the replicated topology, and the liveness of workers.
+//!
+//! Registrations are topology commands and therefore durable ([`requests`]). Heartbeats go to every master
+//! and are kept in memory, so that a new leader already knows which workers are alive. [`start`] creates or
+//! joins a cluster, [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
+//! detects a stale one. A closed master still answers heartbeats and routes requests with its last topology.
+
+mod control;
+pub mod recovery;
+pub mod requests;
+pub mod start;
+
+use super::options::shell_quote;
+use super::store::{Lifecycle, Store};
+use super::topology::TopologyMachine;
+use super::{Node, SOFTWARE_VERSION, address};
+use crate::cluster::membership::raft_id;
+use crate::cluster::overview::describe_promotion_loss;
+use crate::cluster::planning::{self, GroupReports};
+use crate::cluster::topology::{GroupHealth, NodeEntry, REMOVAL_REASON_DRAINED, Topology, TopologyReply};
+use crate::cluster::view::{
+    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, RegisterRequest, WorkerReport, WorkerStatus,
+    is_still_needed,
+};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::{Leader, Replica, ReplicaStats};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// A worker counts as alive for this long after its last heartbeat.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+/// After collecting heartbeats for this long, a master has received one from every live worker.
+const WARM_UP: Duration = Duration::from_secs(5);
+
+/// The state that only a master has.
+pub struct Master {
+    pub store: Store<TopologyMachine>,
+    topology: Mutex<Arc<Topology>>,
+    heartbeats: Mutex<BTreeMap<u32, LastHeartbeat>>,
+    /// When this master started to collect heartbeats.
+    collecting_since: Mutex<Instant>,
+    /// Whether the startup check for a stale topology has passed.
+    checked_with_workers: AtomicBool,
+    /// Set when a node claims to have a newer topology, so that the check runs again.
+    suspected_stale: AtomicBool,
+    index: OnceLock<u32>,
+}
+
+/// The latest heartbeat or registration of a worker.
+struct LastHeartbeat {
+    run_id: u64,
+    received_at: Instant,
+    report: Option<WorkerReport>,
+}
+
+impl LastHeartbeat {
+    fn is_alive(&self) -> bool {
+        self.received_at.elapsed() <= HEARTBEAT_TIMEOUT
+    }
+}
+
+impl Master {
+    pub fn new(store: Store<TopologyMachine>) -> Master {
+        Master {
+            store,
+            topology: Mutex::default(),
+            heartbeats: Mutex::default(),
+            collecting_since: Mutex::new(Instant::now()),
+            checked_with_workers: AtomicBool::new(false),
+            suspected_stale: AtomicBool::new(false),
+            index: OnceLock::new(),
+        }
+    }
+
+    /// Loads the latest applied topology, and updates the routes and the addresses of the other masters.
+    pub fn refresh(&self, node: &Node) {
+        let applied = self.store.replica().and_then(|replica| applied_topology(&replica));
+        let (Ok(topology), before) = (applied, self.topology()) else { return };
+        // A joining master has no topology yet.
+        if topology.epoch == 0 || Arc::ptr_eq(&before, &topology) {
+            return;
+        }
+        if before.epoch != topology.epoch {
+            let masters = topology.master_nodes.iter();
+            let addresses = masters.map(|(index, master)| (raft_id(*index), master.address.clone()));
+            node.peers.set_members(addresses.collect(), HashSet::new());
+            node.update_view(topology.view());
+        }
+        *self.topology.lock() = topology;
+    }
+
+    /// Records that the master with the data directory `uuid` responded at `address`.
+    fn record_address(&self, node: &Node, uuid: &str, address: &str) {
+        let topology = self.topology();
+        if let Some((index, _)) = topology.master_nodes.iter().find(|(_, master)| master.uuid == uuid) {
+            node.peers.record_address(raft_id(*index), address);
+        }
+    }
+
+    /// Returns the addresses of the masters whose index matches `filter`.
+    fn addresses(&self, node: &Node, filter: impl Fn(u32) -> bool) -> Vec<String> {
+        let topology = self.topology();
+        let indices = topology.master_indices().filter(|index| filter(*index));
+        indices.filter_map(|index| Some(node.peers.address(raft_id(index)).ok()?.to_string())).collect()
+    }
+
+    /// Fails with `StaleMaster` if this master is the leader and a worker claims a newer topology.
+    ///
+    /// The claim could come from a copy of this cluster, so it does not stop the master. It only schedules a
+    /// check with the workers of this master's own topology.
+    fn check_not_stale(&self, worker_version: (u64, u64)) -> Result<()> {
+        if !self.is_leader() || worker_version <= self.topology().version() {
+            return Ok(());
+        }
+        self.suspected_stale.store(true, Ordering::Relaxed);
+        Err(Error::new(
+            ErrorCode::StaleMaster,
+            "this master's topology may be stale; checking with the workers",
+        ))
+    }
+
+    fn is_leader(&self) -> bool {
+        self.store.replica().is_ok_and(|replica| replica.leader() == Leader::Local)
+    }
+
+    /// Returns the last applied topology. It remains available while the master is closed.
+    fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.topology.lock())
+    }
+
+    fn heartbeats(&self) -> MutexGuard<'_, BTreeMap<u32, LastHeartbeat>> {
+        self.heartbeats.lock()
+    }
+
+    fn live_workers(&self) -> Vec<u32> {
+        self.heartbeats()
+            .iter()
+            .filter(|(_, heartbeat)| heartbeat.is_alive())
+            .map(|(index, _)| *index)
+            .collect()
+    }
+
+    /// Restarts the warm-up period, after the master was reopened.
+    pub fn restart_warm_up(&self) {
+        *self.collecting_since.lock() = Instant::now();
+    }
+
+    /// Fails until every live worker has had time to send a heartbeat. Before that, a silent worker must not
+    /// be treated as lost.
+    fn check_warmed_up(&self) -> Result<()> {
+        let elapsed = self.collecting_since.lock().elapsed();
+        if elapsed >= WARM_UP {
+            return Ok(());
+        }
+        let detail = "this master has just started and is still collecting heartbeats";
+        let seconds = (WARM_UP - elapsed).as_secs() + 1;
+        Err(Error::new(ErrorCode::Starting, detail).hint(format!("retry in {seconds} seconds")))
+    }
+
+    fn group_health(&self, group: u32) -> GroupHealth {
+        self.topology().group_health(group, reports_of(&self.heartbeats()))
+    }
+
+    fn group_reports(&self) -> BTreeMap<u32, GroupReports> {
+        planning::collect_reports(&self.topology(), reports_of(&self.heartbeats()))
+    }
+
+    /// Returns whether `group` still depends on worker `index`, or `None` if no report tells. `report` is the
+    /// worker's own.
+    fn is_needed(&self, index: u32, group: u32, report: Option<&WorkerReport>) -> Option<bool> {
+        let topology = self.topology();
+        // A dissolved group has no members that could report the removal.
+        if topology.members(group).next().is_none() {
+            return Some(false);
+        }
+        let heartbeats = self.heartbeats();
+        let reports =
+            reports_of(&heartbeats).filter(|(_, alive)| *alive).map(|(report, _)| report).chain(report);
+        is_still_needed(index, group, topology.group(group).incarnation, reports)
+    }
+
+    /// Returns whether a removed worker must keep running. Without reports it must, unless it belongs to an
+    /// earlier incarnation of its group.
+    fn must_stay(&self, index: u32, group: u32, report: &WorkerReport) -> bool {
+        let incarnation = self.topology().group(group).incarnation;
+        self.is_needed(index, group, Some(report)).unwrap_or_else(|| report.belongs_to(group, incarnation))
+    }
+
+    /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The
+    /// worker then serves without a registration until a heartbeat reply releases it.
+    fn check_not_departing(&self, request: &RegisterRequest) -> Result<()> {
+        let topology = self.topology();
+        let is_departing = |entry: &NodeEntry| {
+            let is_drained = entry.removal_reason.as_deref() == Some(REMOVAL_REASON_DRAINED);
+            is_drained && entry.uuid == request.uuid && request.start_count > entry.start_count
+        };
+        let departing = topology.workers.iter().find(|(_, entry)| is_departing(entry));
+        match departing.filter(|(index, entry)| self.is_needed(**index, entry.group, None) != Some(false)) {
+            None => Ok(()),
+            Some((index, NodeEntry { group, .. })) => {
+                let detail =
+                    format!("worker {index} is leaving group {group}, which may still need its vote");
+                Err(Error::new(ErrorCode::NoQuorum, detail))
+            }
+        }
+    }
+
+    /// Returns the routes, with the leaders and voters that heartbeats report.
+    pub fn view(&self) -> ClusterView {
+        let mut view = self.topology().view();
+        let heartbeats = self.heartbeats();
+        let alive = reports_of(&heartbeats).filter(|(_, alive)| *alive);
+        view.apply_reports(&alive.map(|(report, _)| report).collect::<Vec<_>>());
+        view
+    }
+
+    /// Returns the current workers without a recent heartbeat.
+    pub fn workers_down(&self) -> BTreeSet<u32> {
+        let topology = self.topology();
+        let heartbeats = self.heartbeats();
+        let current = topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none());
+        current
+            .map(|(index, _)| *index)
+            .filter(|index| !heartbeats.get(index).is_some_and(LastHeartbeat::is_alive))
+            .collect()
+    }
+
+    /// Marks a worker as alive. Without a new `report`, the previous one is kept.
+    fn record_heartbeat(&self, index: u32, run_id: u64, report: Option<WorkerReport>) {
+        let mut heartbeats = self.heartbeats();
+        let before = heartbeats.remove(&index).and_then(|heartbeat| heartbeat.report);
+        heartbeats
+            .insert(index, LastHeartbeat { run_id, received_at: Instant::now(), report: report.or(before) });
+    }
+
+    /// Describes the writes that the replica of worker `index` may lack, according to the latest reports.
+    fn promotion_loss(&self, index: u32, group: u32) -> String {
+        let topology = self.topology();
+        let heartbeats = self.heartbeats();
+        let members: Vec<WorkerStatus> = topology
+            .members(group)
+            .filter_map(|member| Some((member, topology.workers.get(&member)?)))
+            .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), &[]))
+            .collect();
+        describe_promotion_loss(index, &members)
+    }
+
+    /// Returns the status of master `index`. `stats` are those of this master.
+    fn master_entry(&self, index: u32, entry: &NodeEntry, stats: &ReplicaStats) -> MasterStatusEntry {
+        let leader = stats.leader == Some(index);
+        let is_up = leader || self.index.get() == Some(&index);
+        // Only the leader is in contact with all other masters.
+        let alive = (is_up || stats.role == "leader").then(|| is_up || stats.active.contains(&index));
+        // `--join` has no effect on an intact data directory, and keeps an empty one from creating a new
+        // cluster.
+        let others = self.topology().masters.clone().into_iter().filter(|master| *master != entry.address);
+        let restart = restart_command("master", entry, "--join", &others.collect::<Vec<_>>());
+        MasterStatusEntry {
+            index,
+            address: entry.address.clone(),
+            data: entry.data.clone(),
+            leader,
+            alive,
+            dead: entry.dead,
+            restart_command: (alive != Some(true)).then_some(restart),
+            ..MasterStatusEntry::default()
+        }
+    }
+
+    /// Returns the document for `/master`.
+    pub fn status(&self, node: &Node) -> MasterStatus {
+        let topology = self.topology();
+        let stats = self.store.replica().map(|replica| replica.stats()).unwrap_or_default();
+        let reports = self.group_reports();
+        let placement = planning::placement(&topology, &reports);
+        let heartbeats = self.heartbeats();
+        let workers: Vec<WorkerStatus> = topology
+            .workers
+            .iter()
+            .map(|(index, entry)| worker_status(*index, entry, heartbeats.get(index), &topology.masters))
+            .collect();
+        let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
+        MasterStatus {
+            cluster: topology.cluster.clone(),
+            epoch: topology.epoch,
+            state: self.store.state().to_owned(),
+            address: node.address().to_owned(),
+            data: node.data_dir(),
+            software_version: SOFTWARE_VERSION.to_owned(),
+            groups: group_statuses(&topology, &workers, &placement.waiting_groups),
+            migrations: planning::active_migrations(&topology, &reports),
+            workers,
+            slots: topology.slots.clone(),
+            index: self.index.get().copied(),
+            role: stats.role.to_owned(),
+            masters: masters.map(|(index, entry)| self.master_entry(*index, entry, &stats)).collect(),
+            leader: stats.leader,
+            voters: stats.voters,
+            outgoing_voters: stats.outgoing,
+        }
+    }
+}
+
+/// Returns the topology that `replica` has applied, which may be stale.
+fn applied_topology(replica: &Replica<TopologyMachine>) -> Result<Arc<Topology>> {
+    Ok(Arc::clone(&replica.snapshot()?.published))
+}
+
+/// Converts a rejected or unexpected reply into an error.
+fn rejection_error(reply: &TopologyReply) -> Error {
+    let TopologyReply::Rejected { detail, hint } = reply else {
+        log::error!("unexpected reply to a topology command: {reply:?}");
+        return Error::new(ErrorCode::UnknownOutcome, "unexpected reply to a topology command");
+    };
+    log::warn!("rejected: {detail}");
+    let error = Error::new(ErrorCode::Conflict, detail);
+    if let Some(hint) = hint { error.hint(hint) } else { error }
+}
+
+/// Returns the latest report of each worker, and whether the worker is alive.
+fn reports_of(heartbeats: &BTreeMap<u32, LastHeartbeat>) -> impl Iterator<Item = (&WorkerReport, bool)> {
+    heartbeats.values().filter_map(|heartbeat| Some((heartbeat.report.as_ref()?, heartbeat.is_alive())))
+}
+
+fn worker_status(
+    index: u32,
+    entry: &NodeEntry,
+    heartbeat: Option<&LastHeartbeat>,
+    masters: &[String],
+) -> WorkerStatus {
+    let heartbeat = heartbeat.filter(|heartbeat| heartbeat.run_id == entry.run_id);
+    let alive = heartbeat.is_some_and(LastHeartbeat::is_alive);
+    WorkerStatus {
+        index,
+        entry: entry.clone(),
+        alive,
+        heartbeat_age_ms: heartbeat
+            .map(|heartbeat| u64::try_from(heartbeat.received_at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        report: heartbeat.and_then(|heartbeat| heartbeat.report.clone()),
+        restart_command: (!alive && entry.removal_reason.is_none())
+            .then(|| restart_command("worker", entry, "--master", masters)),
+    }
+}
+
+/// Returns the command that restarts a node on its host, passing `masters` with `option`.
+fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
+    let (host, port) = address::split(&entry.address);
+    let port = port.map_or_else(|| "PORT".to_owned(), |port| port.to_string());
+    let mut command = format!("catstore {role} {port}");
+    if !masters.is_empty() {
+        command += &format!(" {option} {}", shell_quote(&masters.join(",")));
+    }
+    command += &format!(" --data {}", shell_quote(&entry.data));
+    if !address::is_loopback(host) {
+        command += &format!(" --host {} --token-file FILE", shell_quote(host));
+    }
+    command
+}
+
+/// Returns the status of every group that has members. `waiting` explains why groups receive no slots.
+fn group_statuses(
+    topology: &Topology,
+    workers: &[WorkerStatus],
+    waiting: &BTreeMap<u32, String>,
+) -> Vec<GroupStatus> {
+    let view = topology.view();
+    let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
+    let status = non_empty.map(|group| GroupStatus {
+        waiting_reason: waiting.get(&group.group).cloned(),
+        migration: topology.migration_of(group.group).map(|order| order.id),
+        ..GroupStatus::new(group, topology.slots.count(group.group), workers)
+    });
+    status.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(address: &str, data: &str) -> NodeEntry {
+        NodeEntry {
+            uuid: "u".into(),
+            group: 0,
+            address: address.into(),
+            data: data.into(),
+            start_count: 1,
+            run_id: 5,
+            removal_reason: None,
+            dead: false,
+        }
+    }
+
+    #[test]
+    fn status_of_a_down_worker_includes_its_restart_command() {
+        let entry = entry("127.0.0.1:3001", "/my data");
+        let masters = ["127.0.0.1:3000".to_owned(), "127.0.0.1:3010".to_owned()];
+        let status = worker_status(0, &entry, None, &masters);
+        assert!(!status.alive && status.heartbeat_age_ms.is_none());
+        assert_eq!(
+            status.restart_command.as_deref(),
+            Some("catstore worker 3001 --master 127.0.0.1:3000,127.0.0.1:3010 --data '/my data'")
+        );
+        let heartbeat =
+            LastHeartbeat { run_id: 5, received_at: Instant::now(), report: Some(WorkerReport::default()) };
+        let status = worker_status(0, &entry, Some(&heartbeat), &masters);
+        assert!(status.alive && status.restart_command.is_none() && status.report.is_some());
+        let other_run = LastHeartbeat { run_id: 6, received_at: Instant::now(), report: None };
+        assert!(!worker_status(0, &entry, Some(&other_run), &masters).alive);
+    }
+
+    #[test]
+    fn group_status_follows_the_topology() {
+        let mut topology =
+            Topology { slots: crate::cluster::slots::SlotTable::with_single_owner(0), ..Topology::default() };
+        topology.workers.insert(0, entry("a:1", "/a"));
+        topology.workers.insert(1, NodeEntry { group: 1, ..entry("b:1", "/b") });
+        let workers: Vec<WorkerStatus> =
+            topology.workers.iter().map(|(index, entry)| worker_status(*index, entry, None, &[])).collect();
+        let waiting = BTreeMap::from([(1, "members".to_owned())]);
+        let groups = group_statuses(&topology, &workers, &waiting);
+        assert_eq!((groups[0].waiting_reason.as_deref(), groups[1].waiting_reason.is_some()), (None, true));
+        assert_eq!((groups[0].group, groups[0].slots, groups[1].slots), (0, 16384, 0));
+    }
+}

@@ -1,0 +1,152 @@
+//! Recovery from the loss of all masters, and detection of stale masters.
+//!
+//! Every worker caches the topology, so [`recover_topology`] can rebuild it from the workers' reports. A
+//! master that was left out of a recovery, or runs on an old copy of its data directory, stops as soon as
+//! [`check_with_workers`] finds workers with a newer topology.
+
+use super::Master;
+use crate::cluster::topology::{RecoveredTopology, Topology, recover};
+use crate::cluster::view::{ClusterView, RecoveryReport};
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::Node;
+use crate::node::bootstrap::has_stores;
+use crate::node::options::MasterOptions;
+use crate::node::peers::Peers;
+use crate::node::registration::check_not_a_copy;
+use crate::system::parallel_map;
+use crate::system::random_u64;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Timeout of a request during recovery.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a request during the staleness check, which delays startup and the control loop.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(700);
+/// Recovery raises the masters' incarnation by a random amount up to this, so that concurrent recoveries are
+/// unlikely to choose the same one.
+const MAX_INCARNATION_STEP: u64 = 1000;
+
+/// Rebuilds the topology from the workers in `options.recover` and all workers that they know. Changes
+/// nothing.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Conflict`] if the data directory has a topology, a master of the cluster is running,
+/// or the reports are inconsistent, and [`ErrorCode::Unreachable`] if a listed worker does not respond.
+pub fn recover_topology(options: &MasterOptions) -> Result<RecoveredTopology> {
+    options.node.check()?;
+    check_empty(options, has_stores(&options.node.data)?)?;
+    let peers = Peers::new(&options.node)?;
+    let reports = collect_reports(&options.recover, &peers)?;
+    let masters: BTreeSet<&String> = reports.iter().flat_map(|reply| &reply.topology.masters).collect();
+    let masters: Vec<&String> = masters.into_iter().collect();
+    let views =
+        parallel_map(&masters, |master| peers.identify(master, REPORT_TIMEOUT).map(|reply| reply.view));
+    let is_same_cluster =
+        |view: &ClusterView| reports.iter().all(|reply| reply.report.cluster == view.cluster);
+    let is_master = |address: &str| reports.iter().all(|reply| reply.report.address != address);
+    for (master, view) in masters.iter().zip(views) {
+        if is_master(master) && view.is_ok_and(|view| is_same_cluster(&view)) {
+            return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} is running")).hint(
+                "join it with --join; if a majority of the masters is permanently lost, stop the remaining \
+                 ones before recovering",
+            ));
+        }
+    }
+    recover(&reports, 1 + random_u64()? % MAX_INCARNATION_STEP)
+}
+
+/// Rejects an initialized data directory: a stored topology is never replaced by a reconstructed one.
+pub fn check_empty(options: &MasterOptions, has_stores: bool) -> Result<()> {
+    if !has_stores {
+        return Ok(());
+    }
+    let data = options.node.data.display();
+    Err(Error::new(
+        ErrorCode::Conflict,
+        format!("cannot recover into {data}: it already contains a topology"),
+    )
+    .hint("start this master without --recover, or recover into an empty --data directory"))
+}
+
+/// Queries the `required` workers, which must respond, and then every worker that a report mentions.
+fn collect_reports(required: &[String], peers: &Peers) -> Result<Vec<RecoveryReport>> {
+    let mut queried: BTreeSet<String> = BTreeSet::new();
+    let mut reports: Vec<RecoveryReport> = Vec::new();
+    let mut next: Vec<String> = required.to_vec();
+    while !next.is_empty() {
+        let replies = parallel_map(&next, |address| peers.recovery_report(address, REPORT_TIMEOUT));
+        for (address, result) in next.iter().zip(replies) {
+            match result {
+                // One worker may be reachable at two addresses.
+                Ok(reply) if reports.iter().any(|other| other.run_id == reply.run_id) => {}
+                Ok(reply) => reports.push(reply),
+                Err(error) if required.contains(address) => {
+                    return Err(Error::new(error.code(), format!("{address}: {}", error.detail())).hint(
+                        "--recover needs the addresses of running workers; workers keep serving \
+                             without a master",
+                    ));
+                }
+                Err(error) => log::debug!("{address}: {error}"),
+            }
+        }
+        queried.extend(next);
+        let known: BTreeSet<String> =
+            reports.iter().flat_map(|reply| worker_addresses(&reply.topology)).collect();
+        next = known.difference(&queried).cloned().collect();
+    }
+    Ok(reports)
+}
+
+fn worker_addresses(topology: &Topology) -> Vec<String> {
+    let current = topology.workers.values().filter(|entry| entry.removal_reason.is_none());
+    current.map(|entry| entry.address.clone()).collect()
+}
+
+/// Fails with `Conflict` if the workers have a newer topology than this master, or if another process serves
+/// this master's data directory. Blocks.
+///
+/// Workers only receive committed topologies, so a leader with an older one runs on a stale copy and would
+/// miss nodes that have since joined or been removed. A follower may simply be lagging.
+pub fn check_with_workers(node: &Node, master: &Master) -> Result<()> {
+    let topology = master.topology();
+    let addresses = worker_addresses(&topology);
+    let reports = parallel_map(&addresses, |address| node.peers.recovery_report(address, CHECK_TIMEOUT));
+    let reports = reports.into_iter().flatten().map(|reply| reply.topology);
+    let reports: Vec<Topology> = reports.filter(|other| other.cluster == topology.cluster).collect();
+    // The leader may have replicated a change to others before applying it.
+    let committed = committed_topology(master);
+    let (own, newest) =
+        (topology.version().0, reports.iter().map(Topology::version).max().unwrap_or_default());
+    if newest.0 > own {
+        let detail = format!(
+            "this master was excluded by master recovery: the workers follow incarnation {}, but it has \
+             incarnation {own}",
+            newest.0
+        );
+        return Err(Error::new(ErrorCode::Conflict, detail)
+            .hint("its data directory cannot be reused; rejoin with an empty --data directory and --join"));
+    }
+    if let Some(committed) = committed.filter(|committed| newest > committed.version()) {
+        let detail = format!(
+            "this master's data directory is stale: it ends at epoch {}, but the workers have seen epoch {}",
+            committed.epoch, newest.1
+        );
+        return Err(Error::new(ErrorCode::Conflict, detail).hint(
+            "recover the topology from the workers: use an empty --data directory and pass a worker's \
+             address to --recover",
+        ));
+    }
+    let mut masters: BTreeSet<String> = reports.into_iter().flat_map(|other| other.masters).collect();
+    masters.extend(master.addresses(node, |index| Some(&index) == master.index.get()));
+    let masters: Vec<String> = masters.into_iter().collect();
+    parallel_map(&masters, |address| check_not_a_copy(node, address)).into_iter().collect()
+}
+
+/// Returns the topology with all committed changes, or `None` unless this master is the leader. Blocks.
+fn committed_topology(master: &Master) -> Option<Arc<Topology>> {
+    let replica = master.store.replica().ok()?;
+    let snapshot = replica.confirmed_snapshot_blocking(Instant::now() + REPORT_TIMEOUT).ok()?;
+    Some(Arc::clone(&snapshot.published))
+}

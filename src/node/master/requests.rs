@@ -1,0 +1,342 @@
+//! Requests to a master: registrations and heartbeats from nodes, and promote, rebalance and drain from
+//! operators.
+//!
+//! Only the leader changes the topology; a follower replies with the leader's address. Rebalance and drain
+//! return a plan immediately, and the groups carry it out in the background.
+
+use super::{Master, rejection_error};
+use crate::cluster::planning::{self, Plan};
+use crate::cluster::topology::{
+    GroupHealth, NodeEntry, RebalanceOptions, Settings, Topology, TopologyCommand, TopologyReply,
+};
+use crate::cluster::view::{
+    DrainReply, DrainRequest, HeartbeatReply, HeartbeatRequest, PromoteReply, PromoteRequest,
+    RebalanceRequest, RegisterReply, RegisterRequest, WorkerReport,
+};
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::blocking;
+use crate::node::registration::is_served_elsewhere;
+use crate::node::store::Handle;
+use crate::node::topology::TopologyMachine;
+use crate::node::{Node, address};
+use crate::replica::Leader;
+use crate::store::identity::Role;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How long to wait for a node at its previous address.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// This master, while it is the leader and can change the topology.
+struct LeadingMaster<'a> {
+    node: &'a Node,
+    master: &'a Master,
+    replica: Handle<TopologyMachine>,
+    deadline: Instant,
+}
+
+impl<'a> LeadingMaster<'a> {
+    /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader.
+    fn new(node: &'a Node, deadline: Instant) -> Result<LeadingMaster<'a>> {
+        let master = node.master()?;
+        let replica = master.store.replica()?;
+        match replica.leader() {
+            Leader::Local => Ok(LeadingMaster { node, master, replica, deadline }),
+            Leader::Remote(leader) => {
+                let error = Error::new(
+                    ErrorCode::NotLeader,
+                    format!("this master is not the leader; master {leader} is"),
+                );
+                Err(match master.topology().master_nodes.get(&leader) {
+                    Some(entry) => error.hint(format!("send the request to {}", node.url(&entry.address))),
+                    None => error,
+                })
+            }
+            Leader::Unknown => Err(Error::new(ErrorCode::NoQuorum, "the masters have no leader")
+                .hint("a majority of the masters must be running; check with catstore status")),
+        }
+    }
+
+    /// Like [`Self::new`], but also requires that every live worker has had time to report.
+    fn warmed_up(node: &'a Node, deadline: Instant) -> Result<LeadingMaster<'a>> {
+        let leader = LeadingMaster::new(node, deadline)?;
+        leader.master.check_warmed_up()?;
+        Ok(leader)
+    }
+
+    /// Submits a command, and makes its result visible on this node.
+    async fn submit(&self, command: TopologyCommand) -> Result<TopologyReply> {
+        let reply = self.replica.submit(command, self.deadline).await??;
+        self.master.refresh(self.node);
+        Ok(reply)
+    }
+
+    /// Like [`Self::submit`], but turns a rejection into a `Conflict` error.
+    async fn change(&self, command: TopologyCommand) -> Result<()> {
+        match self.submit(command).await? {
+            TopologyReply::Done => Ok(()),
+            reply => Err(rejection_error(&reply)),
+        }
+    }
+
+    fn plan(&self, rebalance: Option<RebalanceOptions>) -> Plan {
+        planning::plan(&self.master.topology(), &self.master.group_reports(), rebalance)
+    }
+}
+
+/// Registers a new or restarted node.
+pub async fn register(
+    node: &Arc<Node>,
+    role: Role,
+    request: RegisterRequest,
+    deadline: Instant,
+) -> Result<RegisterReply> {
+    let (master, is_master) = (node.master()?, role == Role::Master);
+    let leader = LeadingMaster::new(node, deadline)?;
+    let topology = master.topology();
+    if !is_master {
+        check_worker(node, master, &request)?;
+    }
+    let nodes = if is_master { &topology.master_nodes } else { &topology.workers };
+    let known = nodes.iter().find(|(_, entry)| entry.uuid == request.uuid);
+    let last = known.map(|(index, entry)| (*index, entry.address.clone()));
+    let mut alive = if is_master { leader.replica.stats().active } else { master.live_workers() };
+    // A node that restarts at a new address may still have a recent heartbeat. It counts as alive only if its
+    // data directory is still served at the previous address.
+    if let Some((index, last)) =
+        last.filter(|(index, last)| *last != request.address && alive.contains(index))
+    {
+        let (node, uuid) = (Arc::clone(node), request.uuid.clone());
+        if !blocking(move || Ok(is_served_elsewhere(&node, &uuid, &last, IDENTIFY_TIMEOUT))).await? {
+            alive.retain(|other| *other != index);
+        }
+    }
+    let (run_id, address) = (request.run_id, request.address.clone());
+    let command = if is_master {
+        TopologyCommand::RegisterMaster { request, alive }
+    } else {
+        let lost = request.replace.and_then(|lost| topology.workers.get(&lost));
+        let health = lost.map_or_else(GroupHealth::default, |lost| master.group_health(lost.group));
+        TopologyCommand::RegisterWorker { request, alive, health }
+    };
+    match leader.submit(command).await? {
+        TopologyReply::Registered { index, group, note, slots, bootstrap, incarnation } => {
+            if !is_master {
+                master.record_heartbeat(index, run_id, None);
+            }
+            log::info!("{} {index} registered from {address}", if is_master { "master" } else { "worker" });
+            let topology = Topology::clone(&master.topology());
+            Ok(RegisterReply { index, group, note, slots, bootstrap, incarnation, topology })
+        }
+        reply => Err(rejection_error(&reply)),
+    }
+}
+
+/// Fails if this master cannot decide on the worker's registration, or cannot yet.
+fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Result<()> {
+    let topology = master.topology();
+    if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
+        return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
+    }
+    if !master.checked_with_workers.load(Ordering::Relaxed) {
+        return Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment"));
+    }
+    master.check_not_stale(request.topology_version)?;
+    if request.accept_data_loss {
+        master.check_warmed_up()?;
+    }
+    master.check_not_departing(request)
+}
+
+/// Records a heartbeat. Every master does, but only the leader's reply is authoritative.
+pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatReply> {
+    let master = node.master()?;
+    let topology = master.topology();
+    if topology.cluster.is_empty() {
+        return Err(Error::new(
+            ErrorCode::Starting,
+            "this master is joining and has not received the topology yet",
+        ));
+    }
+    if request.report.cluster != topology.cluster {
+        let WorkerReport { data, address, cluster, .. } = &request.report;
+        return Err(cluster_mismatch(node, data, address, cluster, &topology.cluster));
+    }
+    master.check_not_stale(request.topology_version)?;
+    let index = request.report.index;
+    let known = topology.workers.get(&index);
+    let must_register =
+        !known.is_some_and(|entry| entry.run_id == request.run_id && entry.uuid == request.report.uuid);
+    let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
+    // The group may not have applied the removal yet, or may have just made the worker a voter.
+    let rejection = known
+        .filter(|entry| removed && !master.must_stay(index, entry.group, &request.report))
+        .and_then(|entry| entry.removal_reason.clone());
+    if !must_register && !removed {
+        master.record_heartbeat(index, request.run_id, Some(request.report));
+    }
+    let is_leader = master.is_leader();
+    let leaders = master.view().leaders();
+    node.update_leaders(&leaders);
+    let newer = (request.topology_version < topology.version()).then(|| Topology::clone(&topology));
+    let incarnation = topology.version().0;
+    let down = master.workers_down();
+    Ok(HeartbeatReply { must_register, topology: newer, leaders, down, rejection, is_leader, incarnation })
+}
+
+/// Restarts a group from one worker's replica. Without `accept_data_loss`, this is a dry run.
+pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) -> Result<PromoteReply> {
+    let PromoteRequest { index, accept_data_loss } = request;
+    let leader = LeadingMaster::new(node, deadline)?;
+    let (master, topology) = (leader.master, leader.master.topology());
+    let group = worker(&topology, index)?.group;
+    let entry = topology.group(group);
+    let before = Some(entry.incarnation).filter(|_| entry.promoted == Some(index));
+    let data_loss = master.promotion_loss(index, group);
+    master.check_warmed_up()?;
+    let command = TopologyCommand::Promote { index, health: master.group_health(group) };
+    let reply = match accept_data_loss {
+        true => leader.submit(command).await?,
+        // The dry run also reports whether the promotion would be rejected.
+        false => (*topology).clone().apply(&command),
+    };
+    let TopologyReply::Promoted { group, incarnation, removed } = reply else {
+        return Err(rejection_error(&reply));
+    };
+    // Repeating a completed promotion loses nothing.
+    let is_repeat = before == Some(incarnation);
+    let data_loss = if is_repeat { String::new() } else { data_loss };
+    if accept_data_loss && !is_repeat {
+        log::warn!(
+            "promoted worker {index}: group {group} continues as incarnation {incarnation}; {data_loss}"
+        );
+    }
+    let incarnation = Some(incarnation).filter(|_| accept_data_loss || is_repeat);
+    Ok(PromoteReply { group, index, data_loss, incarnation, removed })
+}
+
+/// The error for a data directory of another cluster. Its code differs from `Conflict`, so that a worker does
+/// not exit when a foreign master takes over an address that it remembers.
+fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
+    let detail = format!("{data} belongs to cluster {theirs}, but this master belongs to cluster {ours}");
+    let port = address::split(node.address()).1.unwrap_or_default();
+    Error::new(ErrorCode::ClusterMismatch, detail).hint(format!(
+        "point --master at the node's own cluster; if this master has lost its data directory, stop it, \
+         start the worker, and run: catstore master {port} --recover {worker} --data EMPTY_DIR"
+    ))
+}
+
+/// Starts or cancels a rebalance, and returns the plan.
+pub async fn rebalance(node: &Node, request: RebalanceRequest, deadline: Instant) -> Result<Plan> {
+    let leader = LeadingMaster::warmed_up(node, deadline)?;
+    let options = RebalanceOptions { accept_fewer_copies: request.accept_fewer_copies };
+    if !request.dry_run {
+        let settings = leader.master.topology().settings;
+        if let Some(auto) = request.auto.filter(|auto| *auto != settings.rebalance) {
+            leader.change(TopologyCommand::UpdateSettings(Settings { rebalance: auto, ..settings })).await?;
+        }
+        match request.auto {
+            Some(false) => cancel_rebalance(&leader).await?,
+            _ => leader.change(TopologyCommand::Rebalance(Some(options))).await?,
+        }
+    }
+    let is_rebalancing = request.dry_run || request.auto != Some(false);
+    Ok(leader.plan(is_rebalancing.then_some(options)))
+}
+
+/// Cancels the requested rebalance and every migration that has not switched, except those of draining
+/// groups.
+async fn cancel_rebalance(leader: &LeadingMaster<'_>) -> Result<()> {
+    leader.change(TopologyCommand::Rebalance(None)).await?;
+    let topology = leader.master.topology();
+    let is_cancelable = |from: u32| !topology.group(from).draining;
+    for task in topology.migrations.values().filter(|task| !task.switched && is_cancelable(task.from)) {
+        match leader.change(TopologyCommand::CancelMigration { id: task.id }).await {
+            // The migration has switched or finished in the meantime.
+            Err(error) if error.code() == ErrorCode::Conflict => {}
+            outcome => outcome?,
+        }
+    }
+    Ok(())
+}
+
+/// Starts draining a group or a worker, or reports the progress.
+pub async fn drain(node: &Node, request: DrainRequest, deadline: Instant) -> Result<DrainReply> {
+    let leader = LeadingMaster::warmed_up(node, deadline)?;
+    match (request.group, request.index) {
+        (Some(group), None) => drain_group(&leader, group, request).await,
+        (None, Some(index)) if !request.undo => drain_member(&leader, index, request.dry_run).await,
+        _ => {
+            let detail = "specify either a group or a worker to drain";
+            Err(Error::new(ErrorCode::BadRequest, detail).hint("only the drain of a group can be undone"))
+        }
+    }
+}
+
+async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainRequest) -> Result<DrainReply> {
+    let topology = leader.master.topology();
+    let entry = topology.group(group);
+    if entry.dissolved {
+        return match request.undo {
+            true => Err(Error::new(ErrorCode::Conflict, format!("group {group} was dissolved"))
+                .hint("start a new worker to create a new group")),
+            false => Ok(DrainReply { group, done: true, ..DrainReply::default() }),
+        };
+    }
+    let command = TopologyCommand::DrainGroup { group, undo: request.undo };
+    let after = simulate(&topology, &command)?;
+    if !request.dry_run {
+        leader.change(command).await?;
+        if entry.draining == request.undo {
+            let what = if request.undo { "is no longer draining" } else { "is draining" };
+            log::info!("group {group} {what}");
+        }
+    }
+    let mut plan = planning::plan(&after, &leader.master.group_reports(), None);
+    plan.migrations.retain(|planned| planned.from == group);
+    let leaving = if request.undo { Vec::new() } else { topology.members(group).collect() };
+    let keeps_slots = request.dry_run && !entry.draining;
+    Ok(DrainReply { group, leaving, done: request.undo, keeps_slots, plan })
+}
+
+async fn drain_member(leader: &LeadingMaster<'_>, index: u32, dry_run: bool) -> Result<DrainReply> {
+    let topology = leader.master.topology();
+    let worker = worker(&topology, index)?;
+    let group = worker.group;
+    let health = leader.master.group_health(group);
+    let mut reply = DrainReply { group, leaving: vec![index], ..DrainReply::default() };
+    if worker.removal_reason.is_some() {
+        reply.done = leader.master.is_needed(index, group, None) == Some(false);
+        return Ok(reply);
+    }
+    let command = TopologyCommand::DrainMember { index };
+    simulate(&topology, &command)?;
+    let has_others = topology.members(group).any(|member| member != index);
+    if has_others && !health.last_entries.keys().any(|member| *member != index) {
+        let detail =
+            format!("no other live member of group {group} has a replica of the data on worker {index}");
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("catstore status shows how to restart them"));
+    }
+    if !dry_run {
+        leader.change(command).await?;
+        log::info!("worker {index} is leaving group {group}");
+    }
+    Ok(reply)
+}
+
+/// Returns the topology that `command` would produce, or `Conflict` if it would be rejected.
+fn simulate(topology: &Topology, command: &TopologyCommand) -> Result<Topology> {
+    let mut after = topology.clone();
+    match after.apply(command) {
+        TopologyReply::Done => Ok(after),
+        reply => Err(rejection_error(&reply)),
+    }
+}
+
+fn worker(topology: &Topology, index: u32) -> Result<&NodeEntry> {
+    topology.workers.get(&index).ok_or_else(|| {
+        Error::new(ErrorCode::NotFound, format!("worker {index} does not exist"))
+            .hint("run catstore status to list the workers")
+    })
+}

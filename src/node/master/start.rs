@@ -1,0 +1,157 @@
+//! Master startup: creating a cluster, joining one, or resuming from the data directory.
+
+use super::control::ControlLoop;
+use super::recovery::{check_empty, check_with_workers};
+use super::{Master, applied_topology};
+use crate::cluster::membership::raft_id;
+use crate::cluster::topology::{NodeEntry, RecoveredTopology};
+use crate::cluster::view::RegisterRequest;
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::bootstrap::{bootstrap_master, join_master, recover_master};
+use crate::node::endpoints::Identification;
+use crate::node::options::MasterOptions;
+use crate::node::registration::{is_rejection, register_new, register_request};
+use crate::node::{Node, spawn_thread};
+use crate::store::data_dir::DataDir;
+use crate::store::identity::Role;
+use crate::system::random_u64;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How long a joining master waits for the topology.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a restarted master waits for the other masters before it serves.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Starts the master and returns its ready line. Blocks.
+pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<String> {
+    let master = node.master()?;
+    let address = options.node.advertised_address(port, options.join.first().map(String::as_str));
+    node.check_certificate(&address, 0)?;
+    let mut dir = DataDir::open(&options.node.data, Role::Master)?;
+    let instance_id = random_u64()?;
+    node.set_info(&address, &dir, instance_id);
+    let run_id = dir.record_start(instance_id)?;
+    master.store.run_id.store(run_id, Ordering::Relaxed);
+    if dir.is_bootstrapped() {
+        check_cluster(node, &options.join, &dir)?;
+    }
+    if let Some(recovered) = &options.recovered {
+        check_empty(options, dir.is_bootstrapped())?;
+        initialize_recovered(&mut dir, recovered, &address, run_id, options.node.cache)?;
+    } else if options.join.is_empty() || dir.is_bootstrapped() {
+        bootstrap_master(&mut dir, &address, options.node.cache)?;
+    } else {
+        const HINT: &str =
+            "pass the address of a running master to --join, or omit --join to create a new cluster";
+        if options.join.iter().all(|master| *master == address) {
+            let detail = format!("the master at {address} cannot join itself");
+            return Err(Error::new(ErrorCode::Usage, detail).hint(HINT));
+        }
+        let request =
+            RegisterRequest { replace: options.replace, ..register_request(node, run_id, dir.identity()) };
+        let reply = register_new(node, Role::Master, &options.join, &request, HINT)?;
+        dir.confirm_start()?;
+        join_master(&mut dir, &reply, options.node.cache)?;
+    }
+    let identity = dir.identity().clone();
+    if let (Some(index), Some(cluster)) = (identity.index, &identity.cluster) {
+        // A master starts once per process.
+        let _ = master.index.set(index);
+        node.peers.set_identity(cluster, raft_id(index), &address);
+    }
+    master.store.start(dir)?;
+    master.refresh(node);
+    check_with_workers(node, master)?;
+    master.checked_with_workers.store(true, Ordering::Relaxed);
+    let start_count = master.store.start_count.load(Ordering::Relaxed);
+    let request = RegisterRequest { start_count, ..register_request(node, run_id, &identity) };
+    let mut control = ControlLoop::new(Arc::clone(node), request, options.clone());
+    await_registration(node, master, &mut control)?;
+    spawn_thread("master", move || control.run())?;
+    Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
+}
+
+/// Initializes `dir` as the first master of a recovered topology.
+fn initialize_recovered(
+    dir: &mut DataDir,
+    recovered: &RecoveredTopology,
+    address: &str,
+    run_id: u64,
+    cache: usize,
+) -> Result<()> {
+    let mut topology = recovered.topology.clone();
+    let identity = dir.identity();
+    let entry = NodeEntry {
+        uuid: identity.uuid.clone(),
+        address: address.to_owned(),
+        data: dir.path().display().to_string(),
+        start_count: identity.start_count,
+        run_id,
+        ..NodeEntry::default()
+    };
+    let index = topology.next_master_index;
+    topology.next_master_index += 1;
+    topology.masters = vec![address.to_owned()];
+    topology.master_nodes.insert(index, entry);
+    recover_master(dir, &topology, index, cache)?;
+    log::warn!("recovered the topology; starting master incarnation {}", topology.incarnation);
+    Ok(())
+}
+
+/// Rejects `--join` addresses that belong to a different cluster than `dir`. Unreachable ones are ignored.
+fn check_cluster(node: &Node, join: &[String], dir: &DataDir) -> Result<()> {
+    let cluster = dir.identity().cluster.clone().unwrap_or_default();
+    for master in join {
+        let Ok(Identification { view, .. }) = node.peers.identify(master, LEADER_TIMEOUT) else { continue };
+        if !view.cluster.is_empty() && cluster != view.cluster {
+            let detail = format!(
+                "{} belongs to cluster {cluster}, but {master} belongs to cluster {}",
+                node.data_dir(),
+                view.cluster
+            );
+            return Err(Error::new(ErrorCode::Conflict, detail)
+                .hint("use a different --data to add a master to that cluster, or omit --join"));
+        }
+    }
+    Ok(())
+}
+
+/// Registers this master before it serves.
+///
+/// A single master registers with itself. One of several waits briefly for the leader, so that a stale copy
+/// of a data directory is rejected in time. A joining master waits until it has the topology.
+fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -> Result<()> {
+    let replica = master.store.replica()?;
+    let is_joining = applied_topology(&replica)?.epoch == 0;
+    let deadline = Instant::now() + if is_joining { JOIN_TIMEOUT } else { LEADER_TIMEOUT };
+    loop {
+        if let Some(error) = replica.failure() {
+            return Err(error);
+        }
+        if node.is_stopping() {
+            return Err(Error::new(ErrorCode::Closed, "this master is stopping"));
+        }
+        master.refresh(node);
+        let topology = applied_topology(&replica)?;
+        let is_alone = topology.master_indices().count() <= 1 && !is_joining;
+        if topology.epoch > 0 {
+            match control.register(master, &replica) {
+                Ok(()) => return Ok(()),
+                Err(error) if is_rejection(&error) => return Err(error),
+                Err(error) => log::debug!("registration failed: {error}"),
+            }
+        }
+        if Instant::now() > deadline && !is_alone {
+            let timeout = Error::new(
+                ErrorCode::Unreachable,
+                "timed out waiting for the topology from the leading master",
+            )
+            .hint("restart this master with the same options");
+            return if is_joining { Err(timeout) } else { Ok(()) };
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

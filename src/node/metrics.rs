@@ -1,0 +1,306 @@
+//! Node metrics in the Prometheus text format.
+//!
+//! The request path only updates the plain counters in [`Metrics`]. Each scrape copies them, together with
+//! the replica's statistics, into a `Snapshot`, which `prometheus-client` encodes in the Prometheus text
+//! format. The crate's own histogram is not used because it records one observation per call, whereas a Redis
+//! pipeline records all of its commands at once.
+
+use super::{Node, NodeStats};
+use crate::error::{Error, ErrorCode, Result};
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// The media type of the encoded metrics.
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
+
+/// Inclusive upper bounds of the request duration buckets, in seconds.
+const DURATION_BUCKETS: [f64; 9] = [0.00025, 0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, f64::INFINITY];
+
+/// Statistics of the completed requests of one route.
+#[derive(Debug, Clone, Default)]
+struct RouteStats {
+    /// Number of requests by HTTP status.
+    statuses: BTreeMap<u16, u64>,
+    /// Number of requests in each of [`DURATION_BUCKETS`]. The counts are not cumulative.
+    buckets: [u64; DURATION_BUCKETS.len()],
+    total_seconds: f64,
+}
+
+/// The counters that a node updates while it serves requests.
+#[derive(Default)]
+pub struct Metrics {
+    routes: Mutex<BTreeMap<&'static str, RouteStats>>,
+    /// HTTP requests in progress.
+    pub http_in_flight: AtomicU64,
+    /// Redis connections accepted since the node started.
+    pub redis_connections_total: AtomicU64,
+    /// Open Redis connections.
+    pub redis_connections: AtomicU64,
+    /// Redis commands processed since the node started.
+    pub redis_commands: AtomicU64,
+    /// Open client connections of either protocol.
+    pub connections: AtomicU64,
+    /// Bytes of HTTP request bodies received since the node started.
+    pub request_body_bytes: AtomicU64,
+}
+
+impl Metrics {
+    /// Records `count` completed requests of `route`, each of which took `duration`.
+    pub fn record(&self, count: u64, route: &'static str, status: u16, duration: Duration) {
+        let seconds = duration.as_secs_f64();
+        let bucket = DURATION_BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or_default();
+        let mut routes = self.routes.lock();
+        let stats = routes.entry(route).or_default();
+        *stats.statuses.entry(status).or_default() += count;
+        stats.buckets[bucket] += count;
+        stats.total_seconds += seconds * count as f64;
+    }
+}
+
+/// Returns the current metrics of `node`.
+pub(super) fn encode(node: &Node) -> Result<String> {
+    Snapshot::take(node).into_text()
+}
+
+/// The values of all metrics at the time of a scrape. A metric whose value is `None` is omitted.
+#[derive(Debug, Default)]
+struct Snapshot {
+    routes: BTreeMap<&'static str, RouteStats>,
+    requests_in_flight: u64,
+    open_connections: u64,
+    forwarded_requests: u64,
+    forwarded_requests_in_flight: u64,
+    request_body_bytes: u64,
+    body_bytes_held: u64,
+    resident_bytes: Option<u64>,
+    replication_lag: Option<Duration>,
+    /// `None` unless the node's store is open.
+    replica: Option<NodeStats>,
+}
+
+impl Snapshot {
+    fn take(node: &Node) -> Snapshot {
+        let replica = node.store().stats().map(|_| node.stats());
+        let lag_ms = node.replica().ok().and_then(|replica| replica.stale_snapshot().ok()?.1);
+        let router = node.router.stats();
+        let routes = node.metrics.routes.lock().clone();
+        Snapshot {
+            routes,
+            requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
+            open_connections: node.metrics.connections.load(Relaxed),
+            forwarded_requests: router.forwards,
+            forwarded_requests_in_flight: router.pending_forwards as u64,
+            request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
+            body_bytes_held: node.request_memory.held() as u64,
+            resident_bytes: resident_bytes(),
+            replication_lag: lag_ms.map(Duration::from_millis),
+            replica,
+        }
+    }
+
+    fn into_text(self) -> Result<String> {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry)
+            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the metrics").cause(error))?;
+        Ok(text)
+    }
+
+    fn encode_routes(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Completed requests by route and HTTP status. Redis commands have the route redis.";
+        let mut requests = encoder.encode_descriptor("catstore_requests", help, None, MetricType::Counter)?;
+        for (route, stats) in &self.routes {
+            for (status, count) in &stats.statuses {
+                let status = status.to_string();
+                let labels = [("route", *route), ("status", status.as_str())];
+                requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(count, None)?;
+            }
+        }
+
+        let (name, help) = ("catstore_request_duration_seconds", "Time taken to handle a request, by route.");
+        let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (route, stats) in &self.routes {
+            let buckets: Vec<_> = DURATION_BUCKETS.into_iter().zip(stats.buckets).collect();
+            let (labels, count) = ([("route", *route)], stats.buckets.iter().sum());
+            let mut histogram = durations.encode_family(&labels)?;
+            histogram.encode_histogram::<NoLabelSet>(stats.total_seconds, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+}
+
+impl Collector for Snapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let encoder = &mut encoder;
+        self.encode_routes(encoder)?;
+        let counters = [
+            ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
+            (
+                "catstore_request_body_bytes",
+                "Bytes received in HTTP request bodies.",
+                self.request_body_bytes,
+            ),
+        ];
+        let gauges = [
+            ("catstore_requests_in_flight", "HTTP requests in progress.", self.requests_in_flight),
+            ("catstore_open_connections", "Open HTTP and Redis connections.", self.open_connections),
+            (
+                "catstore_forwarded_requests_in_flight",
+                "Requests waiting for another node or for a leader.",
+                self.forwarded_requests_in_flight,
+            ),
+            ("catstore_body_bytes_held", "Memory reserved for requests and replies.", self.body_bytes_held),
+        ];
+        counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
+        gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+        if let Some(bytes) = self.resident_bytes {
+            gauge(encoder, "process_resident_memory_bytes", "Resident memory size in bytes.", bytes)?;
+        }
+        if let Some(lag) = self.replication_lag {
+            let help = "How far stale reads from this replica may lag behind the leader.";
+            gauge(encoder, "catstore_replication_lag_seconds", help, lag.as_secs_f64())?;
+        }
+        self.replica.as_ref().map_or(Ok(()), |replica| encode_replica(encoder, replica))
+    }
+}
+
+fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt::Result {
+    let replica = &stats.raft;
+    let counters = [
+        ("catstore_raft_log_fsyncs", "Fsyncs of the Raft log.", replica.syncs),
+        ("catstore_raft_entries_applied", "Raft log entries applied.", replica.entries),
+        ("catstore_raft_commands_applied", "Commands applied. One entry can hold many.", replica.commands),
+        ("catstore_repaired_values", "Corrupt values repaired from other members.", replica.repaired),
+    ];
+    let is_leader = u64::from(replica.role == "leader");
+    let gauges = [
+        ("catstore_keys", "Keys stored in this replica.", stats.keys),
+        ("catstore_data_size_bytes", "Total size of the stored keys and values.", stats.bytes),
+        (
+            "catstore_unreferenced_chunk_bytes",
+            "Size of incomplete uploads and of replaced chunks that await removal.",
+            stats.unreferenced_bytes,
+        ),
+        ("catstore_data_version", "Version assigned to the group's most recent write.", stats.version),
+        (
+            "catstore_unrecoverable_values",
+            "Corrupt values that could not be repaired.",
+            replica.unrecoverable,
+        ),
+        ("catstore_leader", "1 if this node is the leader of its Raft group, otherwise 0.", is_leader),
+        ("catstore_term", "Current Raft term.", replica.term),
+        ("catstore_raft_applied_index", "Index of the last applied Raft log entry.", replica.applied),
+        ("catstore_raft_last_index", "Index of the last entry in the Raft log.", replica.last_index),
+        ("catstore_raft_log_size_bytes", "Size of the Raft log on disk.", replica.log_bytes),
+        ("catstore_raft_queued_requests", "Commands and reads queued for the replica thread.", replica.queue),
+    ];
+    counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
+    gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+
+    let help = "Raft role of this node, given by the role label. Always 1.";
+    let mut role = encoder.encode_descriptor("catstore_raft_role", help, None, MetricType::Gauge)?;
+    role.encode_family(&[("role", replica.role)])?.encode_gauge(&1_u64)?;
+
+    let help = "Members of this node's Raft group, by kind.";
+    let mut members = encoder.encode_descriptor("catstore_raft_members", help, None, MetricType::Gauge)?;
+    members.encode_family(&[("kind", "voter")])?.encode_gauge(&replica.voters.len())?;
+    members.encode_family(&[("kind", "learner")])?.encode_gauge(&replica.learners.len())
+}
+
+/// Encodes a counter without labels. The encoder appends `_total` to `name`.
+fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    metric.encode_counter::<NoLabelSet, _, u64>(&value, None)
+}
+
+/// Encodes a gauge without labels.
+fn gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: impl EncodeGaugeValue,
+) -> fmt::Result {
+    encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+}
+
+/// The resident memory of this process in bytes, if the system reports it.
+pub fn resident_bytes() -> Option<u64> {
+    memory_status("VmRSS:")
+}
+
+/// The highest resident memory of this process in bytes, if the system reports it.
+pub fn peak_resident_bytes() -> Option<u64> {
+    memory_status("VmHWM:")
+}
+
+fn memory_status(field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+    let kilobytes: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
+    Some(kilobytes * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::ReplicaStats;
+
+    fn assert_has_lines(text: &str, expected: &[&str]) {
+        for line in expected {
+            assert!(text.lines().any(|actual| actual == *line), "missing `{line}` in:\n{text}");
+        }
+    }
+
+    #[test]
+    fn requests_are_counted_by_status_and_duration() {
+        let metrics = Metrics::default();
+        metrics.record(1, "get", 200, Duration::from_micros(900));
+        metrics.record(1, "get", 200, Duration::from_secs(60));
+        metrics.record(3, "put", 418, Duration::from_micros(1));
+        let text =
+            Snapshot { routes: metrics.routes.into_inner(), ..Snapshot::default() }.into_text().unwrap();
+        assert_has_lines(
+            &text,
+            &[
+                r#"catstore_requests_total{route="get",status="200"} 2"#,
+                r#"catstore_requests_total{route="put",status="418"} 3"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="0.001"} 1"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="10"} 1"#,
+                r#"catstore_request_duration_seconds_bucket{route="get",le="+Inf"} 2"#,
+                r#"catstore_request_duration_seconds_count{route="put"} 3"#,
+            ],
+        );
+    }
+
+    #[test]
+    fn every_metric_has_help_and_uses_base_units() {
+        let raft = ReplicaStats { role: "leader", voters: vec![0, 1], syncs: 7, ..ReplicaStats::default() };
+        let snapshot = Snapshot {
+            replication_lag: Some(Duration::from_millis(250)),
+            replica: Some(NodeStats { raft, ..NodeStats::default() }),
+            ..Snapshot::default()
+        };
+        let text = snapshot.into_text().unwrap();
+        assert_has_lines(
+            &text,
+            &[
+                "catstore_replication_lag_seconds 0.25",
+                "catstore_raft_log_fsyncs_total 7",
+                r#"catstore_raft_role{role="leader"} 1"#,
+                r#"catstore_raft_members{kind="voter"} 2"#,
+            ],
+        );
+        for sample in text.lines().filter(|line| !line.starts_with('#')) {
+            assert_eq!(sample.split(' ').count(), 2, "{sample}");
+            let name = sample.split(['{', ' ']).next().unwrap();
+            assert!(text.contains(&format!("# HELP {name} ")), "{name} has no HELP line");
+        }
+    }
+}

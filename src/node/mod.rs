@@ -1,0 +1,569 @@
+//! A running master or worker process.
+//!
+//! [`Node`] is the state that all threads share. Protocol adapters use its [`Router`] for data requests and
+//! [`Node::admin`] for everything else. Other nodes reach it through [`Node::serve_rpc`]. This module does
+//! not listen on the network itself: the caller of [`run_master`] or [`run_worker`] supplies a [`Listener`].
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `lifecycle` | Startup, supervision and graceful shutdown |
+//! | `master`, `worker` | The two roles and their background threads |
+//! | `store` | A replica that can be closed and reopened |
+//! | [`bootstrap`], `registration` | Initializing a data directory and joining the cluster |
+//! | `endpoints`, `peers`, `service` | The node-to-node protocol, its client and its server |
+//! | `admin`, `health`, [`metrics`] | Operations on the node and the cluster |
+//! | [`topology`] | The masters' state machine |
+
+pub mod address;
+mod admin;
+pub mod bootstrap;
+mod endpoints;
+mod failed_logins;
+mod health;
+mod lifecycle;
+mod master;
+pub mod metrics;
+mod options;
+mod peers;
+pub mod percent;
+mod registration;
+mod service;
+mod store;
+mod tls;
+pub mod tokens;
+pub mod topology;
+mod worker;
+
+pub use endpoints::{AdminRequest, AdminResponse};
+pub use failed_logins::FailedLogins;
+pub use lifecycle::{Listen, Listener, raise_open_file_limit, wait_until};
+pub use master::recovery::recover_topology;
+pub use metrics::Metrics;
+pub use options::{MasterOptions, NodeOptions, WorkerOptions, shell_quote};
+pub use tls::NodeTls;
+pub use tokens::{TokenFile, Tokens, looks_like_token_file};
+
+use crate::access::Caller;
+use crate::cluster::view::ClusterView;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{self, Keyspace};
+use crate::limits::MemoryBudget;
+use crate::replica::{self, Replica, ReplicaStats};
+use crate::router::{self, Router, WorkerIdentity};
+use crate::store::data_dir::DataDir;
+use master::Master;
+use parking_lot::{Mutex, RwLock};
+use peers::Peers;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, OnceLock};
+use std::thread::{Builder, JoinHandle};
+use std::time::Instant;
+use store::{Lifecycle, Store};
+use tokio::sync::watch;
+use worker::Worker;
+
+/// The version of catstore.
+pub const SOFTWARE_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
+/// memtables and the files that they overlap before it deletes anything.
+const MASTER_DISK_RESERVE: u64 = 192 << 20;
+
+/// Runs a master until SIGINT or SIGTERM. Prints the ready line on standard output.
+///
+/// # Errors
+///
+/// Fails if the options are invalid, the port or the data directory is unusable, or the cluster rejects the
+/// node.
+pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
+    options.node.check()?;
+    let peers = Arc::new(Peers::new(&options.node)?);
+    let replica = replica::Options {
+        cache: options.node.cache,
+        transport: peers.clone(),
+        quorum_reads: false,
+        reserve: MASTER_DISK_RESERVE,
+    };
+    let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
+    let (sender, events) = channel();
+    let node = Node::new(&options.node, role, peers, sender);
+    lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
+        master::start::start(node, &options, port)
+    })
+}
+
+/// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output.
+///
+/// # Errors
+///
+/// As for [`run_master`]. A new worker also fails if no master is reachable.
+pub fn run_worker(options: WorkerOptions, listen: Listen) -> Result<()> {
+    options.node.check()?;
+    let peers = Arc::new(Peers::new(&options.node)?);
+    let WorkerOptions { quorum_reads, reserve, max_value, .. } = options;
+    let replica =
+        replica::Options { cache: options.node.cache, transport: peers.clone(), quorum_reads, reserve };
+    let config = move |dir: &DataDir| kv::Config {
+        max_value,
+        promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
+        ..kv::Config::default()
+    };
+    let role = NodeRole::Worker(Box::new(Worker::new(&options, Store::new("worker", replica, config))?));
+    let (sender, events) = channel();
+    let node = Node::new(&options.node, role, peers, sender);
+    lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
+        worker::start::start(node, &options, port)
+    })
+}
+
+/// A reason for the main thread to shut the node down.
+enum Event {
+    /// A signal arrived, or the worker was drained.
+    Stop,
+    /// The process must exit with this error.
+    Fatal(Error),
+    /// The listener stopped accepting connections.
+    ListenerStopped,
+}
+
+/// Identifies a node process. Only `uuid` and `instance_id` are sent to other nodes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// The advertised address (`host:port`).
+    #[serde(skip)]
+    pub address: String,
+    /// The path of the data directory.
+    #[serde(skip)]
+    pub data: PathBuf,
+    /// The UUID of the data directory. A copy of the directory has the same one.
+    pub uuid: String,
+    /// A random ID of this process.
+    pub instance_id: u64,
+}
+
+/// Statistics of a node's replica. The key statistics are 0 on a master, and all are 0 unless the store is
+/// open.
+#[derive(Debug, Clone, Default)]
+pub struct NodeStats {
+    /// The Raft status.
+    pub raft: ReplicaStats,
+    /// The number of stored keys.
+    pub keys: u64,
+    /// The total size of keys and values, in bytes.
+    pub bytes: u64,
+    /// Bytes held by incomplete uploads and by chunks that await removal.
+    pub unreferenced_bytes: u64,
+    /// The version of the group's most recent write.
+    pub version: u64,
+}
+
+enum NodeRole {
+    Worker(Box<Worker>),
+    Master(Box<Master>),
+}
+
+/// The part of a node that its router reads. It is separate from [`Node`], which owns the router.
+struct RoutingState {
+    role: NodeRole,
+    info: OnceLock<NodeInfo>,
+    view: RwLock<Arc<ClusterView>>,
+    stopping: watch::Receiver<bool>,
+}
+
+impl RoutingState {
+    fn as_worker(&self) -> Option<&Worker> {
+        match &self.role {
+            NodeRole::Worker(worker) => Some(worker),
+            NodeRole::Master(_) => None,
+        }
+    }
+
+    fn store(&self) -> &dyn Lifecycle {
+        match &self.role {
+            NodeRole::Worker(worker) => &worker.store,
+            NodeRole::Master(master) => &master.store,
+        }
+    }
+}
+
+impl router::Host for RoutingState {
+    fn view(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.view.read())
+    }
+
+    fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>> {
+        self.as_worker().map(|worker| worker.store.replica())
+    }
+
+    fn identity(&self) -> Option<WorkerIdentity> {
+        let assignment = self.as_worker()?.assignment()?;
+        Some(WorkerIdentity { index: assignment.index, group: assignment.group })
+    }
+
+    fn address(&self) -> &str {
+        self.info.get().map_or("", |info| &info.address)
+    }
+
+    fn want_routes(&self) {
+        // A master always has the latest routes.
+        if let Some(worker) = self.as_worker() {
+            worker.heartbeat.wake();
+        }
+    }
+
+    fn no_workers(&self) -> Error {
+        let master = match self.as_worker() {
+            Some(worker) => worker.masters.first().map_or("", String::as_str),
+            None => self.address(),
+        };
+        Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet")
+            .hint(format!("start one: catstore worker 3001 --master {master}"))
+    }
+
+    fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+}
+
+/// The state that all threads of a node share.
+pub struct Node {
+    /// Executes data requests anywhere in the cluster.
+    pub router: Arc<Router>,
+    /// Request and connection counters.
+    pub metrics: Metrics,
+    /// Memory for requests.
+    pub request_memory: Arc<MemoryBudget>,
+    /// The part of `request_memory` that open Redis transactions and watches may hold. They can stay idle
+    /// indefinitely.
+    pub transaction_memory: Arc<MemoryBudget>,
+    /// Memory for replies that are still being sent.
+    pub reply_memory: Arc<MemoryBudget>,
+    /// The accepted tokens. With `None`, requests are not authenticated.
+    pub tokens: Option<TokenFile>,
+    /// The rate-limited log of failed logins.
+    pub failed_logins: FailedLogins,
+    /// The TLS configuration, if the node uses TLS.
+    pub tls: Option<Arc<NodeTls>>,
+    /// See [`NodeOptions::host_names`].
+    pub host_names: Vec<String>,
+    /// When the process started.
+    pub started_at: Instant,
+    /// Becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
+    pub stopping: watch::Sender<bool>,
+    state: Arc<RoutingState>,
+    peers: Arc<Peers>,
+    /// Open peer connections whose requests must be answered before shutdown.
+    draining_connections: AtomicU64,
+    /// When an upstream node was last found healthy. `None` before the probes start.
+    upstream_seen: Mutex<Option<Instant>>,
+    /// The workers without a recent heartbeat, as last reported to this worker by a master.
+    reported_down: Mutex<BTreeSet<u32>>,
+    events: Sender<Event>,
+}
+
+impl Node {
+    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, events: Sender<Event>) -> Arc<Node> {
+        let (stopping, receiver) = watch::channel(false);
+        let state = Arc::new(RoutingState {
+            role,
+            info: OnceLock::new(),
+            view: RwLock::default(),
+            stopping: receiver,
+        });
+        let weak_state = Arc::downgrade(&state);
+        peers.on_message_loss(move |member| {
+            if let Some(state) = weak_state.upgrade() {
+                state.store().peer_unreachable(member);
+            }
+        });
+        let (request_memory, reply_memory) = (Arc::<MemoryBudget>::default(), Arc::<MemoryBudget>::default());
+        let config = router::Config {
+            max_value: state.as_worker().map_or(u64::MAX, |worker| worker.max_value),
+            max_pending_forwards: router::MAX_PENDING_FORWARDS,
+            requests: Arc::clone(&request_memory),
+            replies: Arc::clone(&reply_memory),
+        };
+        Arc::new(Node {
+            router: Router::new(state.clone(), peers.client().clone(), config),
+            metrics: Metrics::default(),
+            request_memory,
+            transaction_memory: Arc::new(MemoryBudget::half()),
+            reply_memory,
+            tokens: options.tokens.clone(),
+            failed_logins: FailedLogins::default(),
+            tls: options.tls.clone(),
+            host_names: options.host_names(),
+            started_at: Instant::now(),
+            stopping,
+            state,
+            peers,
+            draining_connections: AtomicU64::new(0),
+            upstream_seen: Mutex::default(),
+            reported_down: Mutex::default(),
+            events,
+        })
+    }
+
+    /// Returns the current permissions of `token`, or `None` if it is unknown. A node without tokens treats
+    /// every caller as an administrator.
+    pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
+        match &self.tokens {
+            Some(tokens) => tokens.get().authenticate(token),
+            None => Some(Caller::admin()),
+        }
+    }
+
+    /// Returns the value of [`Node::stopping`].
+    pub fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Reports that the listener has ended. The node exits with an error unless it is already stopping.
+    pub fn listener_stopped(&self) {
+        self.notify(Event::ListenerStopped);
+    }
+
+    /// Returns the identity of this process, once the data directory has been opened.
+    pub fn info(&self) -> Option<&NodeInfo> {
+        self.state.info.get()
+    }
+
+    /// Returns the advertised address, or an empty string before it is known.
+    pub fn address(&self) -> &str {
+        router::Host::address(&*self.state)
+    }
+
+    /// Returns the address of the member with this index in the node's own Raft group.
+    pub fn member_address(&self, index: u32) -> Option<String> {
+        self.peers.address(crate::cluster::membership::raft_id(index)).ok().map(|address| address.to_string())
+    }
+
+    /// Returns the URL of the cluster's node at `address`.
+    pub fn url(&self, address: &str) -> String {
+        format!("{}://{address}", if self.tls.is_some() { "https" } else { "http" })
+    }
+
+    /// Returns the cluster ID, once the node is able to route requests.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.peers.cluster().filter(|_| self.is_worker() || !self.state.view.read().cluster.is_empty())
+    }
+
+    /// Returns the cached routes.
+    pub fn view(&self) -> Arc<ClusterView> {
+        router::Host::view(&*self.state)
+    }
+
+    /// Returns the routes with the most recent leaders and voters that this node knows.
+    pub fn current_view(&self) -> ClusterView {
+        let reported = self.master().ok().map(Master::view).filter(|view| !view.cluster.is_empty());
+        let mut view = reported.unwrap_or_else(|| ClusterView::clone(&self.view()));
+        if let Ok(replica) = self.replica()
+            && let Some(group) = view.groups.iter_mut().find(|group| self.group() == Some(group.group))
+        {
+            let stats = replica.stats();
+            if let Some(leader) = stats.leader {
+                group.set_leader(leader);
+            }
+            for member in group.members.iter_mut().filter(|_| !stats.voters.is_empty()) {
+                member.voter = stats.voters.contains(&member.index);
+            }
+        }
+        view
+    }
+
+    /// Returns the workers from which the masters have no recent heartbeat, as far as this node knows.
+    pub fn workers_down(&self) -> BTreeSet<u32> {
+        match &self.state.role {
+            NodeRole::Master(master) => master.workers_down(),
+            NodeRole::Worker(_) => self.reported_down.lock().clone(),
+        }
+    }
+
+    /// Returns whether this node is a worker rather than a master.
+    pub fn is_worker(&self) -> bool {
+        self.as_worker().is_some()
+    }
+
+    /// Returns the index of a registered worker.
+    pub fn index(&self) -> Option<u32> {
+        self.as_worker()?.index()
+    }
+
+    /// Returns the group of a registered worker.
+    pub fn group(&self) -> Option<u32> {
+        self.as_worker()?.group()
+    }
+
+    /// Returns a worker's maximum value size, in bytes.
+    pub fn max_value(&self) -> Option<u64> {
+        self.as_worker().map(|worker| worker.max_value)
+    }
+
+    /// Returns the directory from which a worker may read local files, if there is one.
+    pub fn files_dir(&self) -> Option<&Path> {
+        self.as_worker()?.files_dir.as_deref()
+    }
+
+    /// Checks that this node accepts data requests. A master always does, because it only forwards them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a worker's store is starting, closed or has failed.
+    pub fn check_open(&self) -> Result<()> {
+        self.as_worker().map_or(Ok(()), |worker| worker.store.replica().map(drop))
+    }
+
+    /// Checks that a request to this node can succeed now. Does no I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns the obstacle, such as [`ErrorCode::Closed`], [`ErrorCode::NoQuorum`] or a storage failure.
+    pub fn check_health(&self) -> Result<()> {
+        health::check(self)
+    }
+
+    /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
+    pub fn store_state(&self) -> &'static str {
+        self.store().state()
+    }
+
+    /// Returns a worker's replica.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::check_open`], and [`ErrorCode::NoWorkers`] on a master.
+    pub fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
+        self.worker()?.store.replica()
+    }
+
+    /// Returns the statistics of this node's replica.
+    pub fn stats(&self) -> NodeStats {
+        let raft = self.store().stats().unwrap_or_default();
+        let Ok(snapshot) = self.replica().and_then(|replica| replica.snapshot()) else {
+            return NodeStats { raft, ..NodeStats::default() };
+        };
+        let counters = &snapshot.published.counters;
+        NodeStats {
+            raft,
+            keys: counters.keys,
+            bytes: counters.bytes,
+            unreferenced_bytes: counters.loose_bytes,
+            version: counters.version,
+        }
+    }
+
+    /// Returns the error for a cluster in which no group owns slots yet.
+    pub fn no_workers_error(&self) -> Error {
+        router::Host::no_workers(&*self.state)
+    }
+
+    fn as_worker(&self) -> Option<&Worker> {
+        self.state.as_worker()
+    }
+
+    fn worker(&self) -> Result<&Worker> {
+        self.as_worker().ok_or_else(|| self.no_workers_error())
+    }
+
+    fn master(&self) -> Result<&Master> {
+        match &self.state.role {
+            NodeRole::Master(master) => Ok(master),
+            NodeRole::Worker(_) => {
+                Err(Error::new(ErrorCode::NotFound, "this node is a worker, but the request needs a master")
+                    .hint(format!("send it to one of the masters: {}", self.view().masters.join(", "))))
+            }
+        }
+    }
+
+    fn store(&self) -> &dyn Lifecycle {
+        self.state.store()
+    }
+
+    fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64) {
+        let (data, uuid) = (dir.path().to_owned(), dir.identity().uuid.clone());
+        // A node starts once per process.
+        let _ = self.state.info.set(NodeInfo { address: address.to_owned(), data, uuid, instance_id });
+    }
+
+    /// Returns the path of the data directory, or an empty string before it has been opened.
+    fn data_dir(&self) -> String {
+        self.info().map(|info| info.data.display().to_string()).unwrap_or_default()
+    }
+
+    /// Replaces the cached routes if `view` is newer, keeping the known leaders. Returns whether it was.
+    fn update_view(&self, mut view: ClusterView) -> bool {
+        let mut cached = self.state.view.write();
+        let is_newer = cached.cluster.is_empty() || view.version() > cached.version();
+        if is_newer {
+            view.set_leaders(&cached.leaders());
+            *cached = Arc::new(view);
+        }
+        is_newer
+    }
+
+    fn update_leaders(&self, leaders: &BTreeMap<u32, u32>) {
+        let mut cached = self.state.view.write();
+        if cached.leaders() != *leaders {
+            Arc::make_mut(&mut cached).set_leaders(leaders);
+        }
+    }
+
+    /// Returns the version of the cached routes, or `(0, 0)` if there are none.
+    fn topology_version(&self) -> (u64, u64) {
+        let view = self.view();
+        if view.cluster.is_empty() { (0, 0) } else { view.version() }
+    }
+
+    /// Checks that other nodes would accept this node's certificate at `address` in `days` days.
+    fn check_certificate(&self, address: &str, days: u64) -> Result<()> {
+        let checked = self.tls.as_ref().map_or(Ok(()), |tls| tls.check(address::host_of(address), days));
+        checked.map_err(|error| {
+            error.context(&format!("peers would reject this node's certificate for {address}"))
+        })
+    }
+
+    /// Makes the process shut down and exit with `error`.
+    fn fail(&self, error: Error) {
+        self.notify(Event::Fatal(error));
+    }
+
+    /// Makes the process shut down and exit successfully.
+    fn request_stop(&self) {
+        self.notify(Event::Stop);
+    }
+
+    fn notify(&self, event: Event) {
+        // Sending fails only if the main thread has already shut the node down.
+        let _ = self.events.send(event);
+    }
+}
+
+/// Returns the error of a node that has not registered yet.
+pub fn starting_error() -> Error {
+    Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster ID yet")
+        .hint("retry in a moment")
+}
+
+fn not_leader_error() -> Error {
+    Error::new(ErrorCode::NotLeader, "this member is not the leader of its group")
+        .hint("refresh your routes from /cluster")
+}
+
+/// Whether `path` is the data directory of some node.
+pub fn is_data_dir(path: &Path) -> bool {
+    crate::store::data_dir::DataDir::is_data_dir(path)
+}
+
+/// Starts a named thread.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Io`] if the operating system cannot create it.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
+    let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
+    Builder::new().name(name.to_owned()).spawn(work).map_err(failed)
+}

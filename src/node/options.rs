@@ -1,0 +1,196 @@
+//! Startup options of masters and workers.
+
+use super::address::{self, is_loopback};
+use super::tls::NodeTls;
+use super::tokens::TokenFile;
+use crate::cluster::topology::RecoveredTopology;
+use crate::error::{Error, ErrorCode, Result};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The options that masters and workers have in common.
+#[derive(Debug, Clone)]
+pub struct NodeOptions {
+    /// The address to listen on: a host name or an IP literal; `127.0.0.1` by default.
+    pub host: String,
+    /// The port to listen on; 0 selects a free port.
+    pub port: u16,
+    /// The data directory.
+    pub data: PathBuf,
+    /// The address (`host` or `host:port`) at which other nodes and clients reach this node.
+    pub advertise: Option<String>,
+    /// Additional host names to accept in `Host` headers.
+    pub allow_hosts: Vec<String>,
+    /// The accepted tokens. With `None`, requests are not authenticated.
+    pub tokens: Option<TokenFile>,
+    /// If set, the node accepts and opens only TLS connections.
+    pub tls: Option<Arc<NodeTls>>,
+    /// Allows listening on a non-loopback address without tokens.
+    pub insecure: bool,
+    /// The number of network threads. The default is one per CPU.
+    pub threads: Option<usize>,
+    /// The size of the row cache, in bytes.
+    pub cache: usize,
+}
+
+/// The options of a master.
+#[derive(Debug, Clone)]
+pub struct MasterOptions {
+    /// The options common to all nodes.
+    pub node: NodeOptions,
+    /// The masters to join, as `host:port`. If empty, the master creates a cluster or resumes its own.
+    pub join: Vec<String>,
+    /// The index of a lost master to replace.
+    pub replace: Option<u32>,
+    /// The workers to rebuild a lost topology from, as `host:port`.
+    pub recover: Vec<String>,
+    /// The rebuilt topology, once the operator has confirmed it.
+    pub recovered: Option<RecoveredTopology>,
+    /// The target group size. For this and the following cluster settings, `None` keeps the current value.
+    pub replicas: Option<u32>,
+    /// How long a node may be down before it becomes ineligible to vote.
+    pub dead_after: Option<Duration>,
+    /// Whether slots are rebalanced automatically.
+    pub rebalance: Option<bool>,
+    /// Maximum bandwidth of a migration, in bytes per second.
+    pub move_rate: Option<u64>,
+    /// Whether a `MULTI` that spans groups is executed per group instead of being rejected.
+    pub split_transactions: Option<bool>,
+}
+
+/// The options of a worker.
+#[derive(Debug, Clone)]
+pub struct WorkerOptions {
+    /// The options common to all nodes.
+    pub node: NodeOptions,
+    /// The masters, as `host:port`.
+    pub masters: Vec<String>,
+    /// The index of a worker whose group to join.
+    pub clone: Option<u32>,
+    /// The index of a lost worker to replace.
+    pub replace: Option<u32>,
+    /// Allows `replace` to reset a group that has lost all of its replicas.
+    pub accept_data_loss: bool,
+    /// The directory that `/put_file` may read. A loopback worker defaults to the current directory.
+    pub files: Option<PathBuf>,
+    /// Maximum size of a value, in bytes.
+    pub max_value: u64,
+    /// The free disk space, in bytes, below which new data is rejected.
+    pub reserve: u64,
+    /// Confirms leadership with a quorum for every read, instead of relying on the lease.
+    pub quorum_reads: bool,
+}
+
+impl NodeOptions {
+    /// Validates the options.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] if other machines could connect without a token.
+    pub fn check(&self) -> Result<()> {
+        if self.tokens.is_some() || self.insecure || is_loopback(&self.host) {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorCode::Usage,
+            format!(
+                "--host {} accepts connections from other machines, but no token is configured",
+                self.host
+            ),
+        )
+        .hint("add --token-file FILE (create one with `catstore token`), or --insecure"))
+    }
+
+    /// Returns the names to accept in `Host` headers, in addition to localhost and IP literals.
+    pub fn host_names(&self) -> Vec<String> {
+        let mut names = self.allow_hosts.clone();
+        names.extend(self.advertise.clone());
+        names.push(self.host.clone());
+        names
+    }
+
+    /// Returns the address to advertise when listening on `port`. A wildcard host is replaced by the local
+    /// address of the route to `peer`.
+    pub(super) fn advertised_address(&self, port: u16, peer: Option<&str>) -> String {
+        if let Some(advertised) = &self.advertise {
+            return match address::split(advertised) {
+                (_, Some(_)) => advertised.clone(),
+                (host, None) => address::join(host, port),
+            };
+        }
+        if !self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+            return address::join(&self.host, port);
+        }
+        // The documentation address (RFC 5737) selects the default route.
+        let local = peer.and_then(address::local_ip_for).or_else(|| address::local_ip_for("192.0.2.1:9"));
+        address::join(&local.map_or_else(|| "127.0.0.1".to_owned(), |ip| ip.to_string()), port)
+    }
+}
+
+/// Quotes `text` as a single shell argument.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(host: &str, advertise: Option<&str>) -> NodeOptions {
+        NodeOptions {
+            host: host.into(),
+            port: 3001,
+            data: "/my data".into(),
+            advertise: advertise.map(str::to_owned),
+            allow_hosts: Vec::new(),
+            tokens: None,
+            tls: None,
+            insecure: true,
+            threads: None,
+            cache: 0,
+        }
+    }
+
+    #[test]
+    fn advertised_address_resolves_wildcards_and_overrides() {
+        assert_eq!(node("127.0.0.1", None).advertised_address(7, None), "127.0.0.1:7");
+        assert_eq!(node("10.0.0.5", None).advertised_address(7, None), "10.0.0.5:7");
+        assert_eq!(node("0.0.0.0", Some("cats.example")).advertised_address(7, None), "cats.example:7");
+        assert_eq!(node("0.0.0.0", Some("cats.example:80")).advertised_address(7, None), "cats.example:80");
+        assert_eq!(node("0.0.0.0", None).advertised_address(7, Some("127.0.0.1:3000")), "127.0.0.1:7");
+    }
+
+    #[test]
+    fn shell_arguments_are_quoted_when_needed() {
+        assert_eq!(shell_quote("/a/b-c.d"), "/a/b-c.d");
+        assert_eq!(shell_quote("a b"), "'a b'");
+        assert_eq!(shell_quote("a'b"), "'a'\\''b'");
+        assert_eq!(shell_quote(""), "''");
+    }
+
+    fn options(host: &str, token: Option<&str>, insecure: bool) -> NodeOptions {
+        NodeOptions {
+            tokens: token.map(crate::node::tokens::tests::token_file),
+            insecure,
+            ..node(host, None)
+        }
+    }
+
+    #[test]
+    fn public_host_requires_a_token() {
+        assert!(options("127.0.0.1", None, false).check().is_ok());
+        assert!(options("::1", None, false).check().is_ok());
+        assert!(options("localhost", None, false).check().is_ok());
+        assert!(options("0.0.0.0", Some("admin t"), false).check().is_ok());
+        assert!(options("0.0.0.0", None, true).check().is_ok());
+        assert_eq!(options("0.0.0.0", None, false).check().unwrap_err().code(), ErrorCode::Usage);
+        assert_eq!(options("cats.example", None, false).check().unwrap_err().code(), ErrorCode::Usage);
+    }
+}

@@ -1,0 +1,151 @@
+//! Registration with the master leader, and detection of copied data directories. All functions block.
+
+use super::endpoints::Identification;
+use super::{Node, NodeInfo};
+use crate::cluster::view::{RegisterReply, RegisterRequest};
+use crate::error::{Error, ErrorCode, Result};
+use crate::stderr;
+use crate::store::identity::{Identity, Role};
+use std::time::{Duration, Instant};
+
+/// How long a new node waits for a master.
+const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a starting node waits for a reply from its previous address.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Builds a registration request. The start must already be recorded on disk.
+pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> RegisterRequest {
+    RegisterRequest {
+        uuid: identity.uuid.clone(),
+        run_id,
+        start_count: identity.start_count,
+        address: node.address().to_owned(),
+        data: node.data_dir(),
+        index: identity.index,
+        cluster: identity.cluster.clone(),
+        ..RegisterRequest::default()
+    }
+}
+
+/// Registers a node that cannot serve without the masters' reply, retrying until a leader responds.
+///
+/// Fails with `Conflict` if the node is rejected, and with `Unreachable` and `hint` on timeout.
+pub fn register_new(
+    node: &Node,
+    role: Role,
+    configured: &[String],
+    request: &RegisterRequest,
+    hint: &str,
+) -> Result<RegisterReply> {
+    use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
+    let deadline = Instant::now() + FIRST_REGISTRATION_TIMEOUT;
+    let mut logged_at: Option<Instant> = None;
+    loop {
+        let last_error =
+            match register(node, role, configured, &node.view().masters, request, ATTEMPT_TIMEOUT) {
+                Ok(reply) => {
+                    reply.note.iter().for_each(|note| stderr::write(format!("{note}\n")));
+                    return Ok(reply);
+                }
+                Err(error) => error,
+            };
+        let is_permanent =
+            [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last_error.code());
+        if is_rejection(&last_error) || is_permanent {
+            // Every rejection leads to the same exit code.
+            return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
+        }
+        if Instant::now() > deadline {
+            let (seconds, masters) = (FIRST_REGISTRATION_TIMEOUT.as_secs(), configured.join(", "));
+            let detail =
+                format!("cannot register with a master within {seconds} s; tried {masters} ({last_error})");
+            return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));
+        }
+        if !last_error.code().is_misdirected() && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
+            log::warn!("waiting for a master: {last_error}");
+            logged_at = Some(Instant::now());
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+}
+
+/// Tries the `configured` and then the `cached` masters once each, with `timeout` per attempt.
+///
+/// Fails with `Conflict` if the node is rejected, and otherwise with the last error. A cached address may
+/// belong to another cluster by now, so a cluster mismatch from there is not a rejection.
+pub fn register(
+    node: &Node,
+    role: Role,
+    configured: &[String],
+    cached: &[String],
+    request: &RegisterRequest,
+    timeout: Duration,
+) -> Result<RegisterReply> {
+    let mut masters = union(configured, cached);
+    let mut last_error = Error::new(ErrorCode::Unreachable, "no master address is known");
+    let mut next = 0;
+    while let Some(master) = masters.get(next).cloned() {
+        next += 1;
+        if master == request.address {
+            continue;
+        }
+        last_error = match node.peers.register(role, &master, request, timeout) {
+            Ok(reply) if reply.topology.version().0 < request.topology_version.0 => excluded_master_error(),
+            Ok(reply) => return Ok(reply),
+            Err(error) if error.code().is_data_dir_rejected() && next > configured.len() => {
+                Error::new(ErrorCode::Unreachable, error.to_string())
+            }
+            Err(error) if is_rejection(&error) => {
+                return Err(Error::new(ErrorCode::Conflict, error.to_string()));
+            }
+            Err(error) => error,
+        };
+        if (last_error.code().is_misdirected() || last_error.code() == ErrorCode::NotFound)
+            && let Ok(Identification { view, .. }) = node.peers.identify(&master, timeout)
+        {
+            // The node is a follower or a worker, and may know a leader that this node does not.
+            masters = union(&masters, &view.masters);
+        }
+    }
+    Err(last_error)
+}
+
+/// The error for a reply from a master that a recovery has fenced.
+pub fn excluded_master_error() -> Error {
+    Error::new(ErrorCode::StaleMaster, "this master was excluded by master recovery")
+}
+
+/// Returns `masters` followed by the addresses that only `more` contains.
+pub fn union(masters: &[String], more: &[String]) -> Vec<String> {
+    let new = more.iter().filter(|master| !masters.contains(master));
+    masters.iter().chain(new).cloned().collect()
+}
+
+/// Returns whether `error` is a permanent rejection by the masters.
+pub fn is_rejection(error: &Error) -> bool {
+    error.code() == ErrorCode::Conflict || error.code().is_data_dir_rejected()
+}
+
+/// Returns whether another process serves the data directory `uuid`, or a copy of it, at `address`.
+pub fn is_served_elsewhere(node: &Node, uuid: &str, address: &str, timeout: Duration) -> bool {
+    let local = node.info().map(|info| info.instance_id);
+    let is_other = |info: NodeInfo| info.uuid == uuid && local != Some(info.instance_id);
+    address != node.address()
+        && node.peers.identify(address, timeout).is_ok_and(|reply| reply.info.is_some_and(is_other))
+}
+
+/// Fails with `Conflict` if the original of this node's data directory is being served at `address`.
+pub fn check_not_a_copy(node: &Node, address: &str) -> Result<()> {
+    if !node.info().is_some_and(|info| is_served_elsewhere(node, &info.uuid, address, COPY_CHECK_TIMEOUT)) {
+        return Ok(());
+    }
+    let detail =
+        format!("{} is a copy of the data directory of the running node at {address}", node.data_dir());
+    Err(Error::new(ErrorCode::Conflict, detail).hint(
+        "stop that node if this one should replace it; to test a backup, run it in an isolated network, \
+         for example with unshare --net",
+    ))
+}

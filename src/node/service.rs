@@ -1,0 +1,166 @@
+//! Serves the requests of other nodes.
+
+use super::endpoints::{
+    Admin, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl, RaftEnvelope,
+    Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
+};
+use super::master::requests;
+use super::worker::{migration, verify};
+use super::{Node, admin, health};
+use crate::access::Role;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::{GaugeGuard, blocking};
+use crate::rpc::{self, Channel, Json, Method, Peer, Reply, Request};
+use crate::store::identity;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+impl Node {
+    /// Serves a connection from another node until it closes.
+    ///
+    /// `stream` must start at the first byte of the RPC handshake. `admit` runs once the peer has
+    /// authenticated, and can reject the connection.
+    pub async fn serve_rpc(
+        self: &Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        remote: Option<SocketAddr>,
+        admit: impl FnOnce(&Peer) -> Result<()>,
+    ) {
+        let mut draining = None;
+        let admit = |peer: &Peer| {
+            draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
+            admit(peer)
+        };
+        match rpc::serve(stream, &Service(self), admit).await {
+            Err(error) if error.code() == ErrorCode::Unauthorized => self.failed_logins.record("RPC", remote),
+            Err(error) => log::debug!("closed a peer connection: {error}"),
+            Ok(()) => {}
+        }
+    }
+}
+
+/// Returns whether shutdown closes the connections of `channel` gracefully and waits for their requests. The
+/// other channels stay open to the end, because those requests may need Raft to finish.
+fn is_drained(channel: Channel) -> bool {
+    matches!(channel, Channel::Forward | Channel::Control)
+}
+
+struct Service<'a>(&'a Arc<Node>);
+
+impl rpc::Service for Service<'_> {
+    fn cluster(&self) -> Option<String> {
+        self.0.peers.cluster().map(str::to_owned)
+    }
+
+    fn authenticate(&self, token: Option<&str>) -> Result<()> {
+        match self.0.authenticate(token.unwrap_or_default().as_bytes()) {
+            Some(caller) => caller.check_role(Role::Admin),
+            None if token.is_none() => Err(Error::new(ErrorCode::Unauthorized, "this node requires a token")
+                .hint("pass --token-file FILE")),
+            None => Err(Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
+                .hint("use a token from the node's token file")),
+        }
+    }
+
+    async fn stopping(&self, channel: Channel) {
+        if !is_drained(channel) {
+            return std::future::pending().await;
+        }
+        // The node owns the sender, so waiting cannot fail.
+        let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+
+    async fn handle(&self, peer: &Peer, request: Request) -> Result<Reply> {
+        let node = self.0;
+        match request.method {
+            Method::Execute | Method::ReadChunk | Method::ReleaseChunks | Method::Cursor => {
+                node.router.serve(request).await
+            }
+            Method::RaftControl => {
+                receive_raft(node, peer, &request.decode::<RaftControl>()?)?;
+                Ok(Reply::new::<RaftControl>(&()))
+            }
+            Method::RaftAppend => {
+                receive_raft(node, peer, &request.decode::<RaftAppend>()?)?;
+                Ok(Reply::new::<RaftAppend>(&()))
+            }
+            // Boxed to keep the future small for the frequent methods above.
+            _ => {
+                Box::pin(async {
+                    let start = Instant::now();
+                    let reply = handle_control(node, request).await;
+                    node.metrics.record(
+                        1,
+                        "internal",
+                        if reply.is_ok() { 200 } else { 503 },
+                        start.elapsed(),
+                    );
+                    reply
+                })
+                .await
+            }
+        }
+    }
+}
+
+/// Passes Raft messages to the replica, which rejects senders from another cluster, group or incarnation.
+fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()> {
+    let address = peer.address.as_deref();
+    if let Some(address) = address.filter(|_| node.is_worker()) {
+        node.peers.check_address(envelope.from, address)?;
+    }
+    node.store().receive(&envelope.bytes)?;
+    // Masters can learn each other's new addresses only from each other.
+    if let Some(address) = address.filter(|_| !node.is_worker()) {
+        node.peers.record_address(envelope.from, address);
+    }
+    Ok(())
+}
+
+async fn handle_control(node: &Arc<Node>, request: Request) -> Result<Reply> {
+    let deadline = request.deadline;
+    Ok(match request.method {
+        Method::SnapshotChunk => {
+            let SnapshotChunkRequest { snapshot_id, member, after } = request.decode::<SnapshotChunk>()?;
+            let node = Arc::clone(node);
+            let chunk = blocking(move || node.store().snapshot_chunk(snapshot_id, member, after.as_deref()));
+            Reply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
+        }
+        Method::Row => {
+            let (envelope, replica) = (request.decode::<Row>()?, node.replica()?);
+            Reply::new::<Row>(&Blob::from(blocking(move || replica.serve_row(&envelope)).await?))
+        }
+        Method::Migrate => {
+            Reply::new::<Migrate>(&migration::serve_step(node, request.decode::<Migrate>()?, deadline).await?)
+        }
+        Method::Digest => {
+            Reply::new::<Digest>(&verify::serve_digest(node, request.decode::<Digest>()?, deadline).await?)
+        }
+        Method::Admin => {
+            Reply::new::<Admin>(&admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?)
+        }
+        Method::Register => {
+            let request = request.decode::<Register>()?.0;
+            let reply = requests::register(node, identity::Role::Worker, request, deadline).await?;
+            Reply::new::<Register>(&Json(reply))
+        }
+        Method::RegisterMaster => {
+            let request = request.decode::<RegisterMaster>()?.0;
+            let reply = requests::register(node, identity::Role::Master, request, deadline).await?;
+            Reply::new::<RegisterMaster>(&Json(reply))
+        }
+        Method::Heartbeat => {
+            Reply::new::<Heartbeat>(&Json(requests::heartbeat(node, request.decode::<Heartbeat>()?.0)?))
+        }
+        Method::Recovery => Reply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
+        Method::Identify => {
+            let (view, info) = (node.current_view(), node.info().cloned());
+            Reply::new::<Identify>(&Json(Identification { view, info }))
+        }
+        Method::Ready => Reply::new::<Ready>(&health::check(node)?),
+        method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
+    })
+}

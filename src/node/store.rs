@@ -1,0 +1,221 @@
+//! A replica that can be closed and reopened while the process keeps running.
+//!
+//! Requests clone the current handle and hold no lock while they wait. A closed store keeps the lock on its
+//! data directory, so that no other node can start on it.
+
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::{Leader, Options, Replica, ReplicaStats, StateMachine};
+use crate::store::data_dir::DataDir;
+use parking_lot::{Mutex, RwLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// How long a replica may take to replay its log and become ready.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub type Handle<M> = Arc<Replica<M>>;
+
+type ConfigFactory<M> = Box<dyn Fn(&DataDir) -> <M as StateMachine>::Config + Send + Sync>;
+
+/// A data directory and, while it is open, its replica.
+pub struct Store<M: StateMachine> {
+    /// `worker` or `master`, for messages.
+    role: &'static str,
+    options: Options,
+    config: ConfigFactory<M>,
+    /// The replica, or the reason why there is none.
+    replica: RwLock<Result<Handle<M>>>,
+    /// The data directory while the store is closed. Locked during opening and closing.
+    dir: Mutex<Option<DataDir>>,
+    /// The number of times the data directory has been opened, including this time.
+    pub start_count: AtomicU64,
+    /// The run ID that this process registers with. 0 before it is known.
+    pub run_id: AtomicU64,
+}
+
+/// The operations on a [`Store`] that do not depend on its state machine.
+pub trait Lifecycle {
+    /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
+    fn state(&self) -> &'static str;
+    /// Opens a closed store, and returns whether it was closed. Blocks. Fails with `Overloaded` during a
+    /// concurrent open or close.
+    fn open(&self) -> Result<bool>;
+    /// Closes the store after finishing the accepted requests. Blocks.
+    fn close(&self) -> Result<()>;
+    /// Tries to transfer leadership, blocking for up to `timeout`. Returns false if the replica is now
+    /// running as a follower.
+    fn transfer_leadership(&self, timeout: Duration) -> bool;
+    /// Returns the failure of the replica the first time that it is seen, and marks the store as failed.
+    fn poll_failure(&self) -> Option<Error>;
+    /// Fails if the replica is not open, is stalled, or knows no leader.
+    fn check_health(&self) -> Result<()>;
+    /// Returns the Raft status, if the store is open.
+    fn stats(&self) -> Option<ReplicaStats>;
+    /// See [`Replica::receive`].
+    fn receive(&self, envelope: &[u8]) -> Result<()>;
+    /// See [`Replica::snapshot_chunk`].
+    fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>>;
+    /// See [`Replica::peer_unreachable`].
+    fn peer_unreachable(&self, member: u64);
+    /// See [`Replica::probe_disk`].
+    fn probe_disk(&self);
+}
+
+impl<M: StateMachine> Store<M> {
+    /// Creates a store in the `starting` state. `config` is called each time that it is opened.
+    pub fn new(
+        role: &'static str,
+        options: Options,
+        config: impl Fn(&DataDir) -> M::Config + Send + Sync + 'static,
+    ) -> Store<M> {
+        let starting = Error::new(ErrorCode::Starting, format!("this {role} is starting"));
+        Store {
+            role,
+            options,
+            config: Box::new(config),
+            replica: RwLock::new(Err(starting.hint("retry in a moment"))),
+            dir: Mutex::new(None),
+            start_count: AtomicU64::new(0),
+            run_id: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the replica. Fails with `Starting`, `Closed`, or the error that stopped it.
+    pub fn replica(&self) -> Result<Handle<M>> {
+        self.replica.read().clone()
+    }
+
+    fn set(&self, replica: Result<Handle<M>>) {
+        // Dropping a replica can block, so it must happen outside the lock.
+        let previous = std::mem::replace(&mut *self.replica.write(), replica);
+        drop(previous);
+    }
+
+    /// Opens the store for the first time. Blocks.
+    pub fn start(&self, dir: DataDir) -> Result<()> {
+        let mut slot = self.dir.lock();
+        *slot = Some(dir);
+        self.open_locked(&mut slot).map(drop)
+    }
+
+    /// Closes the store, applies `change` to its data directory, and opens it again. Blocks.
+    pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
+        let mut dir = self.dir.lock();
+        self.close_locked(&mut dir)?;
+        dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
+        dir.as_mut().map_or(Ok(()), change)?;
+        self.open_locked(&mut dir).map(drop)
+    }
+
+    fn open_locked(&self, dir: &mut Option<DataDir>) -> Result<bool> {
+        // If an offline verification holds the lock, the store stays closed and can be opened later.
+        dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
+        let Some(owned) = dir.take() else { return self.replica().map(|_| false) };
+        let config = (self.config)(&owned);
+        let opened = Replica::open(owned, &self.options, config, self.run_id.load(Ordering::Relaxed))
+            .and_then(|replica| replica.wait_ready(Instant::now() + OPEN_TIMEOUT).map(|()| replica));
+        if let Ok(replica) = &opened {
+            self.start_count.store(replica.start_count(), Ordering::Relaxed);
+        }
+        self.set(opened.clone());
+        opened.map(|_| true)
+    }
+
+    fn close_locked(&self, dir: &mut Option<DataDir>) -> Result<()> {
+        if dir.is_some() {
+            return Ok(());
+        }
+        let replica = self.replica()?;
+        self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role)).hint(
+            match self.role {
+                "master" => "reopen it with `catstore open --master ADDR`",
+                _ => "reopen it with `catstore open IDX`; `catstore status` shows its index",
+            },
+        )));
+        *dir = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
+        Ok(())
+    }
+}
+
+impl<M: StateMachine> Lifecycle for Store<M> {
+    fn state(&self) -> &'static str {
+        match self.replica().map_err(|error| error.code()) {
+            Ok(replica) if replica.failure().is_some() => "failed",
+            Ok(replica) if replica.is_stalled() => "stalled",
+            Ok(_) => "open",
+            Err(code) if code.is_unavailable() => "starting",
+            Err(ErrorCode::Closed) => "closed",
+            Err(_) => "failed",
+        }
+    }
+
+    fn open(&self) -> Result<bool> {
+        let busy = || {
+            let detail = format!("this {} is being closed or opened", self.role);
+            Error::new(ErrorCode::Overloaded, detail).hint("retry in a moment")
+        };
+        self.open_locked(&mut *self.dir.try_lock().ok_or_else(busy)?)
+    }
+
+    fn close(&self) -> Result<()> {
+        let mut dir = self.dir.lock();
+        self.close_locked(&mut dir)?;
+        dir.iter_mut().for_each(DataDir::unlock_stores);
+        Ok(())
+    }
+
+    fn transfer_leadership(&self, timeout: Duration) -> bool {
+        let Ok(replica) = self.replica() else { return true };
+        replica.leave(timeout);
+        replica.leader() == Leader::Local
+    }
+
+    fn poll_failure(&self) -> Option<Error> {
+        let failure = self.replica().ok()?.failure()?;
+        self.set(Err(failure.clone()));
+        Some(failure)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        let replica = self.replica()?;
+        match replica.failure() {
+            Some(failure) => Err(failure),
+            None if replica.is_stalled() => {
+                let detail = format!("this {} is stalled: its disk is not completing writes", self.role);
+                Err(Error::new(ErrorCode::Stalled, detail)
+                    .hint("use another node, and check this node's disk"))
+            }
+            None if replica.leader() == Leader::Unknown => {
+                let detail = format!("this {} knows of no leader for its group", self.role);
+                Err(Error::new(ErrorCode::NoQuorum, detail)
+                    .hint("catstore status shows which nodes are down and how to restart them"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn stats(&self) -> Option<ReplicaStats> {
+        self.replica().ok().map(|replica| replica.stats())
+    }
+
+    fn receive(&self, envelope: &[u8]) -> Result<()> {
+        self.replica()?.receive(envelope)
+    }
+
+    fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
+        self.replica()?.snapshot_chunk(id, peer, after)
+    }
+
+    fn peer_unreachable(&self, member: u64) {
+        if let Ok(replica) = self.replica() {
+            replica.peer_unreachable(member);
+        }
+    }
+
+    fn probe_disk(&self) {
+        if let Ok(replica) = self.replica() {
+            replica.probe_disk();
+        }
+    }
+}

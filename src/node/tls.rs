@@ -1,0 +1,138 @@
+//! The node's TLS certificate, which can be replaced at run time.
+
+use crate::error::{Error, ErrorCode, Result};
+use crate::reload::Reloadable;
+use crate::tls::{CaBundle, crypto_provider, handshake_error};
+use rustls::ServerConfig;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::{Accept, TlsAcceptor};
+
+/// How long a new certificate must remain valid to replace a good one.
+const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
+
+/// A node's TLS configuration.
+#[derive(Debug)]
+pub struct NodeTls {
+    /// The certificate chain, and an acceptor that presents it.
+    certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
+    /// The certificate authorities that verify other nodes.
+    pub authorities: Arc<CaBundle>,
+}
+
+impl NodeTls {
+    /// Loads the certificate chain, its private key and the authorities from PEM files.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] if a file is invalid, or the key does not match the certificate.
+    pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<Arc<NodeTls>> {
+        let certificate = Reloadable::open(vec![certificate.to_owned(), key.to_owned()], parse_certificate)?;
+        Ok(Arc::new(NodeTls { certificate, authorities: CaBundle::open(ca)? }))
+    }
+
+    /// Checks that other nodes would accept the certificate for `host` in `days` days.
+    pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
+        self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
+    }
+
+    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is
+    /// about to expire and the current one is not. Switches to changed authorities if they verify the node's
+    /// certificate.
+    pub(super) fn reload(&self, host: &str) {
+        self.reload_certificate(host);
+        self.authorities.reload_checked(|new| {
+            // When all files are replaced together, the new certificate is still waiting for its authority.
+            let verifies_next = self.certificate.has_rejected(|(chain, _)| {
+                [Duration::ZERO, MIN_REMAINING_VALIDITY]
+                    .iter()
+                    .all(|delay| Self::verify_with(new, chain, host, *delay).is_ok())
+            });
+            if verifies_next {
+                return Ok(());
+            }
+            Self::verify_with(new, &self.certificate.get().0, host, Duration::ZERO)
+                .map_err(|error| error.context("the new authorities would reject this node"))
+        });
+        self.reload_certificate(host);
+    }
+
+    fn reload_certificate(&self, host: &str) {
+        let stays_valid =
+            |chain: &[CertificateDer<'_>]| self.verify(chain, host, MIN_REMAINING_VALIDITY).is_ok();
+        self.certificate.reload_checked(|(chain, _)| {
+            self.verify(chain, host, Duration::ZERO)?;
+            if !stays_valid(chain) && stays_valid(&self.certificate.get().0) {
+                let detail = format!("the certificate will have expired in {MIN_REMAINING_VALIDITY:?}");
+                return Err(Error::new(ErrorCode::Usage, detail).hint("issue one that is valid for longer"));
+            }
+            Ok(())
+        });
+    }
+
+    /// Verifies `chain` as another node would after `delay`.
+    fn verify(&self, chain: &[CertificateDer<'_>], host: &str, delay: Duration) -> Result<()> {
+        Self::verify_with(&*self.authorities, chain, host, delay)
+    }
+
+    fn verify_with(
+        authorities: &dyn ServerCertVerifier,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+        delay: Duration,
+    ) -> Result<()> {
+        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + delay);
+        let name = host
+            .try_into()
+            .map_err(|_| Error::new(ErrorCode::Usage, "the host is not a valid name for a certificate"))?;
+        // `parse_certificate` rejects an empty chain.
+        let verified = authorities.verify_server_cert(&chain[0], &chain[1..], &name, &[], then);
+        verified.map(drop).map_err(|error| handshake_error(&error))
+    }
+
+    /// Starts the server side of a handshake with the current certificate.
+    pub fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
+        self.certificate.get().1.accept(tcp)
+    }
+}
+
+/// Parses a certificate chain and its private key from PEM text.
+fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcceptor)> {
+    let usage = |detail: &str, hint: &str| Error::new(ErrorCode::Usage, detail).hint(hint);
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
+    if chain.is_empty() {
+        return Err(usage("no PEM certificate found", "--tls-cert needs a BEGIN CERTIFICATE block"));
+    }
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+        if text.contains("ENCRYPTED") {
+            usage("encrypted private keys are not supported", "decrypt it with `openssl pkey -in FILE`")
+        } else {
+            usage("no PEM private key found", "--tls-key needs a BEGIN PRIVATE KEY block")
+        }
+    })?;
+    crypto_provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
+        usage(
+            "the private key is malformed or of an unsupported type",
+            "use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519",
+        )
+    })?;
+    let config = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions();
+    let config =
+        config.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), key));
+    let config = config.map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => usage(
+            "the certificate and its key do not match",
+            "use the key that it was issued for, and put the node's certificate first in the file",
+        ),
+        error => {
+            let reason = handshake_error(&error);
+            usage(reason.detail(), reason.hint_text().unwrap_or_default())
+        }
+    })?;
+    Ok((chain, Arc::new(config).into()))
+}

@@ -1,0 +1,199 @@
+//! Token files.
+//!
+//! Each line is `ROLE TOKEN [PREFIX]`. A long alphanumeric token on its own has the `admin` role, and a line
+//! that starts with `#` is a comment. The prefix is percent-encoded and applies in every Redis database.
+
+use super::percent;
+use crate::access::{Caller, Role};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::reload::Reloadable;
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Minimum length of every token in a node's file. Otherwise a line such as `read only` would be a token.
+const MIN_TOKEN_LEN: usize = 16;
+/// Minimum length of a token on a line without a role.
+const MIN_BARE_TOKEN_LEN: usize = 32;
+
+/// The contents of a token file.
+pub struct Tokens {
+    /// Keyed by hash, so that the lookup time reveals nothing about a token.
+    callers: HashMap<blake3::Hash, Caller>,
+    /// The token to send to other nodes: the first one with the highest role.
+    pub own: String,
+}
+
+/// A node's token file, which is reloaded when it changes.
+pub type TokenFile = Arc<Reloadable<Tokens>>;
+
+impl Tokens {
+    /// Parses a token file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] with the line number. The line itself is never included.
+    pub fn parse(text: &str) -> Result<Tokens> {
+        let (mut callers, mut own) = (HashMap::new(), None);
+        let mut prefix_may_follow = false;
+        for (number, line) in entries(text) {
+            let Entry { token, role, prefix } = parse_line(line, prefix_may_follow)
+                .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
+            prefix_may_follow = role < Role::Admin && prefix.is_empty();
+            own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
+            let hash = blake3::hash(token.as_bytes());
+            // Admin tokens are exempt from per-token limits.
+            let token_id = hash.as_bytes().first_chunk().filter(|_| role < Role::Admin);
+            let caller = Caller::new(role, Blob::from(prefix), token_id.copied().map(u64::from_le_bytes));
+            if callers.insert(hash, caller).is_some() {
+                return Err(syntax_error(format!("duplicate token on line {number}")));
+            }
+        }
+        Ok(Tokens { callers, own: own.ok_or_else(|| syntax_error("no token found"))?.1.to_owned() })
+    }
+
+    /// Returns the token that a client sends. A client's file grants nothing, so it may hold just a token of
+    /// any form.
+    ///
+    /// # Errors
+    ///
+    /// As [`Tokens::parse`].
+    pub fn parse_for_client(text: &str) -> Result<String> {
+        match entries(text).collect::<Vec<_>>()[..] {
+            [(_, word)] if is_token(word) => Ok(word.to_owned()),
+            _ => Ok(Tokens::parse(text)?.own),
+        }
+    }
+
+    /// Opens the token file of a node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Usage`] if the file is invalid, or lacks an admin token for calling other nodes.
+    pub fn open(path: &Path) -> Result<TokenFile> {
+        let parse = |text: &str| {
+            let tokens = Tokens::parse(text)?;
+            let is_short =
+                |line| parse_line(line, false).is_ok_and(|entry| entry.token.len() < MIN_TOKEN_LEN);
+            if let Some((number, _)) = entries(text).find(|(_, line)| is_short(line)) {
+                let detail = format!("line {number}: a token must have at least {MIN_TOKEN_LEN} characters");
+                return Err(
+                    Error::new(ErrorCode::Usage, detail).hint("create one with `catstore token --role ROLE`")
+                );
+            }
+            if tokens.has_admin() {
+                Ok(tokens)
+            } else {
+                Err(syntax_error("a node needs a token with the admin role"))
+            }
+        };
+        Reloadable::open(vec![path.to_owned()], parse).map(Arc::new)
+    }
+
+    fn has_admin(&self) -> bool {
+        self.callers.values().any(|caller| caller.role == Role::Admin)
+    }
+
+    /// Returns the permissions of `token`, or `None` if it is unknown.
+    pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
+        self.callers.get(&blake3::hash(token)).cloned()
+    }
+}
+
+/// Guesses whether `text` is the token file of any node or client. The lengths exclude ordinary text such as
+/// `read me`, and data that is one long word.
+pub fn looks_like_token_file(text: &str) -> bool {
+    let has_role_and_token = |line: &str| {
+        line.contains(char::is_whitespace)
+            && parse_line(line, false).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
+    };
+    entries(text).any(|(_, line)| has_role_and_token(line))
+        || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
+}
+
+/// The lines that are neither empty nor comments, with their numbers.
+fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// One line of a token file.
+struct Entry<'a> {
+    token: &'a str,
+    role: Role,
+    prefix: Vec<u8>,
+}
+
+/// Parses one entry, rejecting anything that could be an editing mistake that turns a guessable word into a
+/// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
+fn parse_line(line: &str, prefix_may_follow: bool) -> Result<Entry<'_>, &'static str> {
+    let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
+        ["read" | "write" | "admin"] => return Err("the token is missing after the role"),
+        [word]
+            if word.len() < MIN_BARE_TOKEN_LEN || !word.bytes().all(|byte| byte.is_ascii_alphanumeric()) =>
+        {
+            return Err("a token without a role must be at least 32 letters and digits");
+        }
+        [_] if prefix_may_follow => return Err("it has no role, and may be the previous line's prefix"),
+        // Padded Base64 may contain slashes, but is not a prefix.
+        ["read" | "write", word] if word.contains(['/', ':']) && !word.ends_with('=') => {
+            return Err("a field that contains `/` or `:` looks like a prefix whose token is missing");
+        }
+        [token] | ["admin", token] => (Role::Admin, token, ""),
+        ["write", token] => (Role::Write, token, ""),
+        ["write", token, prefix] => (Role::Write, token, prefix),
+        ["read", token] => (Role::Read, token, ""),
+        ["read", token, prefix] => (Role::Read, token, prefix),
+        _ => return Err("the role is unknown, or the line has too many fields"),
+    };
+    if !is_token(token) {
+        return Err("a token must be printable ASCII, must not be a role name, and must not start with `#`");
+    }
+    let prefix =
+        percent::decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
+    Ok(Entry { token, role, prefix })
+}
+
+fn is_token(word: &str) -> bool {
+    word.bytes().all(|byte| byte.is_ascii_graphic())
+        && !word.starts_with('#')
+        && !matches!(word, "read" | "write" | "admin")
+}
+
+fn syntax_error(detail: impl Into<String>) -> Error {
+    Error::new(ErrorCode::Usage, detail)
+        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX]` or `read TOKEN [PREFIX]`")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub fn token_file(text: &str) -> TokenFile {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        Arc::new(Reloadable::open(vec![file.path().to_owned()], Tokens::parse).unwrap())
+    }
+
+    #[test]
+    fn first_token_of_the_highest_role_is_used() {
+        let tokens =
+            Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w").unwrap();
+        assert_eq!(tokens.own, "first");
+        let read = tokens.authenticate(b"r").unwrap();
+        assert_eq!(read.role, Role::Read);
+        assert!(read.check_key(b"a b/c").is_ok() && read.check_key(b"a b").is_err());
+        assert_eq!(tokens.authenticate(b"second"), Some(Caller::admin()));
+        assert_eq!(tokens.authenticate(b"read"), None);
+    }
+
+    #[test]
+    fn ambiguous_lines_are_rejected_without_being_quoted() {
+        for text in
+            ["", "read", "raed xyz", "admin xyz a/", "read xyz a b", "read xyz %", "admin xyz\nread xyz"]
+        {
+            let error = Tokens::parse(text).map(drop).expect_err(text);
+            assert!(!error.to_string().contains("xyz"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The heartbeat thread: reports this worker's status to the masters, fetches newer topologies, and registers
+//! again when a master requests it or the store was reopened.
+
+use super::{Wakeup, Worker};
+use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology};
+use crate::cluster::view::{HeartbeatRequest, RegisterRequest};
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::bootstrap::save_topology;
+use crate::node::registration::{excluded_master_error, is_rejection, register, union};
+use crate::node::{Node, spawn_thread};
+use crate::rpc::Json;
+use crate::stderr;
+use crate::store::identity::Role;
+use crate::system::parallel_map;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The heartbeat interval. There is no backoff, so a restarted master hears from every worker within seconds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Limits the rate of heartbeats that are sent early.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The state of the heartbeat thread.
+#[derive(Default)]
+pub struct Heartbeat {
+    wakeup: Wakeup,
+    /// The start count that the masters have accepted from this process.
+    registered: Mutex<Option<u64>>,
+    last_error: Mutex<Option<String>>,
+}
+
+impl Heartbeat {
+    /// Starts the thread. `registered` is true if the masters have already accepted `request`.
+    pub fn spawn(&self, node: Arc<Node>, mut request: RegisterRequest, registered: bool) -> Result<()> {
+        *self.registered.lock() = registered.then_some(request.start_count);
+        let run = move || {
+            let Some(worker) = node.as_worker() else { return };
+            while !node.is_stopping() {
+                // Repeated every round, because the replica may have been reopened or too busy to accept it.
+                worker.apply_view(&node);
+                let start = Instant::now();
+                if let Err(error) = worker.heartbeat.round(&node, worker, &mut request) {
+                    return node.fail(error);
+                }
+                std::thread::sleep(MIN_INTERVAL);
+                worker.heartbeat.wakeup.wait(INTERVAL.saturating_sub(start.elapsed()));
+            }
+        };
+        spawn_thread("heartbeat", run).map(drop)
+    }
+
+    /// Sends the next heartbeat immediately.
+    pub fn wake(&self) {
+        self.wakeup.wake();
+    }
+
+    /// Returns the heartbeat status for `/worker`.
+    pub fn describe(&self) -> serde_json::Value {
+        let (registered, error) = (self.registered.lock().is_some(), self.last_error.lock().clone());
+        serde_json::json!({ "registered": registered, "last_error": error })
+    }
+
+    /// Runs one round and logs changes in connectivity. Fails only if the worker must exit.
+    fn round(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+        let failure = self.step(node, worker, request).err();
+        if failure.as_ref().is_some_and(is_rejection) {
+            return failure.map_or(Ok(()), Err);
+        }
+        let failure = failure.map(|error| error.to_string());
+        let before = std::mem::replace(&mut *self.last_error.lock(), failure.clone());
+        match (before, failure) {
+            (Some(_), None) => log::info!("the master is reachable again"),
+            (None, Some(error)) => log::warn!("heartbeat failed, continuing to serve: {error}"),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Sends heartbeats, and registers if necessary.
+    ///
+    /// A removed worker ignores a rejected registration, because its group may still need its vote. A
+    /// heartbeat reply tells it when to exit.
+    fn step(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+        let is_removed = || worker.index().is_some_and(|index| node.view().is_removed(index));
+        let start_count = worker.store.start_count.load(Ordering::Relaxed);
+        let must_register = send_heartbeats(node, worker)? || *self.registered.lock() != Some(start_count);
+        if !must_register || is_removed() {
+            return Ok(());
+        }
+        *self.registered.lock() = None;
+        match self.register(node, worker, request) {
+            Err(error) if is_rejection(&error) => {
+                // The worker may have been removed since the last heartbeat.
+                send_heartbeats(node, worker)?;
+                if is_removed() { Ok(()) } else { Err(error) }
+            }
+            result => result,
+        }
+    }
+
+    fn register(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+        request.start_count = worker.store.start_count.load(Ordering::Relaxed);
+        (request.group_incarnation, request.topology_version) =
+            (worker.incarnation(), node.topology_version());
+        let masters = master_addresses(node, worker);
+        let register = |request: &RegisterRequest| -> Result<()> {
+            let reply = register(node, Role::Worker, &[], &masters, request, TIMEOUT)?;
+            update_topology(node, worker, &reply.topology);
+            Ok(())
+        };
+        register(request)?;
+        if let Ok(replica) = worker.store.replica() {
+            // A copy of the data directory made before this point has the same start count.
+            if let Some(bumped) = replica.bump_start_count()? {
+                worker.store.start_count.store(bumped, Ordering::Relaxed);
+                request.start_count = bumped;
+                register(request)?;
+            }
+            replica.confirm_start()?;
+        }
+        *self.registered.lock() = Some(request.start_count);
+        log::info!("registered with the master");
+        worker.promote_if_ordered(node);
+        Ok(())
+    }
+}
+
+/// Sends a heartbeat to all masters concurrently, so that any of them can take over as the leader. Returns
+/// whether the worker must register again.
+fn send_heartbeats(node: &Node, worker: &Worker) -> Result<bool> {
+    let request = Json(HeartbeatRequest {
+        run_id: worker.store.run_id.load(Ordering::Relaxed),
+        report: worker.report(node),
+        topology_version: node.topology_version(),
+    });
+    let results = parallel_map(&master_addresses(node, worker), |master| {
+        node.peers.heartbeat(master, &request, TIMEOUT)
+    });
+    let mut from_leader = None;
+    let mut outcome = Err(Error::new(ErrorCode::Unreachable, "no master address is known"));
+    for result in results {
+        match result {
+            // A recovery has fenced this master.
+            Ok(reply) if reply.incarnation < node.topology_version().0 => {
+                outcome = outcome.or(Err(excluded_master_error()))
+            }
+            Ok(reply) => {
+                if let Some(topology) = &reply.topology {
+                    update_topology(node, worker, topology);
+                }
+                node.update_leaders(&reply.leaders);
+                node.reported_down.lock().clone_from(&reply.down);
+                outcome = Ok(false);
+                from_leader = from_leader.or(Some(reply).filter(|reply| reply.is_leader));
+            }
+            Err(error) => outcome = outcome.or(Err(Error::new(ErrorCode::Unreachable, error.to_string()))),
+        }
+    }
+    let Some(reply) = from_leader else { return outcome };
+    match reply.rejection {
+        Some(reason) if reason == REMOVAL_REASON_DRAINED => {
+            let (index, data) = (worker.index().unwrap_or_default(), node.data_dir());
+            stderr::write(format!(
+                "worker {index} has left its group; its data directory can be deleted: {data}\n"
+            ));
+            node.request_stop();
+            return Ok(false);
+        }
+        Some(reason) => return Err(worker.removal_error(&reason)),
+        None if !reply.must_register => worker.promote_if_ordered(node),
+        None => {}
+    }
+    Ok(reply.must_register)
+}
+
+/// Adopts and caches `topology` if it is newer. Blocks for a disk write.
+fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
+    if node.update_view(topology.view()) {
+        if let Some(info) = node.info() {
+            save_topology(&info.data, topology);
+        }
+        worker.apply_view(node);
+        worker.migration.wakeup.wake();
+    }
+}
+
+/// Returns the masters from the command line, followed by those in the topology.
+fn master_addresses(node: &Node, worker: &Worker) -> Vec<String> {
+    union(&worker.masters, &node.view().masters)
+}

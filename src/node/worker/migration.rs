@@ -1,0 +1,251 @@
+//! Slot migration between groups.
+//!
+//! On the leader of the source group, a thread performs the I/O that the [`Migrator`] decides on. The leader
+//! of the target group executes the steps that it receives in [`serve_step`].
+
+use super::{Assignment, Wakeup, Worker};
+use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress};
+use crate::cluster::view::ClusterView;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::migration::{Action, CHUNK_BYTES, Inputs, Migrator, Step, TargetState, read_chunk};
+use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request};
+use crate::node::endpoints::{Migrate, MigrateRequest};
+use crate::node::{Node, not_leader_error, spawn_thread, starting_error};
+use crate::replica::{Leader, Replica, Snapshot};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often an idle thread checks for work.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an unreachable member of the target group is tried last.
+const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
+/// How long a quorum may take to confirm this worker's leadership.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state that the migration thread shares with the rest of the worker.
+#[derive(Default)]
+pub struct MigrationState {
+    /// Signalled when the topology changes.
+    pub(super) wakeup: Wakeup,
+    progress: Mutex<Option<MigrationProgress>>,
+}
+
+impl MigrationState {
+    pub fn spawn(&self, node: Arc<Node>) -> Result<()> {
+        spawn_thread("migrator", move || run(&node)).map(drop)
+    }
+
+    /// Returns the progress of the migration that this worker drives.
+    pub fn progress(&self) -> Option<MigrationProgress> {
+        self.progress.lock().clone()
+    }
+}
+
+fn run(node: &Node) {
+    let Some(worker) = node.as_worker() else { return };
+    let origin = Instant::now();
+    let mut unreachable = BTreeMap::new();
+    let (mut migrator, mut term, mut is_failing) = (Migrator::default(), 0, false);
+    while !node.is_stopping() {
+        let pause = match MigrationDriver::new(node, worker, origin) {
+            Some(driver) => {
+                // What the target reported in an earlier term may be outdated.
+                if std::mem::replace(&mut term, driver.term) != driver.term {
+                    migrator = Migrator::default();
+                }
+                let outcome = driver.step(&mut migrator, &mut unreachable);
+                if let Err(error) = &outcome {
+                    migrator.on_failure(&driver.inputs());
+                    if !is_failing {
+                        log::warn!("slot migration is not making progress: {error}");
+                    }
+                }
+                // A pause may be the backoff after a failure, so it does not count as progress.
+                is_failing = outcome.as_ref().map_or(true, |pause| is_failing && !pause.is_zero());
+                outcome.unwrap_or_default()
+            }
+            None => {
+                migrator = Migrator::default();
+                *worker.migration.progress.lock() = None;
+                POLL_INTERVAL
+            }
+        };
+        if !pause.is_zero() {
+            worker.migration.wakeup.wait(pause.min(POLL_INTERVAL));
+        }
+    }
+}
+
+/// The context of one migration step.
+struct MigrationDriver<'a> {
+    node: &'a Node,
+    worker: &'a Worker,
+    /// The zero point of the migrator's clock.
+    origin: Instant,
+    replica: Arc<Replica<Keyspace>>,
+    term: u64,
+    snapshot: Arc<Snapshot<Keyspace>>,
+    view: Arc<ClusterView>,
+}
+
+impl<'a> MigrationDriver<'a> {
+    /// Returns `None` unless this worker is the leader and has applied all entries of earlier terms.
+    fn new(node: &'a Node, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
+        let replica = worker.store.replica().ok()?;
+        let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
+        // There is no lease during a membership change.
+        let snapshot = match replica.has_lease() {
+            true => replica.snapshot().ok()?,
+            false => replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?,
+        };
+        Some(MigrationDriver { node, worker, origin, replica, term, snapshot, view: node.view() })
+    }
+
+    /// Performs the next action, and returns how long to wait afterwards.
+    fn step(&self, migrator: &mut Migrator, unreachable: &mut BTreeMap<u32, Instant>) -> Result<Duration> {
+        let action = migrator.next(&self.inputs());
+        self.publish_progress(migrator);
+        match action {
+            Action::WaitUntil(until) => {
+                return Ok(Duration::from_millis(until.saturating_sub(self.now()).max(1)));
+            }
+            Action::Propose(step) => {
+                self.propose(step)?;
+                migrator.on_applied();
+            }
+            Action::CallTarget(to, step) => {
+                let state = self.call_target(to, step, unreachable)?;
+                migrator.on_reply(&self.inputs(), state);
+            }
+            Action::Send(out, at) => {
+                let chunk = read_chunk(&*self.snapshot.view, &out, &at, CHUNK_BYTES)?;
+                let to = out.to;
+                let step = migrator.import(&self.inputs(), out, at, chunk);
+                let state = self.call_target(to, step, unreachable)?;
+                migrator.on_reply(&self.inputs(), state);
+            }
+        }
+        Ok(Duration::ZERO)
+    }
+
+    fn now(&self) -> u64 {
+        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn inputs(&self) -> Inputs<'_> {
+        let Published { counters, migrations, .. } = &self.snapshot.published;
+        let (group, incarnation) = (self.worker.group().unwrap_or_default(), self.replica.incarnation());
+        let view_is_current = self.view.group(group).is_some_and(|group| group.incarnation >= incarnation);
+        Inputs {
+            now: self.now(),
+            group,
+            incarnation,
+            promoted_incarnation: self.replica.promoted_incarnation(),
+            migrations,
+            version: counters.version,
+            outgoing_task: self.view.migrations.iter().find(|task| task.from == group),
+            incoming_task: self.view.migrations.iter().find(|task| task.to == group),
+            next_migration_id: self.view.next_migration_id,
+            slots: view_is_current.then_some(&self.view.slots),
+            rate: self.view.move_rate,
+        }
+    }
+
+    /// Publishes the progress, and sends a heartbeat early if the masters are waiting for the new phase.
+    fn publish_progress(&self, migrator: &Migrator) {
+        let Published { counters, migrations, slots, .. } = &self.snapshot.published;
+        let moving = migrations.outgoing.as_ref().map_or(0, |out| u64::from(out.slots.count()));
+        let owned = u64::from(slots.assigned_slots().count());
+        let progress = migrator.progress(migrations, counters.bytes * moving / owned.max(moving).max(1));
+        let phase = |progress: &Option<MigrationProgress>| {
+            progress.as_ref().map(|progress| (progress.id, progress.phase))
+        };
+        let (current, before) =
+            (phase(&progress), std::mem::replace(&mut *self.worker.migration.progress.lock(), progress));
+        if let Some((id, phase)) = current.filter(|_| current != phase(&before)) {
+            log::info!("migration {id} entered the {phase:?} phase");
+            if matches!(phase, MigrationPhase::Release | MigrationPhase::Done) {
+                self.worker.heartbeat.wake();
+            }
+        }
+    }
+
+    fn propose(&self, step: Step) -> Result<()> {
+        let adopts_slots = matches!(step, Step::Adopt(_));
+        self.replica.submit_blocking(step_request(step), Instant::now() + STEP_TIMEOUT)?.into_reply()?;
+        if adopts_slots {
+            self.worker.apply_view(self.node);
+        }
+        Ok(())
+    }
+
+    /// Sends `step` to the leader of group `to`, trying each member once.
+    fn call_target(
+        &self,
+        to: u32,
+        step: Step,
+        unreachable: &mut BTreeMap<u32, Instant>,
+    ) -> Result<TargetState> {
+        let Assignment { cluster, group, .. } = self.worker.assignment().ok_or_else(starting_error)?;
+        let incarnation = self.view.group(to).map_or(1, |group| group.incarnation);
+        let (cluster, from) = (cluster.clone(), (*group, self.replica.incarnation()));
+        let request = MigrateRequest { cluster, from, to: (to, incarnation), step };
+        unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_PENALTY);
+        let mut members = self.node.router.members_by_preference(to);
+        members.sort_by_key(|peer| unreachable.contains_key(&peer.index));
+        let mut best_error = Error::new(ErrorCode::Unreachable, format!("group {to} has no known members"));
+        for peer in members {
+            match self.node.peers.call::<Migrate>(&peer.address, &request, STEP_TIMEOUT) {
+                Ok(state) => return Ok(state),
+                Err(error) => {
+                    if error.code() == ErrorCode::Unreachable {
+                        unreachable.insert(peer.index, Instant::now());
+                    }
+                    // The leader's error is more informative than a follower's `NotLeader`.
+                    if best_error.code().is_misdirected() || best_error.code() == ErrorCode::Unreachable {
+                        best_error = error;
+                    }
+                }
+            }
+        }
+        Err(best_error)
+    }
+}
+
+fn step_request(step: Step) -> Request {
+    Request::internal(InternalCommand::Migration(Box::new(step)))
+}
+
+/// Executes a step from the source group. Rejects steps from another cluster, for another group, or from or
+/// for an outdated incarnation.
+pub async fn serve_step(node: &Node, request: MigrateRequest, deadline: Instant) -> Result<TargetState> {
+    let MigrateRequest { cluster, from, to, step } = request;
+    let worker = node.worker()?;
+    let replica = worker.store.replica()?;
+    let assignment = worker.assignment().ok_or_else(starting_error)?;
+    let local = (assignment.group, replica.incarnation());
+    let known = node.view().group(from.0).map_or(0, |group| group.incarnation);
+    if cluster != assignment.cluster || to != local || from.1 < known {
+        let detail =
+            format!("the migration step is not addressed to group {} in incarnation {}", local.0, local.1);
+        return Err(Error::new(ErrorCode::Conflict, detail));
+    }
+    if !step.is_for_target() {
+        return Err(Error::new(
+            ErrorCode::BadRequest,
+            "this migration step cannot be executed by the target group",
+        ));
+    }
+    if replica.leader() != Leader::Local {
+        return Err(not_leader_error());
+    }
+    match replica.submit(step_request(step), deadline).await?.into_reply()? {
+        Reply::Migration(state) => Ok(state),
+        reply => {
+            Err(Error::new(ErrorCode::Internal, format!("unexpected reply to a migration step: {reply:?}")))
+        }
+    }
+}

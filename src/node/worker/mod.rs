@@ -1,0 +1,231 @@
+//! The worker role: a replica of one group's keys.
+//!
+//! [`start`] registers the worker and opens its store. Background threads then send [`heartbeat`]s and drive
+//! slot [`migration`]s. Neither ever blocks a request.
+
+pub mod heartbeat;
+pub mod migration;
+pub mod start;
+pub mod verify;
+
+use super::address::is_loopback;
+use super::bootstrap::promote_worker;
+use super::options::WorkerOptions;
+use super::store::{Lifecycle, Store};
+use super::{Node, NodeStats, SOFTWARE_VERSION};
+use crate::cluster::membership::{desired_membership, raft_id};
+use crate::cluster::slot_migration::MigrationPhase;
+use crate::cluster::view::WorkerReport;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Keyspace;
+use crate::replica::Replica;
+use heartbeat::Heartbeat;
+use migration::MigrationState;
+use parking_lot::{Condvar, Mutex};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use verify::VerificationRun;
+
+/// The permanent identity that the masters assigned to this worker.
+#[derive(Debug, Clone)]
+pub struct Assignment {
+    pub cluster: String,
+    pub index: u32,
+    pub group: u32,
+}
+
+/// The state that only a worker has.
+pub struct Worker {
+    pub store: Store<Keyspace>,
+    /// The masters given on the command line.
+    pub masters: Vec<String>,
+    /// The directory that `/put_file` may read, with symbolic links resolved.
+    pub files_dir: Option<PathBuf>,
+    /// Maximum size of a value, in bytes.
+    pub max_value: u64,
+    pub heartbeat: Heartbeat,
+    /// The running or most recent verification.
+    verification: Mutex<Option<Arc<VerificationRun>>>,
+    migration: MigrationState,
+    assignment: OnceLock<Assignment>,
+    /// The group incarnation of the data directory, even while the store is closed. 0 before startup.
+    incarnation: AtomicU64,
+}
+
+impl Worker {
+    pub fn new(options: &WorkerOptions, store: Store<Keyspace>) -> Result<Worker> {
+        Ok(Worker {
+            store,
+            masters: options.masters.clone(),
+            files_dir: files_dir(options)?,
+            max_value: options.max_value,
+            heartbeat: Heartbeat::default(),
+            verification: Mutex::default(),
+            migration: MigrationState::default(),
+            assignment: OnceLock::new(),
+            incarnation: AtomicU64::new(0),
+        })
+    }
+
+    pub fn assignment(&self) -> Option<&Assignment> {
+        self.assignment.get()
+    }
+
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation.load(Ordering::Relaxed)
+    }
+
+    pub fn index(&self) -> Option<u32> {
+        self.assignment().map(|assignment| assignment.index)
+    }
+
+    pub fn group(&self) -> Option<u32> {
+        self.assignment().map(|assignment| assignment.group)
+    }
+
+    /// Passes the addresses and the desired membership of this worker's group to the transport and the
+    /// replica.
+    pub fn apply_view(&self, node: &Node) {
+        let (Some(assignment), view) = (self.assignment(), node.view()) else { return };
+        let Some(group) = view.group(assignment.group) else { return };
+        let known = || group.members.iter().chain(&group.drained);
+        let addresses = known().map(|member| (raft_id(member.index), member.address.clone()));
+        let removed = group.removed.iter().filter(|index| known().all(|member| member.index != **index));
+        let removed = removed.map(|index| raft_id(*index)).collect();
+        node.peers.set_members(addresses.collect(), removed);
+        // A promoted group adds no members until it has adopted its slots, because only the promoted replica
+        // knows that an adoption is pending.
+        if let Ok(replica) = self.store.replica()
+            && awaits_slots(&replica).is_ok_and(|awaits| !awaits)
+        {
+            replica.set_desired_membership(desired_membership(&view, assignment.group));
+        }
+    }
+
+    /// Starts a new incarnation of the group from this replica if the topology orders it. Blocks.
+    ///
+    /// Call this only right after a reply from the master leader: an older topology may name the wrong
+    /// replica.
+    pub fn promote_if_ordered(&self, node: &Node) {
+        let (Some(Assignment { index, group, .. }), view) = (self.assignment(), node.view()) else { return };
+        let Some(group) = view.group(*group).filter(|group| group.promoted == Some(*index)) else { return };
+        let incarnation = group.incarnation;
+        if !self.store.replica().is_ok_and(|replica| replica.incarnation() < incarnation) {
+            return;
+        }
+        log::warn!(
+            "worker {index} was promoted; its group continues from this replica as incarnation {incarnation}"
+        );
+        match self.store.reopen(|dir| promote_worker(dir, incarnation)) {
+            Ok(()) => self.incarnation.store(incarnation, Ordering::Relaxed),
+            Err(error) => log::error!("promotion failed: {error}; restart this worker"),
+        }
+        self.apply_view(node);
+        self.migration.wakeup.wake();
+        // Report the new leadership immediately.
+        self.heartbeat.wake();
+    }
+
+    /// Returns the status for heartbeats and `/worker`.
+    pub fn report(&self, node: &Node) -> WorkerReport {
+        let replica = self.store.replica().ok();
+        let snapshot = replica.as_ref().and_then(|replica| replica.snapshot().ok());
+        let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
+        let NodeStats { raft: stats, keys, bytes, unreferenced_bytes, version } = node.stats();
+        let view = node.view();
+        // The masters already know the outcome of any other migration.
+        let is_pending =
+            |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
+        WorkerReport {
+            cluster: self.assignment().map(|assignment| assignment.cluster.clone()).unwrap_or_default(),
+            index: self.index().unwrap_or_default(),
+            group: self.group().unwrap_or_default(),
+            uuid: node.info().map(|info| info.uuid.clone()).unwrap_or_default(),
+            start_count: self.store.start_count.load(Ordering::Relaxed),
+            address: node.address().to_owned(),
+            data: node.data_dir(),
+            state: self.store.state().to_owned(),
+            role: stats.role.to_owned(),
+            term: stats.term,
+            keys,
+            bytes,
+            unreferenced_bytes,
+            version,
+            applied: stats.applied,
+            leader: stats.leader,
+            voters: stats.voters,
+            outgoing_voters: stats.outgoing,
+            learners: stats.learners,
+            last_index: stats.last_index,
+            last_term: stats.last_term,
+            // Reported even while closed: a promotion must know that this replica may have more data.
+            incarnation: stats.incarnation.max(self.incarnation()),
+            snapshot: replica.as_ref().and_then(|replica| replica.snapshot_progress()),
+            slots: published.map(|state| state.slots.assigned_slots()).unwrap_or_default(),
+            migration: self
+                .migration
+                .progress()
+                .filter(|progress| progress.phase != MigrationPhase::Done || is_pending(progress.id)),
+            last_outgoing_migration: published.map_or(0, |state| state.migrations.done()),
+            last_incoming_migration: published
+                .and_then(|state| state.migrations.received())
+                .filter(|id| is_pending(*id)),
+            awaiting_slots: published.is_some_and(|state| state.awaits_slots()),
+            repaired_values: stats.repaired,
+            unrecoverable_values: stats.unrecoverable,
+            software_version: SOFTWARE_VERSION.to_owned(),
+        }
+    }
+
+    /// The error with which a permanently removed worker exits.
+    pub fn removal_error(&self, reason: &str) -> Error {
+        let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
+        Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {reason}")).hint(format!(
+            "keep its data directory in case data is missing; to replace it, start a new worker with a \
+                 new --data: catstore worker PORT --master {masters} --clone IDX"
+        ))
+    }
+}
+
+/// Returns whether `replica` was promoted and has not adopted its slots yet. It serves no clients until then.
+pub fn awaits_slots(replica: &Replica<Keyspace>) -> Result<bool> {
+    Ok(replica.snapshot()?.published.awaits_slots())
+}
+
+/// Returns the directory that `/put_file` may read: `--files`, or the current directory on a loopback worker.
+///
+/// The default never applies to `/`, where services start: any local user could then read all files with the
+/// worker's privileges.
+fn files_dir(options: &WorkerOptions) -> Result<Option<PathBuf>> {
+    if let Some(dir) = &options.files {
+        let invalid = |error| {
+            Error::new(ErrorCode::Usage, format!("--files {} is not a directory", dir.display())).cause(error)
+        };
+        return dir.canonicalize().map(Some).map_err(invalid);
+    }
+    let current = std::env::current_dir().and_then(|dir| dir.canonicalize()).ok();
+    Ok(current.filter(|dir| is_loopback(&options.node.host) && dir != Path::new("/")))
+}
+
+/// Lets a background thread sleep until there is work for it.
+#[derive(Default)]
+struct Wakeup {
+    pending: Mutex<bool>,
+    condvar: Condvar,
+}
+
+impl Wakeup {
+    fn wake(&self) {
+        *self.pending.lock() = true;
+        self.condvar.notify_all();
+    }
+
+    /// Sleeps for up to `timeout`. Returns immediately if [`Wakeup::wake`] was called since the last wait.
+    fn wait(&self, timeout: Duration) {
+        let mut pending = self.pending.lock();
+        self.condvar.wait_while_for(&mut pending, |pending| !*pending, timeout);
+        *pending = false;
+    }
+}

@@ -1,0 +1,361 @@
+//! The fair queue of requests that wait for evaluation. No I/O.
+//!
+//! Requests wait in one of three *lanes*, and each lane serves its flows round robin. A small request starts
+//! in the light lane, where it is evaluated with [`Effort::Light`]. If that is not enough, or if the request
+//! is large, it waits in the heavy lane. A batch drains the lanes in priority order, except that a lane which
+//! got nothing into the previous batch goes first. Expensive requests therefore delay a cheap one by about
+//! two entries, however many of them are queued.
+
+use super::machine::{Effort, Evaluator, RequestClass, StateMachine};
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::scale_to_memory;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Identifies a waiting caller. Chosen by the host.
+pub type Ticket = u64;
+
+/// The capacity of the queue. A flow other than 0 may use half of each lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueLimits {
+    /// Larger requests go straight to the heavy lane.
+    pub small_request_bytes: usize,
+    /// The maximum number of requests in each lane.
+    pub max_requests: usize,
+    /// The maximum size of the requests in the light lane.
+    pub max_light_bytes: usize,
+    /// The maximum size of the requests in each of the other lanes.
+    pub max_heavy_bytes: usize,
+    /// The maximum number of requests that one batch evaluates.
+    pub max_batch_requests: usize,
+}
+
+impl Default for QueueLimits {
+    fn default() -> QueueLimits {
+        QueueLimits {
+            small_request_bytes: 64 << 10,
+            max_requests: 16384,
+            max_light_bytes: scale_to_memory(64 << 20),
+            max_heavy_bytes: scale_to_memory(128 << 20),
+            max_batch_requests: 4096,
+        }
+    }
+}
+
+/// The lanes, in priority order.
+const INTERNAL: usize = 0;
+const LIGHT: usize = 1;
+const HEAVY: usize = 2;
+
+/// A request that waits for evaluation. Times are in milliseconds of the monotonic clock.
+pub(super) struct Queued<R> {
+    /// `None` for background work, which has no caller.
+    pub(super) ticket: Option<Ticket>,
+    pub(super) request: R,
+    pub(super) class: RequestClass,
+    pub(super) arrival: u64,
+    pub(super) deadline: u64,
+}
+
+/// Decides which requests are no longer worth evaluating.
+pub(super) struct Cutoff<'a> {
+    pub(super) now: u64,
+    /// The time that a commit is expected to need.
+    pub(super) margin: u64,
+    pub(super) is_cancelled: &'a dyn Fn(Ticket) -> bool,
+}
+
+impl Cutoff<'_> {
+    /// The margin is capped at half of the request's own timeout. Otherwise one slow commit could reject all
+    /// later requests, and no commit would ever correct the estimate.
+    fn excludes<R>(&self, queued: &Queued<R>) -> bool {
+        let margin = self.margin.min(queued.deadline.saturating_sub(queued.arrival) / 2);
+        queued.deadline.saturating_sub(self.now) <= margin || queued.ticket.is_some_and(self.is_cancelled)
+    }
+}
+
+struct Flow<R> {
+    requests: VecDeque<Queued<R>>,
+    bytes: usize,
+}
+
+struct Lane<R> {
+    /// Holds no empty flows.
+    flows: BTreeMap<u64, Flow<R>>,
+    /// The round-robin cursor: the first flow with at least this id is served next.
+    cursor: u64,
+    len: usize,
+    bytes: usize,
+    max_bytes: usize,
+    /// The number of consecutive batches that took nothing from this lane although it was not empty.
+    skipped: u32,
+}
+
+impl<R> Lane<R> {
+    fn new(max_bytes: usize) -> Lane<R> {
+        Lane { flows: BTreeMap::new(), cursor: 0, len: 0, bytes: 0, max_bytes, skipped: 0 }
+    }
+
+    /// A request that is alone may exceed the size limit.
+    fn has_capacity(&self, class: &RequestClass, max_requests: usize) -> bool {
+        let fits = |len: usize, bytes: usize, divisor: usize| {
+            len == 0 || len < max_requests / divisor && bytes + class.bytes <= self.max_bytes / divisor
+        };
+        let flow = self.flows.get(&class.flow).filter(|_| class.flow != 0);
+        fits(self.len, self.bytes, 1) && flow.is_none_or(|flow| fits(flow.requests.len(), flow.bytes, 2))
+    }
+
+    fn push(&mut self, queued: Queued<R>) {
+        let empty = || Flow { requests: VecDeque::new(), bytes: 0 };
+        let flow = self.flows.entry(queued.class.flow).or_insert_with(empty);
+        self.len += 1;
+        self.bytes += queued.class.bytes;
+        flow.bytes += queued.class.bytes;
+        flow.requests.push_back(queued);
+    }
+
+    /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
+    fn pop(&mut self, allow_exclusive: bool) -> Option<Queued<R>> {
+        let id = *self.flows.range(self.cursor..).next().or_else(|| self.flows.first_key_value())?.0;
+        let flow = self.flows.get_mut(&id)?;
+        if flow.requests.front()?.class.exclusive && !allow_exclusive {
+            return None;
+        }
+        let queued = flow.requests.pop_front()?;
+        flow.bytes -= queued.class.bytes;
+        if flow.requests.is_empty() {
+            self.flows.remove(&id);
+        }
+        self.cursor = id.wrapping_add(1);
+        self.len -= 1;
+        self.bytes -= queued.class.bytes;
+        Some(queued)
+    }
+
+    fn retain(&mut self, keep: &mut impl FnMut(&Queued<R>) -> bool) {
+        self.flows.retain(|_, Flow { requests, bytes }| {
+            requests.retain(|queued| {
+                let is_kept = keep(queued);
+                if !is_kept {
+                    self.len -= 1;
+                    self.bytes -= queued.class.bytes;
+                    *bytes -= queued.class.bytes;
+                }
+                is_kept
+            });
+            !requests.is_empty()
+        });
+    }
+}
+
+/// Where rejections are collected, together with the responses that are ready for delivery.
+type Responses<M> = Vec<(Ticket, Result<<M as StateMachine>::Response>)>;
+
+pub(super) struct FairQueue<M: StateMachine> {
+    lanes: [Lane<M::Request>; 3],
+    limits: QueueLimits,
+}
+
+impl<M: StateMachine> FairQueue<M> {
+    pub(super) fn new(limits: QueueLimits) -> FairQueue<M> {
+        let lanes = [limits.max_heavy_bytes, limits.max_light_bytes, limits.max_heavy_bytes].map(Lane::new);
+        FairQueue { lanes, limits }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.len).sum()
+    }
+
+    /// Whether background work is already queued.
+    pub(super) fn has_background_work(&self) -> bool {
+        let mut requests = self.lanes[INTERNAL].flows.values().flat_map(|flow| &flow.requests);
+        requests.any(|queued| queued.ticket.is_none())
+    }
+
+    /// Queues a request, or rejects it with `Overloaded`.
+    pub(super) fn push(&mut self, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
+        let lane = match queued.class {
+            RequestClass { internal: true, .. } => INTERNAL,
+            RequestClass { exclusive: false, bytes, .. } if bytes <= self.limits.small_request_bytes => LIGHT,
+            _ => HEAVY,
+        };
+        self.push_to(lane, queued, rejected);
+    }
+
+    fn push_to(&mut self, lane: usize, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
+        let lane = &mut self.lanes[lane];
+        if lane.has_capacity(&queued.class, self.limits.max_requests) {
+            lane.push(queued);
+        } else {
+            reject(rejected, queued.ticket, overloaded("writes are waiting for a quorum"));
+        }
+    }
+
+    /// Rejects the requests that `cutoff` excludes. Without a quorum they would otherwise accumulate.
+    pub(super) fn expire(&mut self, cutoff: &Cutoff<'_>, rejected: &mut Responses<M>) {
+        self.remove(|queued| cutoff.excludes(queued).then(deadline_exceeded), rejected);
+    }
+
+    /// Rejects all requests.
+    pub(super) fn reject_all(&mut self, error: &Error, rejected: &mut Responses<M>) {
+        self.remove(|_| Some(error.clone()), rejected);
+    }
+
+    fn remove(&mut self, reason: impl Fn(&Queued<M::Request>) -> Option<Error>, rejected: &mut Responses<M>) {
+        for lane in &mut self.lanes {
+            lane.retain(&mut |queued| {
+                reason(queued).map(|error| reject(rejected, queued.ticket, error)).is_none()
+            });
+        }
+    }
+
+    /// Evaluates requests until `batch` is full or the queue is empty. Returns their responses, or `None` if
+    /// nothing was evaluated.
+    pub(super) fn fill(
+        &mut self,
+        batch: &mut impl Evaluator<M>,
+        cutoff: &Cutoff<'_>,
+        rejected: &mut Responses<M>,
+    ) -> Option<Vec<(Ticket, M::Response)>> {
+        let mut order = [INTERNAL, LIGHT, HEAVY];
+        order.sort_by_key(|lane| Reverse(self.lanes[*lane].skipped));
+        let mut responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
+        let (mut attempts, mut is_empty, mut is_closed) = (0, true, false);
+        for lane in order {
+            let effort = if lane == LIGHT { Effort::Light } else { Effort::Full };
+            let attempts_before = attempts;
+            while !is_closed && let Some(queued) = self.lanes[lane].pop(is_empty) {
+                if cutoff.excludes(&queued) {
+                    reject(rejected, queued.ticket, deadline_exceeded());
+                    continue;
+                }
+                attempts += 1;
+                is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
+                match batch.evaluate(&queued.request, effort) {
+                    Some(response) => {
+                        is_empty = false;
+                        responses.extend(queued.ticket.map(|ticket| (ticket, response)));
+                    }
+                    None if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
+                    None => {
+                        let error = Error::new(ErrorCode::Internal, "the request was not evaluated");
+                        reject(rejected, queued.ticket, error);
+                    }
+                }
+                is_closed |= batch.is_full();
+            }
+            let lane = &mut self.lanes[lane];
+            lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
+        }
+        (!is_empty).then_some(responses)
+    }
+}
+
+fn reject<R>(rejected: &mut Vec<(Ticket, Result<R>)>, ticket: Option<Ticket>, error: Error) {
+    rejected.extend(ticket.map(|ticket| (ticket, Err(error))));
+}
+
+fn deadline_exceeded() -> Error {
+    let detail = "the deadline passed while the request was queued; nothing was written";
+    Error::new(ErrorCode::DeadlineExceeded, detail)
+}
+
+/// The error for a full queue. `what` completes the phrase "too many".
+pub(super) fn overloaded(what: &str) -> Error {
+    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("retry later")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::machine::Proposal;
+    use crate::replica::test_machine::{Reply, Request, TestMachine, put};
+
+    /// A batch with capacity for a number of cheap requests. A deletion is expensive and fills it.
+    struct Budget(usize);
+
+    impl Evaluator<TestMachine> for Budget {
+        fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Reply> {
+            self.0 = match (request, effort) {
+                (Request::Delete(_), Effort::Light) => return None,
+                (Request::Delete(_), Effort::Full) => 0,
+                _ => self.0 - 1,
+            };
+            Some(Reply::Absent)
+        }
+
+        fn is_full(&self) -> bool {
+            self.0 == 0
+        }
+
+        fn finish(self) -> Result<Proposal> {
+            Ok(Proposal::default())
+        }
+    }
+
+    type Queue = FairQueue<TestMachine>;
+
+    /// Returns whether the request was accepted.
+    fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass) -> bool {
+        let mut rejected = Vec::new();
+        queue
+            .push(Queued { ticket: Some(ticket), request, class, arrival: 0, deadline: 1000 }, &mut rejected);
+        rejected.is_empty()
+    }
+
+    fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
+        // The margin exceeds every timeout, which must not reject fresh requests.
+        let cutoff = Cutoff { now: 0, margin: 5000, is_cancelled: &|_| false };
+        let responses = queue.fill(&mut Budget(capacity), &cutoff, &mut Vec::new());
+        responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
+    }
+
+    fn flow(flow: u64) -> RequestClass {
+        RequestClass { flow, ..RequestClass::default() }
+    }
+
+    #[test]
+    fn flows_take_turns_across_batches() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 12, 13, 20, 21, 30] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        assert_eq!(next_batch(&mut queue, 2), [10, 20]);
+        assert_eq!(next_batch(&mut queue, 9), [30, 11, 21, 12, 13]);
+    }
+
+    #[test]
+    fn cheap_and_expensive_requests_do_not_starve_each_other() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in 100..200 {
+            push(&mut queue, ticket, Request::Delete("A".into()), flow(0));
+        }
+        push(&mut queue, 0, put("A"), flow(0));
+        assert_eq!(next_batch(&mut queue, 2), [0, 100]);
+        for ticket in 1..10 {
+            push(&mut queue, ticket, put("A"), flow(0));
+        }
+        let batches = [(); 4].map(|()| next_batch(&mut queue, 2));
+        assert_eq!(batches, [vec![1, 2], vec![101], vec![3, 4], vec![102]]);
+    }
+
+    #[test]
+    fn exclusive_requests_run_alone_and_alternate_with_clients() {
+        let mut queue = Queue::new(QueueLimits::default());
+        let exclusive = RequestClass { exclusive: true, ..flow(0) };
+        push(&mut queue, 1, put("A"), flow(0));
+        push(&mut queue, 2, Request::Clear, exclusive);
+        for ticket in [3, 4] {
+            push(&mut queue, ticket, put("A"), RequestClass { internal: true, ..exclusive });
+        }
+        assert_eq!([(); 4].map(|()| next_batch(&mut queue, 9)), [[3], [1], [2], [4]]);
+    }
+
+    #[test]
+    fn large_requests_of_one_flow_do_not_crowd_out_others() {
+        let mut queue = Queue::new(QueueLimits { max_heavy_bytes: 4 << 20, ..QueueLimits::default() });
+        let mut accepts = |id, bytes| push(&mut queue, 1, put("A"), RequestClass { bytes, ..flow(id) });
+        assert_eq!([1, 1, 1, 2, 0, 0].map(|id| accepts(id, 1 << 20)), [true, true, false, true, true, false]);
+        assert!(accepts(1, 100));
+    }
+}

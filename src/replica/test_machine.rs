@@ -1,0 +1,193 @@
+//! A minimal key-value state machine for the tests of this module.
+
+use super::machine::*;
+use crate::error::Result;
+use crate::store::keys;
+use crate::store::record::{self, Meta, checksum};
+use crate::store::state::{Batch, State, View};
+use crate::store::value_log::ValuePointer;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const FORMAT: u8 = 200;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Request {
+    Put(String, Vec<u8>),
+    Delete(String),
+    Clear,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Reply {
+    Stored { version: u64, created: bool },
+    Deleted,
+    Absent,
+    DiskFull,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Counters {
+    pub(super) keys: u64,
+    version: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Effects {
+    counters: Counters,
+    clear: bool,
+    writes: BTreeMap<String, Option<Vec<u8>>>,
+}
+
+#[derive(Default)]
+pub(super) struct TestMachine {
+    position: Position,
+    clock: u64,
+    counters: Counters,
+    /// Returned as due background work at every tick.
+    pub(super) background: Option<Request>,
+}
+
+pub(super) fn put(key: &str) -> Request {
+    Request::Put(key.into(), b"v".to_vec())
+}
+
+pub(super) fn initial_rows() -> Batch {
+    let mut rows = Batch::default();
+    TestMachine::default().save(&mut rows);
+    rows
+}
+
+impl TestMachine {
+    fn save(&self, rows: &mut Batch) {
+        let Position { index, term } = self.position;
+        let fields = [index, term, self.clock, self.counters.keys, self.counters.version];
+        rows.put(keys::COUNTERS_ROW.to_vec(), fields.into_iter().flat_map(u64::to_le_bytes).collect());
+    }
+}
+
+/// Encodes a record, which points into the log if the value is large.
+fn encode_record(state: &dyn State, payload: &Payload, value: &[u8]) -> Vec<u8> {
+    let meta = Meta { checksum: checksum(value), ..Meta::default() };
+    let pointer = payload.pointer.filter(|_| state.value_log().should_separate(value.len()));
+    let Some(ValuePointer { file, offset }) = pointer else { return record::encode(&meta, value) };
+    let offset =
+        offset + payload.bytes.windows(value.len()).position(|window| window == value).unwrap() as u32;
+    state.value_log().mark_referenced(file);
+    record::encode_indirect(&record::encode(&meta, &[]), ValuePointer { file, offset }, value.len())
+}
+
+impl StateMachine for TestMachine {
+    type Config = ();
+    type Request = Request;
+    type Response = Reply;
+    type Published = Counters;
+    type Batch<'a> = TestBatch<'a>;
+
+    fn load(state: &dyn State, _config: &()) -> Result<TestMachine> {
+        let row = state.get(&keys::COUNTERS_ROW)?.unwrap();
+        let [index, term, clock, keys, version] =
+            std::array::from_fn(|field| u64::from_le_bytes(row.as_chunks().0[field]));
+        let (position, counters) = (Position { index, term }, Counters { keys, version });
+        Ok(TestMachine { position, clock, counters, background: None })
+    }
+
+    fn position(&self) -> Position {
+        self.position
+    }
+
+    fn clock(&self) -> u64 {
+        self.clock
+    }
+
+    fn uses_clock(&self) -> bool {
+        self.counters.keys > 0
+    }
+
+    fn classify(request: &Request) -> RequestClass {
+        RequestClass { bytes: 100, exclusive: *request == Request::Clear, ..RequestClass::default() }
+    }
+
+    fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> TestBatch<'a> {
+        TestBatch {
+            view,
+            context,
+            effects: Effects { counters: self.counters, clear: false, writes: BTreeMap::new() },
+        }
+    }
+
+    fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
+        let (mut rows, mut clear) = (Batch::default(), false);
+        if !payload.bytes.is_empty() {
+            let (clock, body) = open_payload(&payload.bytes, FORMAT)?;
+            let effects: Effects = postcard::from_bytes(body).unwrap();
+            (self.clock, self.counters, clear) = (clock, effects.counters, effects.clear);
+            for (key, value) in effects.writes {
+                let value = value.map(|value| encode_record(state, payload, &value));
+                rows.changes.push((keys::record(key.as_bytes()), value));
+            }
+        }
+        self.position = at;
+        self.save(&mut rows);
+        let effect = if clear { Effect::Replace(rows) } else { Effect::Write(rows) };
+        Ok(Applied { effect, digest: None, frees: false })
+    }
+
+    fn due(&self, _clock: u64) -> Option<Request> {
+        self.background.clone()
+    }
+
+    fn publish(&self) -> Counters {
+        self.counters
+    }
+}
+
+pub(super) struct TestBatch<'a> {
+    view: &'a dyn View,
+    context: BatchContext<'a>,
+    effects: Effects,
+}
+
+impl TestBatch<'_> {
+    fn exists(&self, key: &str) -> bool {
+        let is_stored = || self.view.get(&keys::record(key.as_bytes())).unwrap().is_some();
+        self.effects.writes.get(key).map_or_else(is_stored, Option::is_some)
+    }
+}
+
+impl Evaluator<TestMachine> for TestBatch<'_> {
+    fn evaluate(&mut self, request: &Request, _effort: Effort) -> Option<Reply> {
+        if self.context.space.admit(100, matches!(request, Request::Put(..))).is_err() {
+            return Some(Reply::DiskFull);
+        }
+        Some(match request {
+            Request::Put(key, value) => {
+                let created = !self.exists(key);
+                self.effects.counters.keys += u64::from(created);
+                self.effects.counters.version += 1;
+                self.effects.writes.insert(key.clone(), Some(value.clone()));
+                Reply::Stored { version: self.effects.counters.version, created }
+            }
+            Request::Delete(key) if self.exists(key) => {
+                self.effects.counters.keys -= 1;
+                self.effects.writes.insert(key.clone(), None);
+                Reply::Deleted
+            }
+            Request::Delete(_) => Reply::Absent,
+            Request::Clear => {
+                (self.effects.clear, self.effects.counters.keys) = (true, 0);
+                Reply::Deleted
+            }
+        })
+    }
+
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    fn finish(self) -> Result<Proposal> {
+        let payload =
+            postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.clock, 0)).unwrap();
+        Ok(Proposal { payload, must_log: self.effects.clear || !self.effects.writes.is_empty() })
+    }
+}

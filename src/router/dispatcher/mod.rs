@@ -1,0 +1,789 @@
+//! The routing and retry policy, as a state machine without I/O.
+//!
+//! A [`Dispatcher`] executes one pipeline of transactions. It works in *rounds*: it assigns the next
+//! unfinished transactions to groups, sends each group its portion as one *attempt*, and waits for all
+//! attempts before it plans the next round. A round uses a single slot-to-group mapping and a group executes
+//! a prefix of its portion, so transactions that share a key take effect in order, however often they are
+//! retried or redirected.
+//!
+//! | An attempt ends with | The dispatcher |
+//! |---|---|
+//! | results | continues after them, and restarts the timeout |
+//! | [`Stop::NotOwner`] | follows the redirect, or waits for newer routes |
+//! | [`Stop::Retry`], or no member leads | backs off and retries until the timeout |
+//! | not sent, not the leader, node failure | tries the next member |
+//! | a full queue at the leader | backs off and retries for half of the timeout |
+//! | no reply | retries only if the attempt has only reads, or only writes that are safe to repeat |
+//!
+//! Once a write may have been applied, no later failure claims that nothing was written.
+
+mod gather;
+mod lane;
+
+use self::gather::Gathering;
+use self::lane::{Choice, Lane};
+use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
+use super::routes::{Routes, address_of};
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{Atomicity, Outcome, Request, Response, Stop, Transaction};
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// The time that a reply needs to travel back. The serving node gets this much less than the sender has, and
+/// no request is forwarded with less.
+pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
+/// Other groups pause while this many portions of replies wait for the oldest unfinished transaction.
+const MAX_BUFFERED_PORTIONS: usize = 4;
+
+/// Bounds the work of one round. A single transaction may exceed the byte limits.
+#[derive(Debug, Clone, Copy)]
+pub struct PortionLimits {
+    /// Maximum number of transactions.
+    pub transactions: usize,
+    /// Maximum total size of the transactions.
+    pub request_bytes: usize,
+    /// Target size of the replies of one attempt, and of one delivery.
+    pub reply_bytes: usize,
+}
+
+impl Default for PortionLimits {
+    fn default() -> PortionLimits {
+        PortionLimits { transactions: 1024, request_bytes: 1 << 20, reply_bytes: 1 << 20 }
+    }
+}
+
+/// The settings of a [`Dispatcher`].
+#[derive(Debug, Clone, Copy)]
+pub struct DispatchOptions {
+    /// How long the pipeline may go without finishing a transaction.
+    pub timeout: Duration,
+    /// Whether any member may serve the reads.
+    pub stale: bool,
+    /// Sends everything to this group, instead of routing by key.
+    pub group: Option<u32>,
+    /// The size of a round.
+    pub limits: PortionLimits,
+}
+
+impl DispatchOptions {
+    /// Returns the options for linearizable requests that are routed by key.
+    pub fn new(timeout: Duration) -> DispatchOptions {
+        DispatchOptions { timeout, stale: false, group: None, limits: PortionLimits::default() }
+    }
+}
+
+/// What the driver of a [`Dispatcher`] must do next.
+#[derive(Debug)]
+pub enum Action {
+    /// Perform these attempts concurrently, and report each with [`Dispatcher::complete`].
+    Send(SmallVec<[Attempt; 1]>),
+    /// Attempts are still outstanding.
+    Wait,
+    /// Poll again after this time.
+    Sleep(Duration),
+    /// The results of the next transactions, in order.
+    Deliver(Vec<Result<Outcome>>),
+    /// All results have been delivered.
+    Done,
+}
+
+/// Identifies an [`Attempt`] within its round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct AttemptId(usize);
+
+/// The member that receives an [`Attempt`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// This node's replica.
+    Local,
+    /// The worker with this index.
+    Remote(u32),
+}
+
+/// One request to one member of a group.
+#[derive(Debug)]
+pub struct Attempt {
+    /// The argument for [`Dispatcher::complete`].
+    pub id: AttemptId,
+    /// The group that the member must belong to.
+    pub group: u32,
+    /// The member.
+    pub destination: Destination,
+    /// The transactions to execute.
+    pub request: Request,
+    /// Whether a member that does not lead should pass the request on to its leader.
+    pub relay: bool,
+    /// How long to wait before reporting [`AttemptResult::NoReply`].
+    pub timeout: Duration,
+}
+
+/// How an [`Attempt`] ended.
+#[derive(Debug)]
+pub enum AttemptResult {
+    /// The group executed a prefix of the transactions.
+    Executed {
+        /// The group's response.
+        response: Response,
+        /// The member that executed the request, if it was relayed.
+        leader: Option<u32>,
+    },
+    /// The member does not lead, and did nothing.
+    NotLeader {
+        /// The leader according to that member.
+        leader: Option<u32>,
+    },
+    /// The member reported an error. Nothing was written, unless the code is `UnknownOutcome`.
+    Failed(Error),
+    /// The request never left this node.
+    NotSent(Error),
+    /// The request may have been executed.
+    NoReply(Error),
+}
+
+/// A transaction, or the share of a scattered transaction that belongs to one group.
+#[derive(Debug)]
+struct Part {
+    /// The position of the transaction in the pipeline.
+    position: usize,
+    transaction: Transaction,
+    /// For a share, where each command's reply belongs in the [`Gathering`].
+    reply_indices: Vec<usize>,
+    /// Whether an attempt without a reply may have applied it.
+    maybe_applied: bool,
+    /// Whether it was last sent according to [`Placement::Assumed`].
+    is_assumed: bool,
+    /// Whether a group has confirmed that only some of the keys were redirected to it.
+    spans_groups: bool,
+    is_finished: bool,
+}
+
+impl Part {
+    fn new(position: usize, transaction: Transaction) -> Part {
+        Part {
+            position,
+            transaction,
+            reply_indices: Vec::new(),
+            maybe_applied: false,
+            is_assumed: false,
+            spans_groups: false,
+            is_finished: false,
+        }
+    }
+}
+
+/// The result of one transaction, until it is delivered.
+#[derive(Debug)]
+enum ResultSlot {
+    Pending,
+    Gathering(Box<Gathering>),
+    Ready { result: Result<Outcome>, bytes: usize },
+}
+
+/// Where the keys of a part are.
+enum Placement {
+    Group(u32),
+    /// Some keys were redirected to this group. The others have probably moved with them.
+    Assumed(u32),
+    Spanning,
+    Unowned,
+}
+
+/// The parts that a round assigns to one group, as indices into [`Dispatcher::parts`].
+type Portion = SmallVec<[usize; 4]>;
+
+/// An attempt of the current round.
+#[derive(Debug)]
+struct InFlight {
+    group: u32,
+    destination: Destination,
+    relay: bool,
+    portion: Portion,
+    is_repeatable: bool,
+    result: Option<AttemptResult>,
+}
+
+/// Decides where and when the transactions of a pipeline are sent. See the module documentation.
+#[derive(Debug)]
+pub struct Dispatcher {
+    caller: Caller,
+    options: DispatchOptions,
+    /// In pipeline order. Finished parts are removed from the front between rounds.
+    parts: VecDeque<Part>,
+    /// One entry for each transaction from position `delivered` on.
+    results: VecDeque<ResultSlot>,
+    delivered: usize,
+    buffered_bytes: usize,
+    round: SmallVec<[InFlight; 1]>,
+    lanes: SmallVec<[Lane; 1]>,
+    /// New owners of slots, as reported by their previous owners since the view last changed.
+    redirects: BTreeMap<u16, u32>,
+    view_version: (u64, u64),
+    /// Cleared by progress and set by the next round, so that the caller's time between polls does not count.
+    deadline: Option<Duration>,
+    lag_ms: Option<u64>,
+    wants_routes: bool,
+}
+
+impl Dispatcher {
+    /// Creates a dispatcher that executes `transactions` in order on behalf of `caller`.
+    pub fn new(caller: Caller, transactions: Vec<Transaction>, options: DispatchOptions) -> Dispatcher {
+        let parts = transactions.into_iter().enumerate();
+        let parts: VecDeque<_> =
+            parts.map(|(position, transaction)| Part::new(position, transaction)).collect();
+        Dispatcher {
+            caller,
+            options,
+            results: parts.iter().map(|_| ResultSlot::Pending).collect(),
+            parts,
+            delivered: 0,
+            buffered_bytes: 0,
+            round: SmallVec::new(),
+            lanes: SmallVec::new(),
+            redirects: BTreeMap::new(),
+            view_version: (0, 0),
+            deadline: None,
+            lag_ms: Some(0),
+            wants_routes: false,
+        }
+    }
+
+    /// Returns the next action. `now` is measured from any origin, which must be the same for all dispatchers
+    /// that share [`Routes::hints`].
+    pub fn poll(&mut self, now: Duration, routes: &Routes<'_>) -> Action {
+        if self.round.iter().any(|attempt| attempt.result.is_none()) {
+            return Action::Wait;
+        }
+        self.settle_round(now, routes);
+        loop {
+            while self.parts.front().is_some_and(|part| part.is_finished) {
+                self.parts.pop_front();
+            }
+            if matches!(self.results.front(), Some(ResultSlot::Ready { .. })) {
+                return Action::Deliver(self.take_ready());
+            }
+            if self.parts.is_empty() {
+                return Action::Done;
+            }
+            if let Some(action) = self.plan_round(now, routes) {
+                return action;
+            }
+        }
+    }
+
+    /// Records how an attempt of the last [`Action::Send`] ended. It takes effect in the next poll.
+    pub fn complete(&mut self, attempt: AttemptId, result: AttemptResult) {
+        if let Some(attempt) = self.round.get_mut(attempt.0) {
+            attempt.result = Some(result);
+        }
+    }
+
+    /// Returns whether the view has turned out to be stale since the last call.
+    pub fn take_wants_routes(&mut self) -> bool {
+        std::mem::take(&mut self.wants_routes)
+    }
+
+    /// Returns the largest lag of the replicas that served stale reads, or `None` if it is unknown.
+    pub fn lag_ms(&self) -> Option<u64> {
+        self.lag_ms
+    }
+
+    /// Returns the size of the replies that have not been delivered.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
+    }
+
+    /// Returns whether all results have been delivered.
+    pub(super) fn is_done(&self) -> bool {
+        self.results.is_empty()
+    }
+
+    /// Fails the unfinished transactions that `check` rejects. Must not be called while attempts are
+    /// outstanding.
+    pub(super) fn reject(&mut self, mut check: impl FnMut(&Transaction) -> Result<()>) {
+        for index in 0..self.parts.len() {
+            if !self.parts[index].is_finished
+                && let Err(error) = check(&self.parts[index].transaction)
+            {
+                self.finish(index, Err(error));
+            }
+        }
+    }
+
+    /// Fails all transactions that the completed attempts have not finished.
+    pub(super) fn abort(&mut self, now: Duration, routes: &Routes<'_>, error: &Error) {
+        self.settle_round(now, routes);
+        self.reject(|_| Err(error.clone()));
+    }
+
+    fn take_ready(&mut self) -> Vec<Result<Outcome>> {
+        let is_ready = |slot: &&ResultSlot| matches!(slot, ResultSlot::Ready { .. });
+        let count = self.results.iter().take(self.options.limits.transactions).take_while(is_ready).count();
+        let (mut ready, mut total) = (Vec::with_capacity(count), 0);
+        while ready.len() < count
+            && (ready.is_empty() || total < self.options.limits.reply_bytes)
+            && let Some(ResultSlot::Ready { result, bytes }) = self.results.pop_front()
+        {
+            total += bytes;
+            ready.push(result);
+        }
+        self.delivered += ready.len();
+        self.buffered_bytes -= total;
+        ready
+    }
+
+    /// Starts a round. Returns `None` if it only failed transactions, so that the caller must look again.
+    fn plan_round(&mut self, now: Duration, routes: &Routes<'_>) -> Option<Action> {
+        if self.view_version != routes.view.version() {
+            self.view_version = routes.view.version();
+            self.redirects.clear();
+        }
+        let deadline = *self.deadline.get_or_insert(now + self.options.timeout);
+        let mut portions = self.assign_parts(routes);
+        if self.buffered_bytes > MAX_BUFFERED_PORTIONS * self.options.limits.reply_bytes {
+            portions.truncate(1);
+        }
+        let (mut attempts, mut resume_at, mut has_failed) = (SmallVec::new(), None::<Duration>, false);
+        for (group, portion) in portions {
+            let stale = self.options.stale;
+            let lane = self.lane(group);
+            let choice = lane.choose(now, deadline, routes, stale);
+            self.wants_routes |= lane.take_wants_routes();
+            match choice {
+                Choice::Send { destination, relay } => {
+                    let attempt =
+                        InFlight { group, destination, relay, portion, is_repeatable: false, result: None };
+                    attempts.push(self.start_attempt(attempt, deadline.saturating_sub(now), routes));
+                }
+                Choice::Wait(until) => resume_at = Some(resume_at.map_or(until, |other| other.min(until))),
+                Choice::Fail(error) => {
+                    self.fail_group(group, &portion, &error, routes);
+                    has_failed = true;
+                }
+            }
+        }
+        if !attempts.is_empty() {
+            // Failures while planning have cleared the deadline, but the attempts were sized for this one.
+            self.deadline = Some(deadline);
+            return Some(Action::Send(attempts));
+        }
+        let resume_at = resume_at?;
+        self.deadline = Some(deadline);
+        (!has_failed).then(|| Action::Sleep(resume_at.saturating_sub(now)))
+    }
+
+    /// Assigns the leading unfinished parts to groups, splitting or failing those that span groups. The first
+    /// portion holds the oldest part.
+    fn assign_parts(&mut self, routes: &Routes<'_>) -> SmallVec<[(u32, Portion); 1]> {
+        let limits = self.options.limits;
+        let mut portions = SmallVec::<[(u32, Portion); 1]>::new();
+        let (mut index, mut bytes) = (0, 0);
+        while index < self.parts.len().min(limits.transactions) {
+            let part = &self.parts[index];
+            if part.is_finished {
+                index += 1;
+                continue;
+            }
+            let size = part.transaction.size();
+            if bytes + size > limits.request_bytes && !portions.is_empty() {
+                break;
+            }
+            let placement = self.place(part, routes);
+            self.parts[index].is_assumed = matches!(placement, Placement::Assumed(_));
+            match placement {
+                Placement::Group(group) => match portions.iter_mut().find(|(other, _)| *other == group) {
+                    Some((_, portion)) => portion.push(index),
+                    None => portions.push((group, Portion::from_elem(index, 1))),
+                },
+                // The assumption contradicts the mapping of this round, so the part needs a round of its own.
+                Placement::Assumed(group) => {
+                    if portions.is_empty() {
+                        portions.push((group, Portion::from_elem(index, 1)));
+                    }
+                    break;
+                }
+                Placement::Spanning => {
+                    self.split(index, routes);
+                    continue;
+                }
+                Placement::Unowned => {
+                    self.finish(index, Err(unowned(routes)));
+                    continue;
+                }
+            }
+            (index, bytes) = (index + 1, bytes + size);
+        }
+        portions
+    }
+
+    fn owner(&self, slot: u16, routes: &Routes<'_>) -> Option<u32> {
+        self.redirects.get(&slot).copied().or_else(|| routes.owner(slot))
+    }
+
+    fn place(&self, part: &Part, routes: &Routes<'_>) -> Placement {
+        if let Some(group) = self.options.group {
+            return Placement::Group(group);
+        }
+        let slots = || part.transaction.keys().map(|key| key.slot());
+        let mut owners = slots().map(|slot| self.owner(slot, routes));
+        let first = owners.next().unwrap_or_else(|| routes.owner(0));
+        if owners.all(|owner| owner == first) {
+            return first.map_or(Placement::Unowned, Placement::Group);
+        }
+        // A redirect names one slot, but slots migrate in ranges. Unless the keys were in different groups to
+        // begin with, only the new owner can tell whether the transaction really spans groups.
+        let mut previous_owners = slots().map(|slot| routes.owner(slot));
+        let previous = previous_owners.next().flatten();
+        let was_in_one_group = previous_owners.all(|owner| owner == previous);
+        let mut new_owners = slots().filter_map(|slot| self.redirects.get(&slot).copied());
+        match new_owners.find(|group| Some(*group) != previous) {
+            Some(group) if was_in_one_group && !part.spans_groups => Placement::Assumed(group),
+            _ if slots().any(|slot| self.owner(slot, routes).is_none()) => Placement::Unowned,
+            _ => Placement::Spanning,
+        }
+    }
+
+    /// Replaces a part that spans groups with one share per group, or fails it if it must be atomic.
+    fn split(&mut self, index: usize, routes: &Routes<'_>) {
+        let Transaction { id, preconditions, atomicity, .. } = &self.parts[index].transaction;
+        // Shares cannot inherit a request ID, because a retry may split the transaction differently.
+        if *atomicity == Atomicity::Atomic || !preconditions.is_empty() || id.is_some() {
+            self.wants_routes |= !self.redirects.is_empty();
+            return self.finish(index, Err(cross_slot()));
+        }
+        let Some(part) = self.parts.remove(index) else { return };
+        let Part { position, transaction, mut reply_indices, maybe_applied, spans_groups, .. } = part;
+        let slot_index = position - self.delivered;
+        let mut commands = transaction.commands.into_vec();
+        let mut gathering = match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
+            ResultSlot::Gathering(gathering) => gathering,
+            _ => {
+                let gathering = Gathering::scatter(&mut commands);
+                reply_indices = (0..commands.len()).collect();
+                Box::new(gathering)
+            }
+        };
+        let mut shares = BTreeMap::<Option<u32>, Part>::new();
+        for (command, reply_index) in commands.into_iter().zip(reply_indices) {
+            let (group, is_in_one_group) = {
+                let mut owners = command.keys().into_iter().map(|key| self.owner(key.slot(), routes));
+                let group = owners.next().unwrap_or_else(|| routes.owner(0));
+                (group, owners.all(|owner| owner == group))
+            };
+            if !is_in_one_group {
+                gathering.reject_spanning(reply_index);
+                continue;
+            }
+            let share = shares.entry(group).or_insert_with(|| {
+                let (preconditions, commands) = (Vec::new(), SmallVec::new());
+                let transaction =
+                    Transaction { id: None, preconditions, commands, atomicity: Atomicity::PerGroup };
+                Part { maybe_applied, spans_groups, ..Part::new(position, transaction) }
+            });
+            share.transaction.commands.push(command);
+            share.reply_indices.push(reply_index);
+        }
+        gathering.replace_share(shares.len());
+        self.store_gathering(slot_index, gathering);
+        for (offset, share) in shares.into_values().enumerate() {
+            self.parts.insert(index + offset, share);
+        }
+    }
+
+    fn store_gathering(&mut self, slot_index: usize, gathering: Box<Gathering>) {
+        self.results[slot_index] = if gathering.is_complete() {
+            ResultSlot::Ready { bytes: gathering.bytes(), result: gathering.into_result() }
+        } else {
+            ResultSlot::Gathering(gathering)
+        };
+    }
+
+    fn lane(&mut self, group: u32) -> &mut Lane {
+        let index = self.lanes.iter().position(|lane| lane.group() == group).unwrap_or_else(|| {
+            self.lanes.push(Lane::new(group));
+            self.lanes.len() - 1
+        });
+        &mut self.lanes[index]
+    }
+
+    fn start_attempt(&mut self, mut attempt: InFlight, remaining: Duration, routes: &Routes<'_>) -> Attempt {
+        let transactions: Vec<Transaction> =
+            attempt.portion.iter().map(|index| self.parts[*index].transaction.clone()).collect();
+        // Reads and writes must not be repeated together: a read would see the writes that follow it.
+        attempt.is_repeatable = transactions.iter().all(Transaction::is_read_only)
+            || transactions
+                .iter()
+                .all(|transaction| transaction.is_repeatable() && !transaction.is_read_only());
+        let InFlight { group, destination, relay, is_repeatable, .. } = attempt;
+        let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
+        let timeout = if is_repeatable && destination != Destination::Local && has_alternative() {
+            self.lane(group).failover_timeout(remaining)
+        } else {
+            remaining
+        };
+        self.round.push(attempt);
+        let request = Request {
+            caller: self.caller.clone(),
+            transactions,
+            reply_target_bytes: self.options.limits.reply_bytes,
+            stale: self.options.stale,
+        };
+        Attempt { id: AttemptId(self.round.len() - 1), group, destination, request, relay, timeout }
+    }
+
+    /// Fails `portion` and all later parts for the same group, so that a long pipeline times out only once.
+    fn fail_group(&mut self, group: u32, portion: &[usize], error: &Error, routes: &Routes<'_>) {
+        for index in portion {
+            self.finish(*index, Err(error.clone()));
+        }
+        for index in portion.last().map_or(0, |last| last + 1)..self.parts.len() {
+            let part = &self.parts[index];
+            if !part.is_finished
+                && matches!(self.place(part, routes), Placement::Group(owner) if owner == group)
+            {
+                self.finish(index, Err(error.clone()));
+            }
+        }
+        self.lanes.retain(|lane| lane.group() != group);
+    }
+
+    /// Records the final result of a part.
+    fn finish(&mut self, index: usize, result: Result<Outcome>) {
+        let part = &mut self.parts[index];
+        part.is_finished = true;
+        self.deadline = None;
+        let result = result.map_err(|error| if part.maybe_applied { retry_failed(error) } else { error });
+        let slot_index = part.position - self.delivered;
+        match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
+            ResultSlot::Gathering(mut gathering) => {
+                self.buffered_bytes -= gathering.bytes();
+                gathering.finish_share(&part.reply_indices, part.transaction.is_read_only(), result);
+                self.buffered_bytes += gathering.bytes();
+                self.store_gathering(slot_index, gathering);
+            }
+            _ => {
+                let bytes = result_size(&result);
+                self.buffered_bytes += bytes;
+                self.results[slot_index] = ResultSlot::Ready { result, bytes };
+            }
+        }
+    }
+
+    /// Applies the results of the round's attempts.
+    fn settle_round(&mut self, now: Duration, routes: &Routes<'_>) {
+        let deadline = self.deadline.unwrap_or(now);
+        for mut attempt in std::mem::take(&mut self.round) {
+            let Some(result) = attempt.result.take() else { continue };
+            let (group, destination) = (attempt.group, attempt.destination);
+            record_hints(&attempt, &result, self.options.stale, now, routes);
+            match result {
+                AttemptResult::Executed { response, .. } => {
+                    self.settle_response(&attempt, response, now, deadline, routes);
+                }
+                AttemptResult::NotLeader { leader } => {
+                    let may_relay = leader.is_some() && !attempt.relay;
+                    self.lane(group).not_leader(destination, may_relay, now, routes);
+                }
+                AttemptResult::NotSent(error) => {
+                    self.lane(group).unreachable(unreachable(&attempt, &error, routes));
+                }
+                AttemptResult::NoReply(error) => {
+                    self.lane(group).unreachable(unreachable(&attempt, &error, routes));
+                    self.settle_unknown(&attempt, unknown_outcome(&attempt, &error, routes));
+                }
+                AttemptResult::Failed(error) => self.settle_failure(&attempt, error, now, deadline),
+            }
+            // Progress in another group restarts the timeout, which must not give this group a second one.
+            if now + REPLY_MARGIN >= deadline
+                && let Some(lane) = self.lanes.iter_mut().find(|lane| lane.group() == group)
+            {
+                lane.expire_if_failing();
+            }
+        }
+    }
+
+    fn settle_response(
+        &mut self,
+        attempt: &InFlight,
+        response: Response,
+        now: Duration,
+        mut deadline: Duration,
+        routes: &Routes<'_>,
+    ) {
+        let Response { results, stop, lag_ms } = response;
+        let (group, executed) = (attempt.group, results.len());
+        if executed > attempt.portion.len() {
+            return self.fail_portion(&attempt.portion, &unexpected_reply());
+        }
+        if executed > 0 {
+            if self.options.stale {
+                self.lag_ms = self.lag_ms.zip(lag_ms).map(|(earlier, latest)| earlier.max(latest));
+            }
+            deadline = now + self.options.timeout;
+            self.lanes.retain(|lane| lane.group() != group);
+            self.lanes.iter_mut().for_each(Lane::reset_redirects);
+        }
+        for (index, result) in attempt.portion.iter().zip(results) {
+            self.finish(*index, result);
+        }
+        let Some(&next) = attempt.portion.get(executed) else { return };
+        // The group has just made progress, so the deadline of this round no longer applies to it.
+        let is_new_step = executed > 0;
+        match stop {
+            Some(Stop::NotOwner { slot, new_owner }) => {
+                self.wants_routes = true;
+                if self.options.group.is_some() {
+                    return self.fail_portion(&attempt.portion[executed..], &moved());
+                }
+                if new_owner.is_none() && routes.view.slots.ranges().is_empty() {
+                    return self.fail_portion(&attempt.portion[executed..], &unowned(routes));
+                }
+                let was_assumed = self.parts[next].is_assumed && self.redirects.get(&slot) != Some(&group);
+                self.parts[next].spans_groups |= was_assumed;
+                match new_owner {
+                    Some(owner) => drop(self.redirects.insert(slot, owner)),
+                    None if was_assumed => {}
+                    None => drop(self.redirects.remove(&slot)),
+                }
+                let stale = self.options.stale;
+                let lane = self.lane(group);
+                if new_owner.is_some() || was_assumed {
+                    lane.redirected(now, deadline);
+                } else if stale {
+                    // This replica may merely be behind.
+                    lane.rejected(moved());
+                } else {
+                    lane.back_off(moved(), now, deadline);
+                }
+            }
+            Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),
+            Some(Stop::Yield) | None if is_new_step => {}
+            Some(Stop::Yield) | None => {
+                let error = Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress");
+                self.lane(group).back_off(error, now, deadline);
+            }
+        }
+        if is_new_step {
+            self.lane(group).mark_progress();
+        }
+    }
+
+    fn settle_failure(&mut self, attempt: &InFlight, error: Error, now: Duration, deadline: Duration) {
+        let (code, timeout) = (error.code(), self.options.timeout);
+        let lane = self.lane(attempt.group);
+        match code {
+            ErrorCode::UnknownOutcome => {
+                lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
+                self.settle_unknown(attempt, error);
+            }
+            // The other half is left for the write itself, so that overload does not cause unknown outcomes.
+            ErrorCode::Overloaded if now + timeout / 2 < deadline => lane.back_off(error, now, deadline),
+            _ if code.is_data_in_transit() => lane.back_off(error, now, deadline),
+            _ if code.is_misdirected() => {
+                lane.rejected(no_leader(attempt.group));
+                self.wants_routes |= code != ErrorCode::NotLeader;
+            }
+            _ if code.is_unavailable() => lane.rejected(error),
+            _ if is_node_down(code) && attempt.destination != Destination::Local => lane.unreachable(error),
+            _ => {
+                self.fail_portion(&attempt.portion, &error);
+                self.lanes.retain(|lane| lane.group() != attempt.group);
+            }
+        }
+    }
+
+    /// Handles an attempt that may have been executed. `error` is the result of its writes.
+    fn settle_unknown(&mut self, attempt: &InFlight, error: Error) {
+        for &index in &attempt.portion {
+            let is_write = !self.parts[index].transaction.is_read_only();
+            if attempt.is_repeatable {
+                self.parts[index].maybe_applied |= is_write;
+            } else if is_write {
+                self.finish(index, Err(error.clone()));
+            } else {
+                let read_error = self.lane(attempt.group).final_error();
+                self.finish(index, Err(read_error));
+            }
+        }
+    }
+
+    fn fail_portion(&mut self, portion: &[usize], error: &Error) {
+        portion.iter().for_each(|index| self.finish(*index, Err(error.clone())));
+    }
+}
+
+/// Returns the approximate memory of a result.
+pub(super) fn result_size(result: &Result<Outcome>) -> usize {
+    result.as_ref().map_or(0, Outcome::size)
+}
+
+/// Shares what an attempt has shown about its destination with the node's other requests.
+fn record_hints(attempt: &InFlight, result: &AttemptResult, stale: bool, now: Duration, routes: &Routes<'_>) {
+    let Destination::Remote(index) = attempt.destination else { return };
+    let leader = match result {
+        AttemptResult::Executed { leader, .. } => leader.or(Some(index)).filter(|_| !stale),
+        AttemptResult::NotLeader { leader } => *leader,
+        AttemptResult::Failed(error)
+            if !is_node_down(error.code()) && error.code() != ErrorCode::UnknownOutcome =>
+        {
+            return;
+        }
+        _ => return routes.hints.record_silence(index, now),
+    };
+    routes.hints.record_reply(index);
+    if let Some((group, leader)) = routes.view.group(attempt.group).zip(leader) {
+        routes.hints.record_leader(group, leader);
+    }
+}
+
+/// Returns whether a node that reports `code` will not serve requests soon.
+fn is_node_down(code: ErrorCode) -> bool {
+    use ErrorCode::{Closed, Corrupt, Io, Unreachable};
+    matches!(code, Closed | Corrupt | Io | Unreachable)
+        || code.is_node_failure()
+        || code.is_data_dir_rejected()
+}
+
+fn describe_destination(attempt: &InFlight, routes: &Routes<'_>) -> String {
+    let Destination::Remote(index) = attempt.destination else { return "this worker".to_owned() };
+    let address = address_of(routes.view, attempt.group, index);
+    format!("worker {index} at {}", address.unwrap_or("an unknown address"))
+}
+
+fn unreachable(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Error {
+    let detail = format!("{} is unreachable: {}", describe_destination(attempt, routes), cause.detail());
+    Error::new(ErrorCode::Unreachable, detail)
+}
+
+fn unknown_outcome(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Error {
+    let destination = describe_destination(attempt, routes);
+    let detail =
+        format!("the write was sent to {destination}, but its outcome is unknown: {}", cause.detail());
+    Error::new(ErrorCode::UnknownOutcome, detail).hint("read the key to check whether the write was applied")
+}
+
+/// Rewrites the error of a write that an earlier attempt may have applied.
+fn retry_failed(error: Error) -> Error {
+    if error.code() == ErrorCode::UnknownOutcome {
+        return error;
+    }
+    let detail = format!(
+        "the write was sent to a member that did not reply, and the retry failed: {}",
+        error.detail()
+    );
+    Error::new(ErrorCode::UnknownOutcome, detail).hint(
+        "retry with the same Catstore-Request-Id, or read the key to check whether the write was applied",
+    )
+}
+
+/// Returns the error for a slot without a known owner.
+fn unowned(routes: &Routes<'_>) -> Error {
+    if routes.view.slots.ranges().is_empty() {
+        return Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet");
+    }
+    moved()
+}
+
+#[cfg(test)]
+mod tests;

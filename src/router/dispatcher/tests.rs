@@ -1,0 +1,464 @@
+use super::*;
+use crate::cluster::slot_migration::{SlotSet, SlotSpan};
+use crate::cluster::slots::SlotTable;
+use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::kv::{Command, Key, KeyCommand, Reply, StringCommand};
+use crate::replica::Leader;
+use crate::router::{LocalMember, PeerHints, WorkerIdentity};
+use proptest::prelude::*;
+use smallvec::smallvec;
+
+const TIMEOUT: Duration = Duration::from_secs(9);
+
+fn key(name: &str) -> Key {
+    Key::new(0, name.to_owned().into()).unwrap()
+}
+
+fn get(name: &str) -> Transaction {
+    Transaction::single(StringCommand::Get(key(name)))
+}
+
+fn increment(name: &str, by: i64) -> Transaction {
+    Transaction::single(StringCommand::Increment { key: key(name), by })
+}
+
+fn increment_once(name: &str) -> Transaction {
+    increment(name, 1).with_id(Some(name.to_owned()))
+}
+
+fn delete(names: &[&str]) -> Transaction {
+    Transaction::single(KeyCommand::Delete(names.iter().map(|name| key(name)).collect()))
+}
+
+fn multi(transactions: impl IntoIterator<Item = Transaction>, atomicity: Atomicity) -> Transaction {
+    let commands = transactions.into_iter().flat_map(|transaction| transaction.commands);
+    Transaction { atomicity, ..Transaction::atomic(commands) }
+}
+
+fn error(code: ErrorCode) -> Error {
+    Error::new(code, "injected")
+}
+
+fn no_reply() -> AttemptResult {
+    AttemptResult::NoReply(error(ErrorCode::Unreachable))
+}
+
+fn not_sent() -> AttemptResult {
+    AttemptResult::NotSent(error(ErrorCode::Unreachable))
+}
+
+/// Replies to each command with its key's name, or with 1 for each deleted key.
+fn echo(transaction: &Transaction) -> Result<Outcome> {
+    let name = |key: &Key| Reply::Bytes(key.to_vec().into());
+    let reply = |command: &Command| match command {
+        Command::String(StringCommand::GetMany(keys)) => Reply::Array(keys.iter().map(name).collect()),
+        Command::Key(KeyCommand::Delete(keys)) => Reply::Integer(keys.len() as i64),
+        command => name(command.keys()[0]),
+    };
+    Ok(Outcome::Executed(transaction.commands.iter().map(reply).collect()))
+}
+
+fn executed_prefix(attempt: &Attempt, count: usize, stop: Option<Stop>) -> AttemptResult {
+    let results = attempt.request.transactions.iter().take(count).map(echo).collect();
+    AttemptResult::Executed { response: Response { results, stop, lag_ms: None }, leader: None }
+}
+
+fn executed(attempt: &Attempt) -> AttemptResult {
+    executed_prefix(attempt, usize::MAX, None)
+}
+
+/// The response of a group that owns the keys for which `owner` returns it.
+fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptResult {
+    let mut transactions = attempt.request.transactions.iter().enumerate();
+    let foreign = transactions.find_map(|(count, transaction)| {
+        transaction.keys().find(|key| owner(key) != attempt.group).map(|key| (count, key))
+    });
+    let Some((count, key)) = foreign else { return executed(attempt) };
+    // Only the group that the view names, 0, has given slots away.
+    let new_owner = (attempt.group == 0).then(|| owner(key));
+    executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), new_owner }))
+}
+
+fn codes(results: &[Result<Outcome>]) -> Vec<Option<ErrorCode>> {
+    results.iter().map(|result| result.as_ref().err().map(Error::code)).collect()
+}
+
+/// A node with groups 0 (workers 0, 1, 2) and 3 (worker 3) in its view, and a virtual clock.
+struct TestNode {
+    view: ClusterView,
+    hints: PeerHints,
+    leader_of_own_group: Option<Leader>,
+    options: DispatchOptions,
+    now: Duration,
+    /// The members that the last run asked, in order. The local one is worker 0.
+    asked: Vec<u32>,
+}
+
+impl TestNode {
+    /// Creates a master. Group 3 owns the slots of the keys in `in_group_3`.
+    fn new(in_group_3: &[&str]) -> TestNode {
+        let member = |index| {
+            let address = format!("w{index}:1");
+            MemberView { index, address, voter: true, vote_eligible: true, data: String::new() }
+        };
+        let mut slots = SlotTable::with_single_owner(0);
+        let spans =
+            in_group_3.iter().map(|name| SlotSpan { first: key(name).slot(), last: key(name).slot() });
+        slots.assign(&SlotSet::from_spans(spans), 3);
+        let groups = vec![
+            GroupView::new(0, Some(0), (0..3).map(member).collect()),
+            GroupView::new(3, Some(3), vec![member(3)]),
+        ];
+        TestNode {
+            view: ClusterView { groups, slots, ..ClusterView::default() },
+            hints: PeerHints::default(),
+            leader_of_own_group: None,
+            options: DispatchOptions::new(TIMEOUT),
+            now: Duration::ZERO,
+            asked: Vec::new(),
+        }
+    }
+
+    fn poll(&self, dispatcher: &mut Dispatcher) -> Action {
+        let identity = WorkerIdentity { index: 0, group: 0 };
+        let local = self.leader_of_own_group.map(|leader| LocalMember {
+            identity,
+            leader,
+            is_stuck: false,
+            published: None,
+        });
+        dispatcher.poll(self.now, &Routes { view: &self.view, local, hints: &self.hints })
+    }
+
+    /// Runs a pipeline. `reply` gets each attempt and its member. An attempt without a reply takes its
+    /// timeout.
+    fn run(
+        &mut self,
+        transactions: Vec<Transaction>,
+        mut reply: impl FnMut(&Attempt, u32) -> AttemptResult,
+    ) -> Vec<Result<Outcome>> {
+        let (count, mut results) = (transactions.len(), Vec::new());
+        let mut dispatcher = Dispatcher::new(Caller::admin(), transactions, self.options);
+        self.asked.clear();
+        for _ in 0..100_000 {
+            match self.poll(&mut dispatcher) {
+                Action::Send(attempts) => {
+                    let mut elapsed = Duration::ZERO;
+                    for attempt in attempts {
+                        assert!(matches!(self.poll(&mut dispatcher), Action::Wait));
+                        let member =
+                            if let Destination::Remote(index) = attempt.destination { index } else { 0 };
+                        self.asked.push(member);
+                        let result = reply(&attempt, member);
+                        if matches!(result, AttemptResult::NoReply(_)) {
+                            elapsed = elapsed.max(attempt.timeout);
+                        }
+                        dispatcher.complete(attempt.id, result);
+                    }
+                    self.now += elapsed;
+                }
+                Action::Sleep(duration) => self.now += duration,
+                Action::Deliver(portion) => results.extend(portion),
+                Action::Wait => panic!("no attempt is outstanding"),
+                Action::Done => {
+                    assert_eq!((results.len(), dispatcher.buffered_bytes()), (count, 0));
+                    return results;
+                }
+            }
+        }
+        panic!("the dispatcher does not finish");
+    }
+}
+
+#[test]
+fn unreachable_member_is_skipped_and_remembered() {
+    let mut node = TestNode::new(&[]);
+    let reply = |attempt: &Attempt, member| if member == 0 { not_sent() } else { executed(attempt) };
+    assert_eq!(codes(&node.run(vec![increment("a", 1)], reply)), [None]);
+    assert_eq!((&node.asked[..], node.now), (&[0, 1][..], Duration::ZERO));
+    node.now += Duration::from_secs(60);
+    node.run(vec![increment("a", 1)], reply);
+    assert_eq!(node.asked, [1]);
+}
+
+#[test]
+fn leader_hint_is_followed_until_the_view_changes() {
+    let mut node = TestNode::new(&[]);
+    let reply = |attempt: &Attempt, member| match member {
+        2 => executed(attempt),
+        _ => AttemptResult::NotLeader { leader: Some(2) },
+    };
+    node.run(vec![get("a")], reply);
+    assert_eq!(node.asked, [0, 2]);
+    node.run(vec![get("a")], reply);
+    assert_eq!(node.asked, [2]);
+    node.view.groups[0].leader = Some(1);
+    node.run(vec![get("a")], |attempt, _| executed(attempt));
+    assert_eq!(node.asked, [1]);
+}
+
+#[test]
+fn follower_relays_only_if_the_leader_is_out_of_reach() {
+    let mut node = TestNode::new(&[]);
+    node.view.groups[0].leader = Some(1);
+    let reply = |attempt: &Attempt, member| match (member, executed(attempt)) {
+        (0, _) => not_sent(),
+        (_, AttemptResult::Executed { response, .. }) if attempt.relay => {
+            AttemptResult::Executed { response, leader: Some(0) }
+        }
+        _ => AttemptResult::NotLeader { leader: Some(0) },
+    };
+    assert_eq!(codes(&node.run(vec![increment("a", 1)], reply)), [None]);
+    assert_eq!(node.asked, [1, 0, 2]);
+    node.run(vec![increment("a", 1)], reply);
+    assert_eq!(node.asked, [1]);
+}
+
+#[test]
+fn silent_member_is_left_only_if_the_attempt_is_repeatable() {
+    use ErrorCode::{NoQuorum, UnknownOutcome};
+    for (transactions, expected) in [
+        (vec![get("a"), get("b")], [None, None]),
+        (vec![increment_once("a"), increment_once("b")], [None, None]),
+        (vec![increment_once("a"), increment("b", 1)], [Some(UnknownOutcome); 2]),
+        (vec![get("a"), increment_once("a")], [Some(NoQuorum), Some(UnknownOutcome)]),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let results = node
+            .run(transactions, |attempt, member| if member == 0 { no_reply() } else { executed(attempt) });
+        assert_eq!(codes(&results), expected);
+        let is_repeated = expected[0].is_none();
+        assert_eq!((node.asked.len(), node.now.as_secs()), if is_repeated { (2, 2) } else { (1, 9) });
+    }
+}
+
+#[test]
+fn write_that_may_have_been_applied_stays_unknown() {
+    let rejections: [fn() -> AttemptResult; 4] = [
+        not_sent,
+        || AttemptResult::NotLeader { leader: None },
+        || AttemptResult::Failed(error(ErrorCode::DiskFull)),
+        || {
+            let response = Response { results: vec![Err(error(ErrorCode::DiskFull))], ..Response::default() };
+            AttemptResult::Executed { response, leader: None }
+        },
+    ];
+    for rejection in rejections {
+        for (transaction, is_write) in [(increment_once("a"), true), (get("a"), false)] {
+            let mut first = Some(no_reply());
+            let results =
+                TestNode::new(&[]).run(vec![transaction], |_, _| first.take().unwrap_or_else(rejection));
+            assert_eq!(results[0].as_ref().unwrap_err().code() == ErrorCode::UnknownOutcome, is_write);
+        }
+    }
+}
+
+#[test]
+fn each_failure_is_retried_for_its_own_time() {
+    use ErrorCode::{DeadlineExceeded, DiskFull, Migrating, Moved, NoQuorum, Overloaded};
+    type Script = fn(&Attempt) -> AttemptResult;
+    let cases: [(Script, ErrorCode, u64); 7] = [
+        (|_| not_sent(), NoQuorum, 1),
+        (|_| AttemptResult::NotLeader { leader: None }, NoQuorum, 8),
+        (|_| AttemptResult::Failed(error(Overloaded)), Overloaded, 4),
+        (|_| AttemptResult::Failed(error(DiskFull)), DiskFull, 0),
+        (|_| AttemptResult::Failed(error(DeadlineExceeded)), DeadlineExceeded, 8),
+        (|attempt| executed_prefix(attempt, 0, Some(Stop::Retry(error(Migrating)))), Migrating, 8),
+        (
+            |attempt| {
+                let (slot, new_owner) = (key("a").slot(), Some(3 - attempt.group));
+                executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, new_owner }))
+            },
+            Moved,
+            8,
+        ),
+    ];
+    for (script, code, seconds) in cases {
+        let mut node = TestNode::new(&[]);
+        let results = node.run(vec![increment("a", 1)], |attempt, _| script(attempt));
+        assert_eq!((codes(&results), node.now.as_secs()), (vec![Some(code)], seconds));
+        assert!(node.asked.len() < 1000, "{code:?} is retried without a backoff");
+    }
+}
+
+#[test]
+fn member_follows_its_own_replica() {
+    let mut node = TestNode::new(&[]);
+    for (leader, asked, code) in [
+        (Leader::Local, &[0][..], None),
+        (Leader::Remote(2), &[2], None),
+        (Leader::Unknown, &[], Some(ErrorCode::NoQuorum)),
+    ] {
+        node.leader_of_own_group = Some(leader);
+        assert_eq!(codes(&node.run(vec![get("a")], |attempt, _| executed(attempt))), [code]);
+        assert_eq!(node.asked, asked);
+    }
+    node.options.stale = true;
+    let reply = |attempt: &Attempt, member| match member {
+        0 => AttemptResult::Failed(error(ErrorCode::Moved)),
+        _ => executed(attempt),
+    };
+    assert_eq!(codes(&node.run(vec![get("a")], reply)), [None]);
+    assert_eq!(node.asked.len(), 2, "a stale read tries the local replica, then any other");
+}
+
+#[test]
+fn atomic_transaction_across_groups_is_rejected_before_it_is_sent() {
+    let mut node = TestNode::new(&["b"]);
+    let spanning = || [increment("a", 1), increment("b", 1)];
+    let with_id = multi(spanning(), Atomicity::PerGroup).with_id(Some("id".to_owned()));
+    let results =
+        node.run(vec![multi(spanning(), Atomicity::Atomic), with_id], |attempt, _| executed(attempt));
+    assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 2]);
+    assert!(results[0].as_ref().unwrap_err().to_string().contains("--cross-group-multi split"));
+    assert!(node.asked.is_empty());
+}
+
+#[test]
+fn scattered_transaction_is_gathered_in_order() {
+    let mut node = TestNode::new(&["b", "d"]);
+    let get_many = Transaction::single(StringCommand::GetMany(["a", "b", "c"].map(key).to_vec()));
+    let pairs = ["a", "b"].map(|name| (key(name), "value".into())).to_vec();
+    let unsplittable = Transaction::single(StringCommand::SetManyIfAbsent(pairs));
+    let transaction =
+        multi([get_many, unsplittable, delete(&["d", "a", "b"]), get("d")], Atomicity::PerGroup);
+    let mut results = node.run(vec![transaction], |attempt, _| {
+        assert_eq!(attempt.request.transactions.len(), 1, "each group's share is atomic");
+        executed(attempt)
+    });
+    let Ok(Outcome::Executed(replies)) = results.remove(0) else { panic!("the transaction failed") };
+    assert_eq!(replies[0], Reply::Array(["a", "b", "c"].map(|name| Reply::Bytes(name.into())).to_vec()));
+    assert!(matches!(&replies[1], Reply::Error(error) if error.0.starts_with("CROSSSLOT ")));
+    assert_eq!(replies[2..], [Reply::Integer(3), Reply::Bytes("d".into())]);
+}
+
+#[test]
+fn partial_failure_of_a_scattered_write_is_reported() {
+    let mut node = TestNode::new(&["b"]);
+    let get_many = Transaction::single(StringCommand::GetMany(vec![key("a"), key("b")]));
+    let reply = |attempt: &Attempt, member| if member == 3 { not_sent() } else { executed(attempt) };
+    let results = node.run(vec![delete(&["a", "b"]), get_many, get("a")], reply);
+    assert_eq!(codes(&results), [Some(ErrorCode::UnknownOutcome), Some(ErrorCode::NoQuorum), None]);
+    assert!(results[0].as_ref().unwrap_err().detail().starts_with("partially applied"));
+    let results = node.run(vec![delete(&["a", "b"])], |_, _| not_sent());
+    assert_eq!(codes(&results), [Some(ErrorCode::NoQuorum)], "nothing was written");
+}
+
+#[test]
+fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
+    let atomic = || multi([increment("a", 1), increment("b", 1)], Atomicity::Atomic);
+    let mut node = TestNode::new(&[]);
+    for transaction in [atomic(), delete(&["a", "b"])] {
+        let results = node.run(vec![transaction], |attempt, _| executed_by_owner(attempt, |_| 3));
+        assert_eq!((codes(&results), &node.asked[..]), (vec![None], &[0, 3][..]));
+    }
+    for moved in ["a", "b"] {
+        let owner = |other: &Key| if *other == key(moved) { 3 } else { 0 };
+        let results =
+            node.run(vec![atomic(), delete(&["a", "b"])], |attempt, _| executed_by_owner(attempt, owner));
+        assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot), None]);
+        assert_eq!(results[1].as_ref().unwrap(), &Outcome::Executed(smallvec![Reply::Integer(2)]));
+    }
+}
+
+#[test]
+fn long_pipeline_is_sent_in_portions_and_times_out_once() {
+    let mut node = TestNode::new(&["b"]);
+    node.options.limits.transactions = 10;
+    let pipeline = || (0..100).flat_map(|_| [increment("a", 1), increment("b", 1)]).collect::<Vec<_>>();
+    let results = node.run(pipeline(), |attempt, member| {
+        assert!(attempt.request.transactions.len() <= 10);
+        if member == 3 { no_reply() } else { executed_prefix(attempt, 1, Some(Stop::Yield)) }
+    });
+    assert_eq!(node.now, TIMEOUT);
+    let unknown = codes(&results).into_iter().filter(|code| *code == Some(ErrorCode::UnknownOutcome)).count();
+    assert_eq!((unknown, results.iter().flatten().count()), (5, 100), "the healthy group is not affected");
+}
+
+#[test]
+fn time_between_polls_does_not_count_and_replies_stay_bounded() {
+    let mut node = TestNode::new(&["b"]);
+    node.options.limits.reply_bytes = 1;
+    let transactions = std::iter::once(get("a")).chain((0..50).map(|_| get("b"))).collect();
+    let mut dispatcher = Dispatcher::new(Caller::admin(), transactions, node.options);
+    let (mut rejections, mut delivered) = (20, 0);
+    while delivered < 51 {
+        match node.poll(&mut dispatcher) {
+            Action::Send(attempts) => {
+                for attempt in attempts {
+                    let is_rejected = attempt.group == 0 && rejections > 0;
+                    rejections -= usize::from(is_rejected);
+                    let stop =
+                        if is_rejected { Stop::Retry(error(ErrorCode::Migrating)) } else { Stop::Yield };
+                    dispatcher.complete(
+                        attempt.id,
+                        executed_prefix(&attempt, usize::from(!is_rejected), Some(stop)),
+                    );
+                }
+            }
+            Action::Sleep(duration) => node.now += duration,
+            Action::Deliver(results) => {
+                assert_eq!(codes(&results), [None]);
+                delivered += 1;
+                node.now += 10 * TIMEOUT;
+            }
+            action => panic!("unexpected {action:?}"),
+        }
+        assert!(dispatcher.buffered_bytes() <= 2 * result_size(&echo(&get("b"))));
+    }
+}
+
+proptest! {
+    /// Slots migrate and attempts fail at random. Every write carries its position in the pipeline.
+    #[test]
+    fn writes_to_a_key_take_effect_once_and_in_order(
+        pipeline in prop::collection::vec((prop::collection::btree_set(0..5usize, 1..3), any::<bool>()), 1..30),
+        events in prop::collection::vec((0..9u8, 0..5usize), 0..60),
+        portion in 1..12usize,
+    ) {
+        const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+        let transactions = pipeline.iter().enumerate().map(|(position, (keys, is_atomic))| {
+            let writes = keys.iter().map(|index| increment(NAMES[*index], position as i64));
+            multi(writes, if *is_atomic { Atomicity::Atomic } else { Atomicity::PerGroup })
+        });
+        let mut node = TestNode::new(&[]);
+        node.options.limits.transactions = portion;
+        let (mut events, mut owners) = (events.into_iter(), [0; 5]);
+        let mut applied: [Vec<usize>; 5] = Default::default();
+        let index_of = |key: &Key| usize::from(key[0] - b'a');
+        let results = node.run(transactions.collect(), |attempt, _| {
+            let (event, argument) = events.next().unwrap_or((u8::MAX, 0));
+            match event {
+                0 => return not_sent(),
+                1 => return AttemptResult::NotLeader { leader: Some(argument as u32 % 3) },
+                2 | 3 => owners[argument] = 3 - owners[argument],
+                _ => {}
+            }
+            let mut result = executed_by_owner(attempt, |key| owners[index_of(key)]);
+            let AttemptResult::Executed { response, .. } = &mut result else { unreachable!() };
+            if matches!(event, 4 | 5) && argument < response.results.len() {
+                response.results.truncate(argument);
+                let retry = Stop::Retry(error(ErrorCode::Migrating));
+                response.stop = Some(if event == 4 { Stop::Yield } else { retry });
+            }
+            for transaction in &attempt.request.transactions[..response.results.len()] {
+                for command in &transaction.commands {
+                    let Command::String(StringCommand::Increment { key, by }) = command else { unreachable!() };
+                    applied[index_of(key)].push(*by as usize);
+                }
+            }
+            if event == 6 && argument == 0 { no_reply() } else { result }
+        });
+        for positions in &applied {
+            prop_assert!(positions.is_sorted_by(|earlier, later| earlier < later), "{positions:?}");
+        }
+        for (position, ((keys, _), code)) in pipeline.iter().zip(codes(&results)).enumerate() {
+            let written = keys.iter().filter(|index| applied[**index].contains(&position)).count();
+            match code {
+                None => prop_assert_eq!(written, keys.len()),
+                Some(ErrorCode::UnknownOutcome) => {}
+                Some(_) => prop_assert_eq!(written, 0),
+            }
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The messages that routers exchange.
+
+use crate::access::Tenant;
+use crate::codec::Blob;
+use crate::kv::{ChunkedValue, Request, Response};
+use crate::rpc::{Channel, Endpoint, Method};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// Executes transactions on a member of a group.
+pub(super) struct Execute;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ExecuteRequest {
+    /// The group that the receiver must belong to.
+    pub group: u32,
+    /// Whether a member that does not lead should pass the request on to its leader.
+    pub relay: bool,
+    pub request: Request,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ExecuteResponse {
+    Executed {
+        response: Response,
+        /// The member that executed the request, if it was relayed.
+        leader: Option<u32>,
+        /// The lease that pins the chunked values of the response, if it has any.
+        lease: Option<u64>,
+    },
+    NotLeader {
+        leader: Option<u32>,
+    },
+}
+
+impl Endpoint for Execute {
+    const METHOD: Method = Method::Execute;
+    const CHANNEL: Channel = Channel::Forward;
+    type Request = ExecuteRequest;
+    type Response = ExecuteResponse;
+}
+
+/// Reads part of one chunk of a value from an earlier [`ExecuteResponse`], and renews its lease.
+pub(super) struct ReadChunk;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ReadChunkRequest {
+    pub lease: u64,
+    /// The token that is charged for the memory.
+    pub token_id: Option<u64>,
+    pub tenant: Tenant,
+    pub value: ChunkedValue,
+    pub number: u32,
+    /// The bytes within the chunk.
+    pub range: Range<usize>,
+}
+
+impl Endpoint for ReadChunk {
+    const METHOD: Method = Method::ReadChunk;
+    const CHANNEL: Channel = Channel::Bulk;
+    type Request = ReadChunkRequest;
+    type Response = Blob;
+}
+
+/// Ends a lease. It is sent as a notification; if it is lost, the lease expires.
+pub(super) struct ReleaseChunks;
+
+impl Endpoint for ReleaseChunks {
+    const METHOD: Method = Method::ReleaseChunks;
+    const CHANNEL: Channel = Channel::Control;
+    type Request = u64;
+    type Response = ();
+}
+
+/// Fetches the key of a scan cursor from the node that issued it.
+pub(super) struct Cursor;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CursorRequest {
+    pub token_id: Option<u64>,
+    pub cursor: u64,
+}
+
+impl Endpoint for Cursor {
+    const METHOD: Method = Method::Cursor;
+    const CHANNEL: Channel = Channel::Forward;
+    type Request = CursorRequest;
+    type Response = Blob;
+}

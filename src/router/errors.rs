@@ -1,0 +1,35 @@
+//! Errors that several parts of the router report.
+
+use crate::error::{Error, ErrorCode};
+
+/// The hint for errors that are caused by unreachable workers.
+pub const NO_QUORUM_HINT: &str = "run catstore status to see which workers are down and how to restart them; \
+                                  if a majority is permanently lost, run catstore promote IDX";
+
+/// Returns the error for a group without a reachable leader.
+pub fn no_leader(group: u32) -> Error {
+    Error::new(ErrorCode::NoQuorum, format!("group {group} has no quorum: no leader is reachable"))
+        .hint(NO_QUORUM_HINT)
+}
+
+pub(super) fn moved() -> Error {
+    Error::new(ErrorCode::Moved, "the key is served by a different worker")
+        .hint("refresh your routes from /cluster")
+}
+
+pub(super) fn cross_slot() -> Error {
+    Error::new(
+        ErrorCode::CrossSlot,
+        "Keys in request don't hash to the same slot and belong to different groups",
+    )
+    .hint(
+        "give the keys a common {hash tag} or select a database from 1 to 15; a MULTI without WATCH can also \
+         run non-atomically if the masters use --cross-group-multi split",
+    )
+}
+
+/// Returns the error for a reply that does not match its command, which may have been applied.
+pub(super) fn unexpected_reply() -> Error {
+    Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
+        .hint("check that the Catstore-Request-Id was not used for another request")
+}

@@ -1,0 +1,254 @@
+//! Operations on the keys of all groups: listing, counting and flushing.
+//!
+//! Groups reply at different moments, and slots may migrate in between. Every reply therefore names the slots
+//! that it covers, and the groups are asked again until every slot is covered exactly once.
+
+use super::dispatcher::REPLY_MARGIN;
+use super::merge::{Coverage, merge_pages};
+use super::{Options, Router};
+use crate::access::Caller;
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
+use crate::cluster::view::{JsonBytes, ListPage, ListedKey};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page, Reply,
+    Transaction,
+};
+use crate::limits::FairPermit;
+use futures_util::{StreamExt as _, stream};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+/// How many groups are asked for a page at a time.
+const CONCURRENT_PAGES: usize = 3;
+/// The backoff before the groups are asked again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+/// The number of keys that a flush lists, and that it deletes, per request.
+const FLUSH_PAGE_KEYS: usize = 10_000;
+const FLUSH_BATCH_KEYS: usize = 1000;
+/// How long a flush may keep listing and deleting keys.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Router {
+    /// Returns one page of the keys of all groups, and how many milliseconds it may lag behind, if that is
+    /// known.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`]. `Migrating` if slots kept moving until the timeout.
+    pub async fn list(
+        &self,
+        caller: &Caller,
+        query: ListQuery,
+        options: Options,
+    ) -> Result<(ListPage, Option<u64>)> {
+        let (page, lag_ms) = self.list_page(caller, query, options).await?;
+        let after = page.after.map(|after| JsonBytes(after.to_vec()));
+        Ok((ListPage { keys: page.entries.into_iter().map(listed_key).collect(), after }, lag_ms))
+    }
+
+    /// Waits for one of the permits that limit concurrent listings.
+    ///
+    /// # Errors
+    ///
+    /// `Overloaded` after `timeout`.
+    pub async fn list_permit(&self, caller: &Caller, timeout: Duration) -> Result<FairPermit> {
+        tokio::time::timeout(timeout, self.lists.acquire_for(caller.tenant())).await.map_err(|_| {
+            Error::new(ErrorCode::Overloaded, "too many list requests are in progress on this node")
+                .hint("retry in a moment")
+        })
+    }
+
+    /// Returns the number of keys in each database.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::list`].
+    pub async fn count(&self, caller: &Caller, options: Options) -> Result<DatabaseCounts> {
+        let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
+            Reply::Counts(counts) => {
+                totals.iter_mut().zip(counts.databases).for_each(|(total, count)| *total += count);
+                coverage.add(&counts.slots, counts.migrated_to)
+            }
+            reply => Err(reply.unexpected()),
+        };
+        let moving = "slots migrated while their keys were counted";
+        let counted =
+            self.read_all_groups(caller, KeyspaceCommand::Count, options, usize::MAX, moving, add).await;
+        counted.map(|(totals, _)| totals)
+    }
+
+    /// Removes all keys of one group. Replies with their number.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`].
+    pub async fn clear(
+        &self,
+        caller: &Caller,
+        group: u32,
+        id: Option<String>,
+        options: Options,
+    ) -> Result<Reply> {
+        let transaction = Transaction::single(KeyspaceCommand::Clear).with_id(id);
+        Ok(self.execute_on(caller, group, transaction, options).await?.0.into_reply())
+    }
+
+    /// Removes all keys of `database`, or of every database. This is not atomic.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`]. `UnknownOutcome` if some keys were removed.
+    pub async fn flush(&self, caller: &Caller, database: Option<u8>, options: Options) -> Result<()> {
+        let mut has_progressed = false;
+        match self.remove_keys(caller, database, options, &mut has_progressed).await {
+            Err(error) if has_progressed => {
+                // The cause may say that nothing was written, which holds only for the step that failed.
+                let cause = error.detail().split("; nothing was").next().unwrap_or_default();
+                let detail =
+                    format!("partially applied: some keys were removed, others may remain ({cause})");
+                Err(Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the command"))
+            }
+            result => result,
+        }
+    }
+
+    async fn list_page(
+        &self,
+        caller: &Caller,
+        query: ListQuery,
+        options: Options,
+    ) -> Result<(Page, Option<u64>)> {
+        let (began, limit) = (Instant::now(), query.limit);
+        let _permit = self.list_permit(caller, options.timeout).await?;
+        let options = Options { timeout: options.timeout.saturating_sub(began.elapsed()), ..options };
+        let add = |merged: &mut Page, coverage: &mut Coverage, reply| match reply {
+            Reply::Page(page) => {
+                coverage.add(&page.slots, page.migrated_to)?;
+                *merged = merge_pages(std::mem::take(merged), *page, limit, MAX_PAGE_BYTES);
+                Ok(())
+            }
+            reply => Err(reply.unexpected()),
+        };
+        let moving = "slot ownership changed during the listing";
+        self.read_all_groups(caller, KeyspaceCommand::List(query), options, CONCURRENT_PAGES, moving, add)
+            .await
+    }
+
+    /// Sends a read to every group and folds the replies with `add`, until they cover every slot exactly
+    /// once. Also returns their largest lag. `moving` is the error message if that does not happen in time.
+    async fn read_all_groups<T: Default>(
+        &self,
+        caller: &Caller,
+        command: KeyspaceCommand,
+        mut options: Options,
+        concurrency: usize,
+        moving: &str,
+        mut add: impl FnMut(&mut T, &mut Coverage, Reply) -> Result<()>,
+    ) -> Result<(T, Option<u64>)> {
+        let deadline = Instant::now() + options.timeout;
+        let is_late = || Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline;
+        let timed_out = || Error::new(ErrorCode::Migrating, moving).hint("retry in a moment");
+        let (mut new_owners, mut is_retry) = (BTreeSet::new(), false);
+        loop {
+            let groups = &self.groups_with_slots()? | &new_owners;
+            let reads = stream::iter(groups).map(|group| {
+                let options =
+                    Options { timeout: deadline.saturating_duration_since(Instant::now()), ..options };
+                self.execute_on(caller, group, Transaction::single(command.clone()), options)
+            });
+            let (mut folded, mut coverage, mut max_lag_ms) = (T::default(), Coverage::default(), Some(0));
+            {
+                let mut replies = pin!(reads.buffer_unordered(concurrency));
+                while let Some(reply) = replies.next().await {
+                    let (outcome, lag_ms) = match reply {
+                        // A retry that merely ran out of time does not show that the group is unavailable.
+                        Err(error) if is_retry && error.code().is_unavailable() && is_late() => {
+                            return Err(timed_out());
+                        }
+                        reply => reply?,
+                    };
+                    max_lag_ms = max_lag_ms.zip(lag_ms).map(|(max, lag): (u64, u64)| max.max(lag));
+                    add(&mut folded, &mut coverage, outcome.into_reply())?;
+                }
+            }
+            if coverage.is_exact() {
+                return Ok((folded, max_lag_ms));
+            }
+            if self.host.view().slots.ranges().is_empty() {
+                return Err(self.host.no_workers());
+            }
+            if is_late() {
+                return Err(timed_out());
+            }
+            // Lagging replicas may contradict each other indefinitely, but leaders do not.
+            (new_owners, is_retry, options.stale) = (coverage.new_owners, true, false);
+            self.host.want_routes();
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Asks every group to empty the database in one step, then lists and deletes the keys of the slots where
+    /// that was not possible. Sets `has_progressed` as soon as some part of the flush is done.
+    async fn remove_keys(
+        &self,
+        caller: &Caller,
+        database: Option<u8>,
+        options: Options,
+        has_progressed: &mut bool,
+    ) -> Result<()> {
+        let (began, mut emptied) = (Instant::now(), SlotSet::default());
+        for group in self.groups_with_slots()? {
+            let flush = Transaction::single(KeyspaceCommand::Flush { database });
+            match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
+                Reply::Flushed(slots) => emptied = emptied.union(&slots),
+                reply => return Err(reply.unexpected()),
+            }
+            *has_progressed = !emptied.is_empty();
+        }
+        if emptied.count() == SLOT_COUNT {
+            return Ok(());
+        }
+        for database in database.map_or(0..DATABASE_COUNT, |database| database..database + 1) {
+            let prefix = database_prefix(database).to_vec().into();
+            let mut query = ListQuery { prefix, after: None, limit: FLUSH_PAGE_KEYS, values: false };
+            loop {
+                let (page, _) = self.list_page(caller, query.clone(), options).await?;
+                let keys = page.entries.into_iter().filter_map(|entry| Key::from_stored(entry.key).ok());
+                let remaining: Vec<Key> = keys.filter(|key| !emptied.contains(key.slot())).collect();
+                for batch in remaining.chunks(FLUSH_BATCH_KEYS) {
+                    let delete = Transaction::single(KeyCommand::Delete(batch.to_vec()));
+                    let result = self.execute(caller, delete, options).await;
+                    *has_progressed |=
+                        result.as_ref().err().is_none_or(|error| error.code() == ErrorCode::UnknownOutcome);
+                    result?;
+                }
+                query.after = page.after;
+                if query.after.is_none() {
+                    break;
+                }
+                self.check_flush_may_continue(began)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_flush_may_continue(&self, began: Instant) -> Result<()> {
+        if self.host.is_stopping() {
+            return Err(Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node"));
+        }
+        if began.elapsed() > FLUSH_TIMEOUT {
+            let detail = format!("the command did not finish within {} seconds", FLUSH_TIMEOUT.as_secs());
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("repeat the command"));
+        }
+        Ok(())
+    }
+}
+
+fn listed_key(entry: ListEntry) -> ListedKey {
+    let ListEntry { key, version, size, modified, content_type, value, .. } = entry;
+    let value = value.map(|value| JsonBytes(value.to_vec()));
+    ListedKey { key: JsonBytes(key.to_vec()), version, size, modified, content_type, value }
+}

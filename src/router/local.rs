@@ -1,0 +1,174 @@
+//! Executes requests on this node's own replica.
+//!
+//! Reads run on a snapshot: on the calling thread while they are small, and otherwise on the blocking pool.
+//! Everything else is submitted to the replica, which evaluates it and commits its effects.
+
+use super::dispatcher::result_size;
+use super::{Router, UNCHARGED_BYTES};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    self, Command, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request, Response, Snapshot,
+    Stop, Transaction,
+};
+use crate::limits::{FairPermit, GaugeGuard, Reservation, blocking};
+use crate::replica::{Replica, wall_clock_ms};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often a large read checks whether memory has become available.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Router {
+    /// Returns the results of the leading read-only transactions that can be served without waiting. There
+    /// are none unless this node is the leader and holds its lease.
+    pub fn read_now(&self, request: &Request) -> Vec<Result<Outcome>> {
+        let try_read = || {
+            let replica = self.host.replica()?.ok()?;
+            let snapshot = replica.leased_snapshot().ok()??;
+            let mut response = Response::default();
+            read(&replica, &snapshot, request, &mut response, ReadBudget::Small).ok()?;
+            self.charge_response(request.caller.token_id, &mut response, true).ok()?;
+            Some(response.results)
+        };
+        if request.stale || !starts_with_read(request) {
+            return Vec::new();
+        }
+        try_read().unwrap_or_default()
+    }
+
+    /// Executes a prefix of `request`. Unless it is stale, this node must be the leader.
+    pub(super) async fn execute_locally(&self, mut request: Request, deadline: Instant) -> Result<Response> {
+        let replica = self.replica()?;
+        let mut response = Response::default();
+        // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
+        if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {
+            let mut progress = {
+                let snapshot = snapshot_for(&replica, request.stale, &mut response, deadline).await?;
+                read(&replica, &snapshot, &request, &mut response, ReadBudget::Small)?
+            };
+            if matches!(progress, ReadProgress::OutOfBudget) && response.results.is_empty() {
+                // Boxed because it is rare, and would make every request's future larger.
+                (request, response, progress) =
+                    Box::pin(self.read_large(&replica, request, deadline)).await?;
+            }
+            match progress {
+                ReadProgress::Done => return Ok(response),
+                ReadProgress::OutOfBudget => return Ok(Response { stop: Some(Stop::Yield), ..response }),
+                ReadProgress::NeedsLog => drop(request.transactions.drain(..response.results.len())),
+            }
+        }
+        request.stale = false;
+        let _submitting = GaugeGuard::new(&self.submitting);
+        let mut committed = replica.submit(request, deadline).await?;
+        committed.results.splice(..0, response.results);
+        Ok(Response { lag_ms: response.lag_ms.or(Some(0)), ..committed })
+    }
+
+    async fn read_large(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<(Request, Response, ReadProgress)> {
+        let permit = self.admit_large_read(&request, deadline).await?;
+        // Snapshots pin storage, so this one is taken only after the wait.
+        let mut response = Response::default();
+        let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
+        let replica = Arc::clone(replica);
+        blocking(move || {
+            let _permit = permit;
+            let progress = read(&replica, &snapshot, &request, &mut response, ReadBudget::Large)?;
+            Ok((request, response, progress))
+        })
+        .await
+    }
+
+    /// Waits until the caller has memory left for replies, and then for a permit.
+    async fn admit_large_read(&self, request: &Request, deadline: Instant) -> Result<FairPermit> {
+        let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
+        let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
+        let admit = async {
+            let budget = self.config.replies.for_token(request.caller.token_id);
+            while !is_page && budget.reserve().grow(1).is_err() {
+                tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+            }
+            let permits = if is_page { &self.pages } else { &self.large_reads };
+            permits.acquire_for(request.caller.tenant()).await
+        };
+        let permit = tokio::time::timeout_at(deadline.into(), admit).await;
+        permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads are in progress"))
+    }
+
+    /// Charges the replies of `response` to the memory budget, unless they are small.
+    ///
+    /// The replies to writes are charged regardless of the limit, because they cannot be produced again.
+    /// Those of a read-only request are cut short instead. Fails with `Overloaded` if not even the first one
+    /// fits.
+    pub(super) fn charge_response(
+        &self,
+        token_id: Option<u64>,
+        response: &mut Response,
+        is_read_only: bool,
+    ) -> Result<Option<Reservation>> {
+        let bytes = response.results.iter().map(result_size).sum();
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(None);
+        }
+        let budget = self.config.replies.for_token(token_id);
+        let mut reservation = budget.reserve();
+        // On an idle node, a reply may be larger than the whole budget.
+        if !is_read_only || budget.is_idle() {
+            reservation.grow_unchecked(bytes);
+        } else if let Err(error) = reservation.grow(bytes) {
+            let mut kept_bytes = 0;
+            let fits = |result: &&Result<Outcome>| {
+                kept_bytes += result_size(result);
+                kept_bytes <= UNCHARGED_BYTES
+            };
+            let kept = response.results.iter().take_while(fits).count();
+            if kept == 0 {
+                return Err(error);
+            }
+            response.results.truncate(kept);
+            response.stop = Some(Stop::Yield);
+        }
+        Ok(Some(reservation))
+    }
+}
+
+fn starts_with_read(request: &Request) -> bool {
+    request.transactions.first().is_some_and(Transaction::is_read_only)
+}
+
+/// Returns a snapshot that a read may use, and records its lag in `response`.
+async fn snapshot_for(
+    replica: &Replica<Keyspace>,
+    stale: bool,
+    response: &mut Response,
+    deadline: Instant,
+) -> Result<Arc<Snapshot>> {
+    if !stale {
+        response.lag_ms = Some(0);
+        return match replica.leased_snapshot()? {
+            Some(snapshot) => Ok(snapshot),
+            None => replica.confirmed_snapshot(deadline).await,
+        };
+    }
+    let (snapshot, lag_ms) = replica.stale_snapshot()?;
+    if snapshot.published.slots.ranges().is_empty() && replica.stats().voters.is_empty() {
+        return Err(Error::new(ErrorCode::Moved, "this replica has not received the group's data yet"));
+    }
+    response.lag_ms = lag_ms;
+    Ok(snapshot)
+}
+
+fn read(
+    replica: &Replica<Keyspace>,
+    snapshot: &Snapshot,
+    request: &Request,
+    response: &mut Response,
+    budget: ReadBudget,
+) -> Result<ReadProgress> {
+    let progress = kv::read(snapshot, request, response, replica.clock(), wall_clock_ms(), budget);
+    progress.map_err(|error| replica.report_failure(snapshot, &error))
+}

@@ -1,0 +1,289 @@
+//! Executes transactions on the groups that own their keys, from any node and for any protocol.
+//!
+//! ```text
+//! adapter -> Router::pipeline -> Dispatcher -+-> local replica
+//!                                            +-> rpc -> Router::serve -> its local replica
+//! ```
+//!
+//! The [`Dispatcher`] makes every decision: which group and member to ask, when to retry, and how to split a
+//! transaction. It does no I/O, so the simulator runs it too. A [`Pipeline`] performs the attempts that it
+//! asks for. A change of leader or a migration therefore costs a client time, but causes no error.
+//!
+//! Only the node that received a request retries it. A member that does not lead replies with the leader's
+//! index, and relays the request only if the sender cannot reach the leader itself.
+//!
+//! Large values are not part of a transaction. They are written with [`Router::upload`] and read with
+//! [`Router::open_chunks`], one chunk at a time.
+
+mod chunks;
+mod cursors;
+mod dispatcher;
+mod endpoints;
+mod errors;
+mod keyspace;
+mod leases;
+mod local;
+mod merge;
+mod pipeline;
+mod remote;
+mod routes;
+mod serve;
+mod upload;
+
+pub use chunks::ChunkStream;
+pub use dispatcher::{
+    Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
+};
+pub use errors::{NO_QUORUM_HINT, no_leader};
+pub use pipeline::Pipeline;
+pub use routes::{LocalMember, PeerHints, Routes};
+pub use upload::Put;
+
+use crate::access::Caller;
+use crate::cluster::view::ClusterView;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Keyspace;
+use crate::limits::{FairSemaphore, MemoryBudget, Quota, QuotaShare};
+use crate::replica::{Leader, Replica};
+use crate::rpc;
+use crate::system::scale_to_memory;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The timeout that lets every request end within ten seconds, including its error reply.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
+/// The upper bound for [`Config::max_pending_forwards`].
+pub const MAX_PENDING_FORWARDS: usize = 2048;
+
+/// Maximum number of concurrent listings, on a node with plenty of memory. Each needs several MiB.
+const MAX_LISTS: usize = 4;
+/// Maximum number of concurrent reads on the blocking pool, on a node with plenty of memory.
+const MAX_LARGE_READS: usize = 4;
+/// Maximum number of concurrent chunk reads for downloads that get no share of [`Config::replies`].
+const MAX_UNBUFFERED_READS: usize = 8;
+/// Requests and replies of up to this many bytes are never rejected for lack of memory.
+const UNCHARGED_BYTES: usize = 64 << 10;
+
+/// The node that a [`Router`] runs in.
+pub trait Host: Send + Sync + 'static {
+    /// Returns the latest routing table.
+    fn view(&self) -> Arc<ClusterView>;
+    /// Returns the worker's replica, or why it is unavailable. `None` on a master.
+    fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>>;
+    /// Returns the worker's index and group. `None` on a master, and before the worker has registered.
+    fn identity(&self) -> Option<WorkerIdentity>;
+    /// Returns the address at which other nodes reach this one.
+    fn address(&self) -> &str;
+    /// Reports that the routing table is stale. Must not block.
+    fn want_routes(&self);
+    /// Returns the error for a cluster in which no group owns slots.
+    fn no_workers(&self) -> Error;
+    /// Returns whether the node is shutting down.
+    fn is_stopping(&self) -> bool;
+}
+
+/// A worker's place in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WorkerIdentity {
+    /// The worker's index.
+    pub index: u32,
+    /// The worker's group.
+    pub group: u32,
+}
+
+/// Another worker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    /// The worker's index.
+    pub index: u32,
+    /// The worker's address (`host:port`).
+    pub address: String,
+}
+
+/// The limits of a [`Router`].
+pub struct Config {
+    /// Maximum size of a value in bytes. The leader applies its own limit as well.
+    pub max_value: u64,
+    /// Maximum number of requests that wait for another node or for a leader.
+    pub max_pending_forwards: usize,
+    /// Memory for uploads and forwarded requests.
+    pub requests: Arc<MemoryBudget>,
+    /// Memory for replies that have not been sent.
+    pub replies: Arc<MemoryBudget>,
+}
+
+/// The options of one request.
+#[derive(Debug, Clone, Copy)]
+pub struct Options {
+    /// How long each step may take: a transaction, a portion of a pipeline, a page, or a chunk.
+    pub timeout: Duration,
+    /// Whether any member may serve reads, even if it lags behind the leader.
+    pub stale: bool,
+}
+
+impl Options {
+    /// Returns the options for a linearizable request.
+    pub const fn new(timeout: Duration) -> Options {
+        Options { timeout, stale: false }
+    }
+
+    /// Allows or forbids stale reads.
+    pub const fn stale(self, stale: bool) -> Options {
+        Options { stale, ..self }
+    }
+}
+
+/// The counters and gauges of a [`Router`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Stats {
+    /// Requests sent to other nodes so far.
+    pub forwards: u64,
+    /// Requests that wait for another node or for a leader.
+    pub pending_forwards: usize,
+    /// Requests that wait for the local replica to commit them.
+    pub submitting: u64,
+}
+
+/// Routes requests to groups. One router is shared by all threads of a node; its futures stay on one thread.
+pub struct Router {
+    host: Arc<dyn Host>,
+    client: rpc::Client,
+    config: Config,
+    started: Instant,
+    hints: PeerHints,
+    pending_forwards: Arc<Quota>,
+    /// Listings that this node merges.
+    lists: FairSemaphore,
+    /// Pages that this node reads. They have permits of their own, so that two listing nodes cannot deadlock.
+    pages: FairSemaphore,
+    large_reads: FairSemaphore,
+    unbuffered_reads: FairSemaphore,
+    leases: Mutex<leases::Leases>,
+    cursors: Mutex<cursors::Cursors>,
+    forwards: AtomicU64,
+    submitting: AtomicU64,
+}
+
+impl Router {
+    /// Creates the router of `host`, which reaches other nodes through `client`.
+    pub fn new(host: Arc<dyn Host>, client: rpc::Client, config: Config) -> Arc<Router> {
+        Arc::new(Router {
+            host,
+            client,
+            started: Instant::now(),
+            hints: PeerHints::default(),
+            pending_forwards: Quota::new(config.max_pending_forwards),
+            config,
+            lists: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
+            pages: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
+            large_reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)),
+            unbuffered_reads: FairSemaphore::new(MAX_UNBUFFERED_READS),
+            leases: Mutex::default(),
+            cursors: Mutex::default(),
+            forwards: AtomicU64::new(0),
+            submitting: AtomicU64::new(0),
+        })
+    }
+
+    /// Releases the chunks that other nodes have stopped reading. Call it about once a second.
+    pub fn tick(&self) {
+        self.leases.lock().expire(self.now());
+    }
+
+    /// Returns the current counters and gauges.
+    pub fn stats(&self) -> Stats {
+        Stats {
+            forwards: self.forwards.load(Ordering::Relaxed),
+            pending_forwards: self.pending_forwards.held(),
+            submitting: self.submitting.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns [`Config::max_value`].
+    pub fn max_value(&self) -> u64 {
+        self.config.max_value
+    }
+
+    /// Returns the groups that own slots, at least one.
+    ///
+    /// # Errors
+    ///
+    /// `NoWorkers`, or the reason why this worker's replica is unavailable.
+    pub fn groups_with_slots(&self) -> Result<BTreeSet<u32>> {
+        self.with_routes(&self.host.view(), |routes, unavailable| {
+            let groups = routes.groups_with_slots();
+            if groups.is_empty() {
+                return Err(unavailable.unwrap_or_else(|| self.host.no_workers()));
+            }
+            Ok(groups)
+        })
+    }
+
+    /// Returns the other members of `group`: the presumed leader first, and unresponsive ones last.
+    pub fn members_by_preference(&self, group: u32) -> Vec<Peer> {
+        self.with_routes(&self.host.view(), |routes, _| {
+            let (mut listed, mut peers) = (Vec::new(), Vec::new());
+            while let Some(candidate) = routes.next_member(group, &listed, self.now()) {
+                listed.push(candidate.member.index);
+                peers.push(Peer { index: candidate.member.index, address: candidate.member.address.clone() });
+            }
+            peers
+        })
+    }
+
+    /// Returns the time since the router was created.
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Calls `use_routes` with the current routes and, on a worker that cannot serve, the reason.
+    fn with_routes<T>(
+        &self,
+        view: &ClusterView,
+        use_routes: impl FnOnce(&Routes<'_>, Option<Error>) -> T,
+    ) -> T {
+        let routes = Routes { view, local: None, hints: &self.hints };
+        let state = self.host.replica().map(|replica| {
+            let replica = replica?;
+            Ok((replica.snapshot()?, leadership(&replica)))
+        });
+        match (state, self.host.identity()) {
+            (Some(Ok((snapshot, (leader, is_stuck)))), Some(identity)) => {
+                let published = Some(&snapshot.published).filter(|published| !published.awaits_slots());
+                let local = Some(LocalMember { identity, leader, is_stuck, published });
+                use_routes(&Routes { local, ..routes }, None)
+            }
+            (Some(Ok(_)), None) => {
+                let error = Error::new(ErrorCode::Starting, "this worker is starting");
+                use_routes(&routes, Some(error.hint("retry in a moment")))
+            }
+            (Some(Err(error)), _) => use_routes(&routes, Some(error)),
+            (None, _) => use_routes(&routes, None),
+        }
+    }
+
+    fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
+        self.host.replica().unwrap_or_else(|| Err(errors::moved()))
+    }
+
+    /// Counts a request among those that wait for another node or for a leader.
+    fn admit_forward(&self, caller: &Caller) -> Result<QuotaShare> {
+        self.pending_forwards.try_take(caller.tenant(), 1).ok_or_else(|| {
+            let limit = self.pending_forwards.limit();
+            Error::new(ErrorCode::Overloaded, format!("{limit} requests are already waiting for other nodes"))
+        })
+    }
+}
+
+/// Returns the leader according to `replica`, and whether the replica is stuck and may have been replaced.
+fn leadership(replica: &Replica<Keyspace>) -> (Leader, bool) {
+    match replica.is_thread_stuck() {
+        // A stuck member that is the only voter keeps its lease, and can still serve reads.
+        true if replica.has_lease() => (Leader::Local, false),
+        true => (Leader::Unknown, true),
+        false => (replica.leader(), false),
+    }
+}

@@ -1,0 +1,249 @@
+//! Drives a [`Dispatcher`]: performs its attempts, and hands its results to the adapter.
+
+use super::dispatcher::{
+    Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
+};
+use super::errors::{moved, unexpected_reply};
+use super::routes::address_of;
+use super::{Options, Router, UNCHARGED_BYTES};
+use crate::access::{Caller, Role};
+use crate::cluster::view::ClusterView;
+use crate::error::{ErrorCode, Result};
+use crate::kv::{Outcome, Request, Transaction};
+use crate::limits::{QuotaShare, Reservation};
+use futures_util::future::join_all;
+use std::time::Instant;
+
+/// Transactions that are being executed in order. Created by [`Router::pipeline`].
+///
+/// Work happens only inside [`Pipeline::next`], so a client that does not read its replies holds only a
+/// bounded amount of memory. Dropping the pipeline cancels what has not been proposed.
+pub struct Pipeline<'a> {
+    router: &'a Router,
+    options: DispatchOptions,
+    /// Holds the transactions until a dispatcher takes them. Short local reads never need one.
+    request: Request,
+    dispatcher: Option<Dispatcher>,
+    has_started: bool,
+    /// Memory for the replies that the dispatcher holds.
+    reservations: Vec<Reservation>,
+}
+
+impl Router {
+    /// Executes one transaction. A short read at the leader completes without waiting.
+    ///
+    /// # Errors
+    ///
+    /// An error means that nothing was written, unless its code is `UnknownOutcome`. Besides the errors of
+    /// the transaction itself: `CrossSlot`, `NoQuorum`, `NoWorkers`, `Migrating`, `Moved` and `Overloaded`.
+    pub async fn execute(
+        &self,
+        caller: &Caller,
+        transaction: Transaction,
+        options: Options,
+    ) -> Result<Outcome> {
+        self.pipeline(caller, vec![transaction], options).only_result().await
+    }
+
+    /// Like [`Router::execute`], but also returns how many milliseconds a stale read may lag behind, if
+    /// known.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`].
+    pub async fn execute_with_lag(
+        &self,
+        caller: &Caller,
+        transaction: Transaction,
+        options: Options,
+    ) -> Result<(Outcome, Option<u64>)> {
+        let mut pipeline = self.pipeline(caller, vec![transaction], options);
+        Ok((pipeline.only_result().await?, pipeline.lag_ms()))
+    }
+
+    /// Like [`Router::execute_with_lag`], but addresses `group` instead of routing by key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`].
+    pub async fn execute_on(
+        &self,
+        caller: &Caller,
+        group: u32,
+        transaction: Transaction,
+        options: Options,
+    ) -> Result<(Outcome, Option<u64>)> {
+        let mut pipeline = self.pipeline(caller, vec![transaction], options);
+        pipeline.options.group = Some(group);
+        Ok((pipeline.only_result().await?, pipeline.lag_ms()))
+    }
+
+    /// Prepares to execute `transactions`. Those that share a key take effect in order.
+    pub fn pipeline(
+        &self,
+        caller: &Caller,
+        transactions: Vec<Transaction>,
+        options: Options,
+    ) -> Pipeline<'_> {
+        let (caller, reply_target_bytes) = (caller.clone(), PortionLimits::default().reply_bytes);
+        Pipeline {
+            router: self,
+            options: DispatchOptions { stale: options.stale, ..DispatchOptions::new(options.timeout) },
+            request: Request { caller, transactions, reply_target_bytes, stale: options.stale },
+            dispatcher: None,
+            has_started: false,
+            reservations: Vec::new(),
+        }
+    }
+
+    /// Rejects what the leader would reject without reading any data, before it costs memory or bandwidth.
+    fn check_transaction(&self, caller: &Caller, transaction: &Transaction) -> Result<()> {
+        if !transaction.is_read_only() {
+            caller.check_role(Role::Write)?;
+        }
+        if !caller.prefix().is_empty() {
+            transaction.keys().try_for_each(|key| caller.check_key(key))?;
+        }
+        transaction.check_limits(self.config.max_value)
+    }
+
+    /// Performs one attempt, and charges the memory budget for its replies.
+    async fn perform(&self, attempt: Attempt, view: &ClusterView) -> (AttemptResult, Option<Reservation>) {
+        let Attempt { group, destination, request, relay, timeout, .. } = attempt;
+        let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
+        let deadline = Instant::now() + timeout;
+        let mut result = match destination {
+            Destination::Local => match self.execute_locally(request, deadline).await {
+                Ok(response) => AttemptResult::Executed { response, leader: None },
+                Err(error) => AttemptResult::Failed(error),
+            },
+            Destination::Remote(index) => match address_of(view, group, index) {
+                Some(address) => self.execute_remotely(address, group, request, relay, deadline).await,
+                None => AttemptResult::Failed(moved()),
+            },
+        };
+        let AttemptResult::Executed { response, .. } = &mut result else { return (result, None) };
+        match self.charge_response(token_id, response, is_read_only) {
+            Ok(reservation) => (result, reservation),
+            Err(error) => (AttemptResult::Failed(error), None),
+        }
+    }
+}
+
+impl Pipeline<'_> {
+    /// Returns the results of the next transactions, or `None` when all have been returned. The results hold
+    /// about 1 MiB of replies, unless a single one is larger; the caller must account for that memory.
+    ///
+    /// The pipeline must not be used again if this future is dropped before it completes.
+    pub async fn next(&mut self) -> Option<Vec<Result<Outcome>>> {
+        if self.dispatcher.as_ref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done) {
+            return None;
+        }
+        if std::mem::replace(&mut self.has_started, true) {
+            // Local reads never wait, so a long pipeline could otherwise starve the thread's other
+            // connections.
+            tokio::task::yield_now().await;
+        } else if self.options.group.is_none() {
+            let results = self.router.read_now(&self.request);
+            if !results.is_empty() {
+                self.request.transactions.drain(..results.len());
+                return Some(results);
+            }
+        }
+        self.dispatch().await
+    }
+
+    async fn dispatch(&mut self) -> Option<Vec<Result<Outcome>>> {
+        let Pipeline { router, options, request: Request { caller, transactions, .. }, .. } = self;
+        let router = *router;
+        let dispatcher = self.dispatcher.get_or_insert_with(|| {
+            let mut dispatcher = Dispatcher::new(caller.clone(), std::mem::take(transactions), *options);
+            dispatcher.reject(|transaction| router.check_transaction(caller, transaction));
+            dispatcher
+        });
+        let mut pending = None;
+        loop {
+            let view = router.host.view();
+            let action = poll(router, dispatcher, &view, caller, &mut pending);
+            if dispatcher.take_wants_routes() {
+                router.host.want_routes();
+            }
+            match action {
+                Action::Send(mut attempts) if attempts.len() == 1 => {
+                    let attempt = attempts.remove(0);
+                    let id = attempt.id;
+                    let (result, reservation) = router.perform(attempt, &view).await;
+                    dispatcher.complete(id, result);
+                    self.reservations.extend(reservation);
+                }
+                Action::Send(attempts) => {
+                    let perform = async |attempt: Attempt| (attempt.id, router.perform(attempt, &view).await);
+                    for (id, (result, reservation)) in join_all(attempts.into_iter().map(perform)).await {
+                        dispatcher.complete(id, result);
+                        self.reservations.extend(reservation);
+                    }
+                }
+                Action::Sleep(duration) => tokio::time::sleep(duration).await,
+                Action::Deliver(mut results) => {
+                    self.reservations.clear();
+                    if dispatcher.buffered_bytes() > UNCHARGED_BYTES {
+                        let mut reservation = router.config.replies.for_token(caller.token_id).reserve();
+                        reservation.grow_unchecked(dispatcher.buffered_bytes());
+                        self.reservations.push(reservation);
+                    }
+                    // Only the host can say how to start a worker.
+                    for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
+                        if error.code() == ErrorCode::NoWorkers {
+                            *error = router.host.no_workers();
+                        }
+                    }
+                    return Some(results);
+                }
+                Action::Wait | Action::Done => return None,
+            }
+        }
+    }
+
+    async fn only_result(&mut self) -> Result<Outcome> {
+        self.next().await.and_then(|mut results| results.pop()).unwrap_or_else(|| Err(unexpected_reply()))
+    }
+
+    fn lag_ms(&self) -> Option<u64> {
+        self.dispatcher.as_ref().map_or(Some(0), Dispatcher::lag_ms)
+    }
+}
+
+/// Polls `dispatcher`. Aborts it if this worker cannot serve, or if it would have to wait and too many
+/// requests already do. `pending` holds its place among those.
+fn poll(
+    router: &Router,
+    dispatcher: &mut Dispatcher,
+    view: &ClusterView,
+    caller: &Caller,
+    pending: &mut Option<QuotaShare>,
+) -> Action {
+    let now = router.now();
+    router.with_routes(view, |routes, unavailable| {
+        if let Some(error) = unavailable {
+            dispatcher.abort(now, routes, &error);
+        }
+        let action = dispatcher.poll(now, routes);
+        let must_wait = match &action {
+            Action::Send(attempts) => {
+                attempts.iter().any(|attempt| attempt.destination != Destination::Local)
+            }
+            Action::Sleep(_) => true,
+            _ => false,
+        };
+        if must_wait && pending.is_none() {
+            match router.admit_forward(caller) {
+                Ok(share) => *pending = Some(share),
+                Err(error) => {
+                    dispatcher.abort(now, routes, &error);
+                    return dispatcher.poll(now, routes);
+                }
+            }
+        }
+        action
+    })
+}

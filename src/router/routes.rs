@@ -1,0 +1,158 @@
+//! Finds the group that owns a slot, and the member of that group to try next.
+//!
+//! A member learns its own group's leader and slots from its replica. For other groups, a node relies on the
+//! cluster view and on hints from earlier replies. Both may be stale, which costs an extra round trip but
+//! never affects correctness.
+
+use super::WorkerIdentity;
+use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::kv::Published;
+use crate::replica::Leader;
+use parking_lot::RwLock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long a member that did not reply is avoided, even if it is the leader: other members may still reach
+/// it.
+const AVOID_SILENT_FOR: Duration = Duration::from_secs(3);
+
+/// What a node knows about the cluster at one moment.
+#[derive(Clone, Copy)]
+pub struct Routes<'a> {
+    /// The latest routing table.
+    pub view: &'a ClusterView,
+    /// The node's own replica; `None` on a master.
+    pub local: Option<LocalMember<'a>>,
+    /// What earlier requests have found out.
+    pub hints: &'a PeerHints,
+}
+
+/// The state of a worker's own replica.
+#[derive(Clone, Copy)]
+pub struct LocalMember<'a> {
+    /// The worker's index and group.
+    pub identity: WorkerIdentity,
+    /// The leader of the group, according to the replica.
+    pub leader: Leader,
+    /// Whether the replica's thread is stuck, so that `leader` may be out of date.
+    pub is_stuck: bool,
+    /// The replica's slots; `None` while they are not authoritative, as after a forced promotion.
+    pub published: Option<&'a Published>,
+}
+
+/// Leaders and unresponsive members, as observed by the requests of one node.
+#[derive(Debug, Default)]
+pub struct PeerHints(RwLock<Hints>);
+
+#[derive(Debug, Default)]
+struct Hints {
+    /// When each worker last failed to reply.
+    silent: BTreeMap<u32, Duration>,
+    leaders: BTreeMap<u32, LeaderHint>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LeaderHint {
+    leader: u32,
+    /// The leader that the view named at the time. The hint is obsolete once the view names another one.
+    overrides: Option<u32>,
+}
+
+impl Hints {
+    fn is_silent(&self, index: u32, now: Duration) -> bool {
+        self.silent.get(&index).is_some_and(|since| now < *since + AVOID_SILENT_FOR)
+    }
+
+    fn leader(&self, group: &GroupView) -> Option<u32> {
+        let hint = self.leaders.get(&group.group).filter(|hint| hint.overrides == group.leader);
+        hint.map(|hint| hint.leader).or(group.leader)
+    }
+}
+
+impl PeerHints {
+    pub(super) fn record_silence(&self, index: u32, now: Duration) {
+        self.0.write().silent.insert(index, now);
+    }
+
+    pub(super) fn record_reply(&self, index: u32) {
+        if self.0.read().silent.contains_key(&index) {
+            self.0.write().silent.remove(&index);
+        }
+    }
+
+    pub(super) fn record_leader(&self, group: &GroupView, leader: u32) {
+        if self.0.read().leader(group) != Some(leader) {
+            self.0.write().leaders.insert(group.group, LeaderHint { leader, overrides: group.leader });
+        }
+    }
+}
+
+/// A member to send a request to.
+pub(super) struct Candidate<'a> {
+    pub member: &'a MemberView,
+    pub is_silent: bool,
+    /// Whether this node cannot reach the presumed leader, so that the member should relay the request.
+    pub relay: bool,
+}
+
+impl<'a> Routes<'a> {
+    /// Returns the group that most likely owns `slot`. The local replica is more recent than the view.
+    pub(super) fn owner(&self, slot: u16) -> Option<u32> {
+        let exists = |group: &u32| self.view.group(*group).is_some_and(|group| !group.members.is_empty());
+        let own_group = self.local.map(|local| local.identity.group);
+        let new_owner = match self.local.and_then(|local| local.published) {
+            Some(published) if published.slots.owner(slot).is_some() => return own_group,
+            Some(published) => published.migrations.given_to(slot).filter(exists),
+            None => None,
+        };
+        new_owner.or_else(|| self.view.slots.owner(slot).filter(exists)).or(own_group)
+    }
+
+    /// Returns the groups that own slots. On a worker, there is at least one.
+    pub(super) fn groups_with_slots(&self) -> BTreeSet<u32> {
+        let mut groups: BTreeSet<u32> = self.view.slots.ranges().iter().map(|range| range.group).collect();
+        if let Some(local) = self.local
+            && (groups.is_empty() || local.published.is_some_and(|own| !own.slots.ranges().is_empty()))
+        {
+            groups.insert(local.identity.group);
+        }
+        groups
+    }
+
+    /// Returns the local replica if it belongs to `group`.
+    pub(super) fn member_of(&self, group: u32) -> Option<LocalMember<'a>> {
+        self.local.filter(|local| local.identity.group == group)
+    }
+
+    /// Returns the best member of `group` other than this node and those in `excluded`. In order of
+    /// preference: the presumed leader, voters, learners, and members that recently failed to reply.
+    pub(super) fn next_member(&self, group: u32, excluded: &[u32], now: Duration) -> Option<Candidate<'a>> {
+        let (group, own) = (self.view.group(group)?, self.local.map(|local| local.identity.index));
+        let hints = self.hints.0.read();
+        let leader = hints.leader(group);
+        let remaining = group
+            .members
+            .iter()
+            .filter(|member| Some(member.index) != own && !excluded.contains(&member.index));
+        let member = remaining.min_by_key(|member| {
+            let is_leader = Some(member.index) == leader;
+            (
+                hints.is_silent(member.index, now),
+                !is_leader,
+                !member.voter,
+                !member.vote_eligible,
+                member.index,
+            )
+        })?;
+        let relay =
+            leader.is_some_and(|leader| hints.is_silent(leader, now) || group.member(leader).is_none());
+        Some(Candidate { member, is_silent: hints.is_silent(member.index, now), relay })
+    }
+}
+
+/// Returns the address of a member. A drained member is included, because it may lead until it is removed.
+pub(super) fn address_of(view: &ClusterView, group: u32, index: u32) -> Option<&str> {
+    let group = view.group(group)?;
+    let member = group.members.iter().chain(&group.drained).find(|member| member.index == index)?;
+    Some(&member.address)
+}

@@ -1,0 +1,153 @@
+//! Serves the requests of other nodes' routers.
+
+use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
+use super::endpoints::{Cursor, Execute, ExecuteRequest, ExecuteResponse, ReadChunk, ReleaseChunks};
+use super::errors::moved;
+use super::routes::address_of;
+use super::{Router, UNCHARGED_BYTES, leadership};
+use crate::access::Role;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{Command, Request};
+use crate::replica::Leader;
+use crate::rpc::{self, Method};
+use std::time::Instant;
+
+impl Router {
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks` or `Cursor`.
+    ///
+    /// # Errors
+    ///
+    /// `BadRequest` for a malformed request or any other method; otherwise the error for the requesting node.
+    pub async fn serve(&self, request: rpc::Request) -> Result<rpc::Reply> {
+        let deadline = request.deadline.checked_sub(REPLY_MARGIN).unwrap_or(request.deadline);
+        match request.method {
+            Method::Execute => self.serve_execute(request, deadline).await,
+            Method::ReadChunk => {
+                let (bytes, reservation) = Box::pin(self.serve_chunk(request.decode::<ReadChunk>()?)).await?;
+                Ok(rpc::Reply::new::<ReadChunk>(&bytes.into()).holding(reservation))
+            }
+            Method::ReleaseChunks => {
+                self.leases.lock().release(request.decode::<ReleaseChunks>()?);
+                Ok(rpc::Reply::new::<ReleaseChunks>(&()))
+            }
+            Method::Cursor => {
+                Ok(rpc::Reply::new::<Cursor>(&self.look_up_cursor(&request.decode::<Cursor>()?)?))
+            }
+            method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
+        }
+    }
+
+    async fn serve_execute(&self, frame: rpc::Request, deadline: Instant) -> Result<rpc::Reply> {
+        let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
+        check_forwarded(&mut request)?;
+        let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
+        let _request_memory = if frame.size() > UNCHARGED_BYTES {
+            let mut reservation = self.config.requests.for_token(token_id).reserve();
+            reservation.grow(frame.size())?;
+            Some(reservation)
+        } else {
+            None
+        };
+        let (leader, _) = leadership(&*self.replica()?);
+        // The sender's view may be older than this worker, which then has the address of a former member.
+        if self.host.identity().is_none_or(|identity| identity.group != group) {
+            return Err(moved());
+        }
+        let result = match leader {
+            Leader::Remote(leader) if !request.stale && relay => {
+                Box::pin(self.relay(group, leader, request, deadline)).await
+            }
+            Leader::Remote(leader) if !request.stale => AttemptResult::NotLeader { leader: Some(leader) },
+            Leader::Unknown if !request.stale => AttemptResult::NotLeader { leader: None },
+            _ => AttemptResult::Executed {
+                response: self.execute_locally(request, deadline).await?,
+                leader: None,
+            },
+        };
+        let (mut response, leader) = match result {
+            AttemptResult::Executed { response, leader } => (response, leader),
+            AttemptResult::NotLeader { leader } => {
+                return Ok(rpc::Reply::new::<Execute>(&ExecuteResponse::NotLeader { leader }));
+            }
+            AttemptResult::Failed(error) | AttemptResult::NotSent(error) | AttemptResult::NoReply(error) => {
+                return Err(error);
+            }
+        };
+        let reservation = self.charge_response(token_id, &mut response, is_read_only)?;
+        let lease = self.grant_lease(&mut response);
+        let reply = rpc::Reply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
+        Ok(match reservation {
+            Some(reservation) => reply.holding(reservation),
+            None => reply,
+        })
+    }
+
+    /// Passes a request on to the leader, which must not relay it again.
+    async fn relay(&self, group: u32, leader: u32, request: Request, deadline: Instant) -> AttemptResult {
+        let (view, not_leader) = (self.host.view(), AttemptResult::NotLeader { leader: Some(leader) });
+        let Some(address) = address_of(&view, group, leader) else { return not_leader };
+        let _pending = match self.admit_forward(&request.caller) {
+            Ok(share) => share,
+            Err(error) => return AttemptResult::Failed(error),
+        };
+        match self.execute_remotely(address, group, request, false, deadline).await {
+            AttemptResult::Executed { response, .. } => {
+                AttemptResult::Executed { response, leader: Some(leader) }
+            }
+            AttemptResult::NotSent(_) => not_leader,
+            AttemptResult::NoReply(cause) => {
+                let detail = format!(
+                    "the write was sent to worker {leader} at {address}, but its outcome is unknown: {}",
+                    cause.detail()
+                );
+                let error = Error::new(ErrorCode::UnknownOutcome, detail);
+                AttemptResult::Failed(error.hint("read the key to check whether the write was applied"))
+            }
+            result => result,
+        }
+    }
+}
+
+/// Enforces the limits that the sender should have applied. They must hold before the request is queued.
+fn check_forwarded(request: &mut Request) -> Result<()> {
+    let limits = PortionLimits::default();
+    request.reply_target_bytes = request.reply_target_bytes.min(limits.reply_bytes);
+    if request.transactions.len() > limits.transactions {
+        let detail = format!("a forwarded request is limited to {} transactions", limits.transactions);
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail));
+    }
+    for transaction in &request.transactions {
+        if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
+            request.caller.check_role(Role::Admin)?;
+        }
+        // The sender cannot know this node's `max_value`. Evaluation applies it to each transaction
+        // separately.
+        transaction.check_limits(u64::MAX)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::Caller;
+    use crate::kv::{InternalCommand, Key, Set, Transaction};
+
+    #[test]
+    fn forwarded_requests_are_not_trusted() {
+        let writer = Caller::new(Role::Write, "".into(), Some(1));
+        let check = |caller: &Caller, transactions: Vec<Transaction>| {
+            let mut request =
+                Request { transactions, ..Request::single(caller.clone(), Transaction::default()) };
+            check_forwarded(&mut request).map(|()| request.reply_target_bytes).map_err(|error| error.code())
+        };
+        let set =
+            |size| Transaction::single(Set::new(Key::new(0, "k".into()).unwrap(), vec![0; size].into()));
+        let cleanup = || vec![Transaction::single(InternalCommand::Cleanup)];
+        assert_eq!(check(&writer, vec![set(1)]), Ok(1 << 20));
+        assert_eq!(check(&writer, vec![set(9 << 20)]), Err(ErrorCode::RequestTooLarge));
+        assert_eq!(check(&writer, vec![set(1); 1025]), Err(ErrorCode::RequestTooLarge));
+        assert_eq!(check(&writer, cleanup()), Err(ErrorCode::Forbidden));
+        assert!(check(&Caller::admin(), cleanup()).is_ok());
+    }
+}

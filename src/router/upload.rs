@@ -1,0 +1,220 @@
+//! Stores values of any size.
+//!
+//! The node that receives a large value cuts it into chunks and writes a few at a time. Each chunk is an
+//! ordinary write, so it follows leader changes and migrations, and a last command turns the chunks into the
+//! value. An upload needs a few MiB of memory, and the body is read no faster than it is stored.
+
+use super::{Options, Router, UNCHARGED_BYTES};
+use crate::access::{Caller, Tenant};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    CHUNK_SIZE, Condition, FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl,
+    UploadCommand, UploadId, check_value_size,
+};
+use crate::limits::{MemoryBudget, Reservation};
+use crate::system::random_u64;
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Chunks of one value that are in flight. The leader accepts twice as many out of order.
+const CHUNKS_IN_FLIGHT: usize = 8;
+/// How long a chunk is retried while its group is overloaded.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The arguments of [`Router::upload`], apart from the value.
+#[derive(Debug, Clone)]
+pub struct Put {
+    /// The key.
+    pub key: Key,
+    /// The content type, as in [`Set`].
+    pub content_type: String,
+    /// The time to live in milliseconds.
+    pub ttl_ms: Option<u64>,
+    /// The required state of the key.
+    pub condition: Condition,
+    /// The client's request ID.
+    pub id: Option<String>,
+}
+
+/// Cuts a body into chunks.
+struct ChunkReader<'a, S> {
+    body: Pin<&'a mut S>,
+    /// Bytes that were received but are not in a chunk yet.
+    unread: Bytes,
+    has_ended: bool,
+    budget: Arc<MemoryBudget>,
+}
+
+impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
+    /// Waits for more bytes, and returns whether there are none.
+    async fn is_at_end(&mut self) -> Result<bool> {
+        while self.unread.is_empty() && !self.has_ended {
+            match self.body.next().await {
+                Some(bytes) => self.unread = bytes?,
+                None => self.has_ended = true,
+            }
+        }
+        Ok(self.unread.is_empty())
+    }
+
+    /// Appends to `chunk` until it has `length` bytes or the body ends.
+    async fn fill(&mut self, chunk: &mut Vec<u8>, length: usize) -> Result<()> {
+        while chunk.len() < length && !self.is_at_end().await? {
+            chunk.extend_from_slice(&self.unread.split_to(self.unread.len().min(length - chunk.len())));
+        }
+        Ok(())
+    }
+
+    /// Reads the first chunk. A small value does not wait for memory behind large ones.
+    async fn first_chunk(&mut self, announced: Option<u64>) -> Result<(Vec<u8>, Reservation)> {
+        let expected =
+            announced.map_or(UNCHARGED_BYTES, |length| length.min(UNCHARGED_BYTES as u64) as usize);
+        let mut reservation = self.budget.reserve();
+        reservation.grow(expected)?;
+        let mut chunk = Vec::with_capacity(expected);
+        self.fill(&mut chunk, UNCHARGED_BYTES).await?;
+        if !self.is_at_end().await? {
+            reservation.grow_when_available(CHUNK_SIZE - UNCHARGED_BYTES).await?;
+            self.fill(&mut chunk, CHUNK_SIZE).await?;
+        }
+        Ok((chunk, reservation))
+    }
+
+    async fn next_chunk(&mut self) -> Result<Option<(Vec<u8>, Reservation)>> {
+        if self.is_at_end().await? {
+            return Ok(None);
+        }
+        let mut reservation = self.budget.reserve();
+        reservation.grow_when_available(CHUNK_SIZE).await?;
+        let mut chunk = Vec::with_capacity(CHUNK_SIZE);
+        self.fill(&mut chunk, CHUNK_SIZE).await?;
+        Ok(Some((chunk, reservation)))
+    }
+}
+
+impl Router {
+    /// Stores `body` as the value of a key. `length` is its size, if that was announced. The stream must
+    /// enforce its own timeouts. Returns [`Reply::Stored`] or [`Reply::ConditionFailed`], and the size of the
+    /// value.
+    ///
+    /// # Errors
+    ///
+    /// Those of `body`, [`Router::execute`] and [`Router::upload_step`].
+    pub async fn upload(
+        &self,
+        caller: &Caller,
+        put: Put,
+        length: Option<u64>,
+        body: impl Stream<Item = Result<Bytes>>,
+        options: Options,
+    ) -> Result<(Reply, u64)> {
+        check_value_size(length.unwrap_or(0), self.config.max_value.min(MAX_VALUE_SIZE))?;
+        let budget = self.config.requests.for_token(caller.token_id);
+        let mut reader = ChunkReader { body: pin!(body), unread: Bytes::new(), has_ended: false, budget };
+        let (chunk, reservation) = reader.first_chunk(length).await?;
+        if !reader.is_at_end().await? {
+            // Boxed because it would make the future of every small write much larger.
+            return Box::pin(self.upload_chunks(caller, put, (chunk, reservation), reader, options)).await;
+        }
+        let (Put { key, content_type, ttl_ms, condition, id }, size) = (put, chunk.len() as u64);
+        let set =
+            Set { ttl: Ttl::from_millis(ttl_ms), condition, content_type, ..Set::new(key, chunk.into()) };
+        let outcome = self.execute(caller, Transaction::single(set).with_id(id), options).await?;
+        Ok((outcome.into_reply(), size))
+    }
+
+    /// Executes a step of an upload other than the last.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`], except that an unknown outcome becomes `Interrupted`: whatever happened
+    /// to the step, the value was not stored.
+    pub async fn upload_step(
+        &self,
+        caller: &Caller,
+        command: UploadCommand,
+        options: Options,
+    ) -> Result<Reply> {
+        match self.execute(caller, Transaction::single(command), options).await {
+            Err(error) if error.code() == ErrorCode::UnknownOutcome => {
+                let detail = format!("{}; the value was not stored", error.detail());
+                Err(Error::new(ErrorCode::Interrupted, detail)
+                    .hint("retry; put-file resumes where it stopped"))
+            }
+            result => result.map(Outcome::into_reply),
+        }
+    }
+
+    async fn upload_chunks<S: Stream<Item = Result<Bytes>>>(
+        &self,
+        caller: &Caller,
+        put: Put,
+        first: (Vec<u8>, Reservation),
+        reader: ChunkReader<'_, S>,
+        options: Options,
+    ) -> Result<(Reply, u64)> {
+        let Put { key, content_type, ttl_ms, condition, id } = put;
+        let upload = UploadId::new(Tenant::STREAMED, &key, &format!("{:016x}", random_u64()?));
+        let rest = stream::try_unfold(reader, |mut reader| async move {
+            Ok::<_, Error>(reader.next_chunk().await?.map(|chunk| (chunk, reader)))
+        });
+        let (mut size, mut checksum) = (0, crc32fast::Hasher::new());
+        let writes = stream::iter([Ok(first)]).chain(rest).enumerate().map(|(number, chunk)| {
+            let (chunk, reservation) = chunk?;
+            checksum.update(&chunk);
+            size += chunk.len() as u64;
+            check_value_size(size, self.config.max_value.min(MAX_VALUE_SIZE))?;
+            let command = UploadCommand::put_chunk(key.clone(), upload, number as u32, chunk.into());
+            Ok(async move {
+                let _reservation = reservation;
+                self.write_chunk(caller, command, options).await
+            })
+        });
+        if let Err(error) = writes.try_buffered(CHUNKS_IN_FLIGHT).try_collect::<()>().await {
+            self.discard_upload(caller, key, upload, options).await;
+            return Err(error);
+        }
+        let (checksum, ttl) = (Some(checksum.finalize()), Ttl::from_millis(ttl_ms));
+        let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
+        let result = self
+            .execute(caller, Transaction::single(UploadCommand::Finish(finish)).with_id(id), options)
+            .await;
+        // After other errors the value may still be committed, or the group is unavailable anyway.
+        if result.as_ref().is_err_and(|error| {
+            matches!(error.code(), ErrorCode::ValueTooLarge | ErrorCode::Conflict | ErrorCode::Overloaded)
+        }) {
+            self.discard_upload(caller, key, upload, options).await;
+        }
+        Ok((result?.into_reply(), size))
+    }
+
+    /// Retries while the group is overloaded, because the client cannot send a single chunk again.
+    async fn write_chunk(&self, caller: &Caller, command: UploadCommand, options: Options) -> Result<()> {
+        let give_up_at = Instant::now() + OVERLOAD_TIMEOUT;
+        loop {
+            let result = self.upload_step(caller, command.clone(), options).await;
+            // A chunk misses its deadline when it waits too long in the leader's queue.
+            let result = result.map_err(|error| match error.code() {
+                ErrorCode::DeadlineExceeded => Error::new(ErrorCode::Overloaded, error.detail())
+                    .hint("send fewer or smaller requests concurrently"),
+                _ => error,
+            });
+            match result {
+                Err(error) if error.code() == ErrorCode::Overloaded && Instant::now() < give_up_at => {
+                    tokio::time::sleep(OVERLOAD_BACKOFF).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    async fn discard_upload(&self, caller: &Caller, key: Key, upload: UploadId, options: Options) {
+        if let Err(error) = self.upload_step(caller, UploadCommand::Abort { key, upload }, options).await {
+            log::debug!("cannot remove a failed upload, leaving it to expire: {error}");
+        }
+    }
+}

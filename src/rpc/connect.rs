@@ -1,0 +1,140 @@
+//! Establishes an outgoing connection: name resolution, TCP, TLS and the handshake.
+
+use super::frame::{Frame, Kind, malformed, unreachable};
+use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION};
+use super::wire::Wire;
+use crate::codec;
+use crate::error::{Error, ErrorCode, Result};
+use crate::tls::handshake_error;
+use rustix::net::{RecvFlags, recv};
+use std::io;
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Applies to each IP address. A new attempt notices a healed partition sooner than the kernel's SYN
+/// retransmissions, whose interval doubles from one second.
+const TCP_TIMEOUT: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of IP addresses that are tried for one name.
+const MAX_ADDRESSES: usize = 16;
+/// How a node that requires TLS starts its reply to a plaintext connection.
+const TLS_REQUIRED: &[u8] = b"-ERR this node r";
+/// How a stopping node turns a connection away before it knows the protocol.
+const UNAVAILABLE: &[u8] = b"HTTP/1.1 503";
+
+pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// Connects to the node at `address`.
+///
+/// # Errors
+///
+/// The reason why the node rejected the handshake, or [`ErrorCode::Unreachable`].
+pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -> Result<Wire<Stream>> {
+    let failed = |error: io::Error| match error.downcast::<rustls::Error>() {
+        Ok(error) => handshake_error(&error).context(address),
+        Err(error) => unreachable(address, error),
+    };
+    let tcp = connect_tcp(address).await.map_err(failed)?;
+    let handshake = async {
+        let stream = match tls {
+            Some(tls) => Either::Right(Box::new(connect_tls(tls, address, tcp).await?)),
+            None => Either::Left(tcp),
+        };
+        shake_hands(address, stream, hello).await
+    };
+    with_timeout(HANDSHAKE_TIMEOUT, "the handshake timed out", handshake).await.map_err(failed)?
+}
+
+/// Returns `true` if the kernel has input, an end of stream or an error that the runtime has not reported yet.
+pub fn has_unread_input(stream: &Stream) -> bool {
+    let tcp = match stream {
+        Either::Left(tcp) => tcp,
+        Either::Right(tls) => tls.get_ref().0,
+    };
+    recv(tcp, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).err() != Some(rustix::io::Errno::AGAIN)
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    message: &'static str,
+    future: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, future).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, message)))
+}
+
+async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let resolved = with_timeout(RESOLVE_TIMEOUT, "name resolution timed out", lookup_host(address)).await?;
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no IP address");
+    for candidate in resolved.take(MAX_ADDRESSES) {
+        match with_timeout(TCP_TIMEOUT, "connecting timed out", TcpStream::connect(candidate)).await {
+            Ok(tcp) => return tcp.set_nodelay(true).map(|()| tcp),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn connect_tls(tls: &TlsConnector, address: &str, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = host.to_owned().try_into().map_err(io::Error::other)?;
+    tls.connect(name, tcp).await
+}
+
+/// The inner error is a rejection by the server.
+async fn shake_hands(address: &str, stream: Stream, hello: &Hello) -> io::Result<Result<Wire<Stream>>> {
+    let mut wire = Wire::new(stream, MAX_HANDSHAKE_BYTES);
+    wire.push_raw(PREAMBLE);
+    wire.push(Frame::new(
+        Kind::Hello,
+        PROTOCOL_VERSION,
+        codec::encode(hello).map_err(io::Error::other)?.into(),
+    ));
+    wire.flush().await?;
+
+    if let Err(error) = read_preamble(address, wire.stream()).await? {
+        return Ok(Err(error));
+    }
+    let frame = wire.read_frame().await?;
+    match frame.kind {
+        Kind::Welcome => {
+            wire.set_max_body_bytes(hello.channel.max_reply_bytes());
+            Ok(Ok(wire))
+        }
+        Kind::Goodbye => Ok(Err(frame.error()?.context(&format!("error from {address}")))),
+        _ => Err(malformed("expected the end of the handshake")),
+    }
+}
+
+/// Reads no further than necessary, because another kind of server may send less than a preamble and then wait.
+async fn read_preamble(address: &str, stream: &mut Stream) -> io::Result<Result<()>> {
+    let (mut buffer, mut length) = ([0; PREAMBLE.len()], 0);
+    let is_incomplete = |received: &[u8]| {
+        let continues = |known: &&[u8]| known.len() > received.len() && known.starts_with(received);
+        [PREAMBLE, TLS_REQUIRED, UNAVAILABLE].iter().any(continues)
+    };
+    while is_incomplete(&buffer[..length]) {
+        match stream.read(&mut buffer[length..]).await? {
+            0 => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
+            count => length += count,
+        }
+    }
+    Ok(match &buffer[..length] {
+        received if received == PREAMBLE => Ok(()),
+        TLS_REQUIRED => Err(Error::new(ErrorCode::Forbidden, format!("the node at {address} requires TLS"))
+            .hint("start this node with --ca, --tls-cert and --tls-key")),
+        received if received.starts_with(UNAVAILABLE) => Err(Error::new(
+            ErrorCode::Unreachable,
+            format!("the server at {address} is stopping or unavailable"),
+        )),
+        _ => {
+            Err(Error::new(ErrorCode::Unreachable, format!("the server at {address} is not a catstore node"))
+                .hint(format!("it must use node protocol {PROTOCOL_VERSION}")))
+        }
+    })
+}

@@ -1,0 +1,174 @@
+//! The vocabulary of the transport: endpoints, channels, and the ways in which a call can fail.
+
+use crate::error::Error;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::ser::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::fmt;
+
+/// A remote procedure.
+pub trait Endpoint {
+    /// Identifies the procedure on the wire.
+    const METHOD: Method;
+    /// The connection that carries it.
+    const CHANNEL: Channel;
+    /// The argument.
+    type Request: Serialize + DeserializeOwned;
+    /// The result; `()` for a notification.
+    type Response: Serialize + DeserializeOwned;
+}
+
+/// A class of traffic. Each has its own connection to a peer, and its own size limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Channel {
+    /// Raft heartbeats, votes and acknowledgements.
+    RaftControl,
+    /// Raft log entries.
+    RaftAppend,
+    /// Client requests on their way to a leader.
+    Forward,
+    /// Snapshots, migrations and the chunks of large values.
+    Bulk,
+    /// Registration, heartbeats to the masters, and administration.
+    Control,
+}
+
+impl Channel {
+    /// Returns the maximum size of an encoded request.
+    pub const fn max_request_bytes(self) -> usize {
+        match self {
+            Channel::RaftControl | Channel::Control => 4 << 20,
+            Channel::RaftAppend => 64 << 20,
+            Channel::Forward => 12 << 20,
+            Channel::Bulk => 32 << 20,
+        }
+    }
+
+    /// Returns the maximum size of an encoded reply.
+    pub const fn max_reply_bytes(self) -> usize {
+        match self {
+            Channel::RaftControl | Channel::RaftAppend => 1 << 20,
+            Channel::Forward => 80 << 20,
+            Channel::Bulk | Channel::Control => 32 << 20,
+        }
+    }
+}
+
+/// The wire identifier of an [`Endpoint`]. The position of a variant is its number, so add new ones at the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Method {
+    /// Delivers Raft messages other than appends.
+    RaftControl,
+    /// Delivers Raft appends.
+    RaftAppend,
+    /// Reads the next rows of a snapshot.
+    SnapshotChunk,
+    /// Reads one row, to repair a corrupt copy.
+    Row,
+    /// Requests or reads a consistency digest.
+    Digest,
+    /// Asks the target of a slot migration to execute a step.
+    Migrate,
+    /// Executes transactions.
+    Execute,
+    /// Reads part of a large value.
+    ReadChunk,
+    /// Releases a large value that was pinned for reading.
+    ReleaseChunks,
+    /// Resolves a scan cursor.
+    Cursor,
+    /// Runs an administrative operation.
+    Admin,
+    /// Registers a worker with the masters.
+    Register,
+    /// Registers an additional master.
+    RegisterMaster,
+    /// Reports a worker's status to the masters.
+    Heartbeat,
+    /// Recovers the topology from the workers.
+    Recovery,
+    /// Asks a node who it is.
+    Identify,
+    /// Asks a node whether it can serve requests.
+    Ready,
+}
+
+impl Method {
+    /// All methods, in declaration order.
+    pub const ALL: &[Method] = &[
+        Method::RaftControl,
+        Method::RaftAppend,
+        Method::SnapshotChunk,
+        Method::Row,
+        Method::Digest,
+        Method::Migrate,
+        Method::Execute,
+        Method::ReadChunk,
+        Method::ReleaseChunks,
+        Method::Cursor,
+        Method::Admin,
+        Method::Register,
+        Method::RegisterMaster,
+        Method::Heartbeat,
+        Method::Recovery,
+        Method::Identify,
+        Method::Ready,
+    ];
+}
+
+/// Why a call returned no response.
+#[derive(Debug, Clone)]
+pub enum CallError {
+    /// The peer has not executed the request and never will, so it is safe to retry.
+    NotSent(Error),
+    /// The peer may have executed the request, or may still do so.
+    NoReply(Error),
+    /// The peer's handler returned this error.
+    Remote(Error),
+}
+
+impl CallError {
+    /// Returns the underlying error.
+    pub fn error(&self) -> &Error {
+        let (CallError::NotSent(error) | CallError::NoReply(error) | CallError::Remote(error)) = self;
+        error
+    }
+
+    /// Converts into the underlying error, which does not say whether the request was sent.
+    pub fn into_error(self) -> Error {
+        let (CallError::NotSent(error) | CallError::NoReply(error) | CallError::Remote(error)) = self;
+        error
+    }
+}
+
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Error {
+        error.into_error()
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.error().fmt(f)
+    }
+}
+
+impl std::error::Error for CallError {}
+
+/// Carries a value as JSON text, for types that need a self-describing format: those with optional, flattened or
+/// untagged fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Json<T>(pub T);
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&serde_json::to_vec(&self.0).map_err(S::Error::custom)?)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Json<T>, D::Error> {
+        let text = <&[u8]>::deserialize(deserializer)?;
+        serde_json::from_slice(text).map(Json).map_err(D::Error::custom)
+    }
+}

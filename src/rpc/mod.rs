@@ -1,0 +1,42 @@
+//! The node-to-node transport: typed calls and one-way notifications over persistent, multiplexed connections.
+//!
+//! A user of this module declares an [`Endpoint`], calls it through a [`Client`], and answers it in a
+//! [`Service`]. The transport knows nothing about what it carries.
+//!
+//! # Connections
+//!
+//! A node has a separate connection to each peer for each [`Channel`], so a Raft heartbeat never queues behind a
+//! snapshot. Connections use the node's only port, where [`is_rpc`] recognizes them. The handshake checks the
+//! protocol version, the admin token and the cluster ID; [`frame`] describes the wire format.
+//!
+//! # Failures
+//!
+//! A failed call reports whether the peer can have executed it ([`CallError`]). It certainly has not if
+//!
+//! - the last byte of the request was never written, or
+//! - the peer said *goodbye*, naming the last request that it accepted, and the request came after that one.
+//!
+//! # Liveness
+//!
+//! A server that is receiving or executing requests sends a keepalive five times a second. A client that
+//! expects one and receives nothing for a second *retires* the connection: calls in flight keep waiting for their
+//! replies, because the peer may only be slow, but new ones use a new connection. After a partition, traffic
+//! therefore resumes without waiting for TCP's retransmission backoff.
+
+mod client;
+mod connect;
+mod connection;
+mod endpoint;
+pub mod frame;
+mod handshake;
+mod serve;
+mod wire;
+
+pub use client::Client;
+pub use connection::Observer;
+pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
+pub use handshake::{PROTOCOL_VERSION, is_rpc};
+pub use serve::{Peer, Reply, Request, Service, serve};
+
+#[cfg(test)]
+mod tests;

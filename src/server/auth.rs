@@ -1,0 +1,73 @@
+//! Authentication for the client protocols.
+
+use super::admission::Connection;
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::Node;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use std::borrow::Cow;
+
+/// Authenticates `connection` with `token`, or logs a failed login over `protocol`. Does not take a slot.
+pub fn login(node: &Node, connection: &Connection, protocol: &'static str, token: &[u8]) -> Option<Caller> {
+    let caller = node.authenticate(token);
+    match caller {
+        Some(_) => connection.set_token(token),
+        None => node.failed_logins.record(protocol, Some(connection.address)),
+    }
+    caller
+}
+
+/// Authenticates an HTTP request by its `Authorization` header.
+///
+/// # Errors
+///
+/// [`ErrorCode::Unauthorized`] if the node requires a token and the header has no valid one.
+pub fn login_http(node: &Node, connection: &Connection, authorization: Option<&[u8]>) -> Result<Caller> {
+    if node.tokens.is_none() {
+        return Ok(Caller::admin());
+    }
+    // This is not logged as a failed login, because every browser starts without credentials.
+    let Some(authorization) = authorization else {
+        return Err(Error::new(ErrorCode::Unauthorized, "this node requires a token")
+            .hint("send Authorization: Bearer TOKEN, or pass --token-file FILE"));
+    };
+    login(node, connection, "HTTP", &token_of(authorization).unwrap_or_default()).ok_or_else(|| {
+        Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
+            .hint("use a token from the node's token file")
+    })
+}
+
+/// Extracts a bearer token, or the password of the Basic scheme that browsers use.
+fn token_of(authorization: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let credentials = |scheme: &[u8]| {
+        let (given, credentials) = authorization.split_at_checked(scheme.len())?;
+        given.eq_ignore_ascii_case(scheme).then(|| credentials.trim_ascii())
+    };
+    if let Some(token) = credentials(b"Bearer ") {
+        return Some(token.into());
+    }
+    let pair = BASE64.decode(credentials(b"Basic ")?).ok()?;
+    pair.splitn(2, |byte| *byte == b':').nth(1).map(|password| password.to_vec().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_taken_from_bearer_or_basic_credentials() {
+        for (header, token) in [
+            ("Bearer secret", Some("secret")),
+            ("bearer  secret ", Some("secret")),
+            ("Basic secret", None),
+            // `me:secret`, `:secret` and `secret:`.
+            ("Basic bWU6c2VjcmV0", Some("secret")),
+            ("basic OnNlY3JldA==", Some("secret")),
+            ("Basic c2VjcmV0Og==", Some("")),
+            ("secret", None),
+        ] {
+            assert_eq!(token_of(header.as_bytes()).as_deref(), token.map(str::as_bytes), "{header}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Endpoints that inspect or control a node or the cluster: status, health, the web page and the CLI's operations.
+
+use super::body;
+use super::call::Call;
+use super::endpoint::AdminOperation;
+use super::params::{bad_request, number};
+use super::respond;
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::{AdminRequest, AdminResponse, metrics};
+use crate::server::admission::Connection;
+use crate::system::random_u64;
+use actix_web::HttpResponse;
+use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderName};
+use serde::de::DeserializeOwned;
+
+/// `Catstore-Node`: the address of the node that a request is about. A client that cannot reach that node, for
+/// example behind a mapped port, sends the request to another one, which relays it.
+const NODE: HeaderName = HeaderName::from_static("catstore-node");
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// The web page. `NONCE` is a placeholder for the nonce of its content security policy.
+const PAGE: &str = include_str!("page.html");
+
+/// Has the node carry out `operation`.
+pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<HttpResponse> {
+    let request = match operation {
+        AdminOperation::Close => AdminRequest::Close { index: call.optional_index()? },
+        AdminOperation::WorkerStatus => AdminRequest::WorkerStatus { index: call.optional_index()? },
+        AdminOperation::MasterStatus => AdminRequest::MasterStatus,
+        AdminOperation::StartVerification => AdminRequest::StartVerification { index: call.index()? },
+        AdminOperation::VerificationStatus => AdminRequest::VerificationStatus { index: call.index()? },
+        AdminOperation::Cluster => AdminRequest::Cluster,
+        AdminOperation::Metrics => AdminRequest::Metrics,
+        AdminOperation::Promote => AdminRequest::Promote(read_json(&mut call).await?),
+        AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
+        AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
+        AdminOperation::BeginBackup => AdminRequest::BeginBackup { group: call.query.required("group")? },
+        AdminOperation::ReadBackup => AdminRequest::ReadBackup {
+            id: number(call.rest)?,
+            after: call.query.bytes("after").unwrap_or_default(),
+        },
+        AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
+    };
+    send(&call, request).await
+}
+
+async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {
+    let (bytes, _reservation) = body::read(call, MAX_BODY_BYTES).await?;
+    serde_json::from_slice(&bytes).map_err(|error| bad_request("malformed request body").cause(error))
+}
+
+/// The address of the node that the request is about, if that is another one.
+fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
+    str::from_utf8(call.header(NODE)?).ok().filter(|address| *address != call.node.address())
+}
+
+async fn send(call: &Call<'_>, request: AdminRequest) -> Result<HttpResponse> {
+    Ok(match call.node.admin(call.caller, target(call), request).await? {
+        AdminResponse::Json(json) | AdminResponse::PrettyJson(json) => respond::json_bytes(json.into_bytes()),
+        AdminResponse::Text(line) => respond::text(line),
+        AdminResponse::Metrics(text) => HttpResponse::Ok().content_type(metrics::CONTENT_TYPE).body(text),
+        AdminResponse::Bytes(bytes) => {
+            HttpResponse::Ok().content_type("application/octet-stream").body(bytes.0)
+        }
+        AdminResponse::NoContent => HttpResponse::NoContent().finish(),
+    })
+}
+
+/// `GET /`: the web page for browsers, and the routing table for other clients.
+pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
+    if memchr::memmem::find(call.header(ACCEPT).unwrap_or_default(), b"text/html").is_none() {
+        return send(&call, AdminRequest::Cluster).await;
+    }
+    // Only the page's own script runs, and it can connect only to this node.
+    let nonce = format!("{:016x}{:016x}", random_u64()?, random_u64()?);
+    let policy = format!(
+        "default-src 'none'; connect-src 'self'; img-src blob: data:; style-src 'nonce-{nonce}'; \
+         script-src 'nonce-{nonce}'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    );
+    let mut response = HttpResponse::Ok();
+    response.content_type("text/html; charset=utf-8").insert_header((CONTENT_SECURITY_POLICY, policy));
+    Ok(response.body(PAGE.replace("NONCE", &nonce)))
+}
+
+/// `GET /health`: whether the node can serve requests and accepts new clients, or else the reason.
+pub async fn health(call: Call<'_>, connection: &Connection) -> Result<HttpResponse> {
+    let response = send(&call, AdminRequest::Health).await?;
+    if target(&call).is_none() {
+        connection.check_client_slots()?;
+    }
+    Ok(response)
+}
+
+/// `GET /livez`: the process responds. This ignores the disk and other nodes, which a restart would not repair.
+pub fn live() -> HttpResponse {
+    respond::text("ok".to_owned())
+}
+
+/// `GET /readyz`: like [`health`] but without the reason, because the caller may have no token.
+pub fn ready(call: &Call<'_>, connection: &Connection) -> Result<HttpResponse> {
+    let checked = call.node.check_health().and_then(|()| connection.check_client_slots());
+    checked.map(|()| live()).map_err(|_| Error::new(ErrorCode::NotReady, "not ready"))
+}

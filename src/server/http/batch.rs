@@ -1,0 +1,196 @@
+//! `POST /batch`: several operations on keys of one slot, as one transaction.
+
+use super::call::Call;
+use super::params::{bad_request, check_content_type, parse_ttl};
+use super::{body, respond};
+use crate::access::printable;
+use crate::cluster::view::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    CHUNK_SIZE, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction,
+    Ttl, check_value_size,
+};
+use crate::limits::{FairSemaphore, blocking};
+use actix_web::HttpResponse;
+use tokio::time::timeout;
+
+const MAX_BODY_BYTES: usize = 8 << 20;
+/// Approximate memory of a parsed operation, in addition to its key and value.
+const OPERATION_BYTES: usize = 256;
+
+/// A parsed batch. Its checks are the transaction's preconditions, and its other operations the commands.
+#[derive(Debug, Default)]
+pub struct Batch {
+    transaction: Transaction,
+    /// For each operation in the request, whether it is a check.
+    is_check: Vec<bool>,
+}
+
+/// Handles the request. `parsers` limits the number of bodies that are parsed concurrently.
+pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Result<HttpResponse> {
+    let id = call.unconditional_request_id("use a check operation in the batch instead")?;
+    let (bytes, mut reservation) = body::read(&mut call, MAX_BODY_BYTES).await?;
+    let (options, max_value) = (call.options()?, call.node.router.max_value());
+    let permit = timeout(options.timeout, parsers.acquire_for(call.caller.tenant())).await.map_err(|_| {
+        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
+            .hint("send fewer batches concurrently")
+    })?;
+    // Parsing a large batch takes milliseconds, which would delay the other connections of this thread.
+    let parsed = blocking(move || {
+        let _permit = permit;
+        let batch = parse(&bytes, max_value)?;
+        reservation.grow(batch.is_check.len() * OPERATION_BYTES)?;
+        Ok((batch, reservation))
+    });
+    let (Batch { transaction, is_check }, _reservation) = parsed.await?;
+    match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
+        Outcome::Executed(replies) => {
+            let mut versions = replies.into_iter().map(|reply| match reply {
+                Reply::Stored { version, .. } => Some(version),
+                _ => None,
+            });
+            let versions =
+                is_check.iter().map(|is_check| if *is_check { None } else { versions.next()? }).collect();
+            Ok(respond::json(&BatchReply { versions }, false))
+        }
+        Outcome::PreconditionFailed { index, current } => {
+            let position =
+                (0..is_check.len()).filter(|position| is_check[*position]).nth(index).unwrap_or(index);
+            let found = match current {
+                Some(version) => format!("the key has version {version}"),
+                None => "the key does not exist".to_owned(),
+            };
+            let detail = format!("the condition of operation {position} in the batch failed: {found}");
+            Err(Error::new(ErrorCode::ConditionFailed, detail).hint("nothing was written"))
+        }
+    }
+}
+
+/// Parses and validates the JSON body of a batch, whose values may have at most `max_value` bytes.
+///
+/// # Errors
+///
+/// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`],
+/// [`ErrorCode::KeyTooLong`] or [`ErrorCode::CrossSlot`].
+pub fn parse(body: &[u8], max_value: u64) -> Result<Batch> {
+    let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
+        // The message can quote the whole input.
+        bad_request(format!("invalid batch: {}", printable(error.to_string().as_bytes())))
+            .hint("send {\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"happy\"}]}")
+    })?;
+    if body.ops.is_empty() {
+        return Err(bad_request("the batch has no operations"));
+    }
+    if body.ops.len() > MAX_BATCH_OPERATIONS {
+        let detail = format!("the batch has more than {MAX_BATCH_OPERATIONS} operations");
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into several batches"));
+    }
+    let mut batch = Batch::default();
+    let slots = body.ops.into_iter().enumerate().map(|(position, operation)| {
+        batch
+            .push(operation, max_value)
+            .map_err(|error| error.context(&format!("operation {position} of the batch")))
+    });
+    let slots = slots.collect::<Result<Vec<u16>>>()?;
+    if let Some(position) = slots.iter().position(|slot| *slot != slots[0]) {
+        let detail = format!("operations 0 and {position} of the batch have keys in different slots");
+        return Err(Error::new(ErrorCode::CrossSlot, detail)
+            .hint("give the keys a common {tag}, as in {user1}.name and {user1}.mail"));
+    }
+    Ok(batch)
+}
+
+impl Batch {
+    /// Adds an operation, and returns the slot of its key.
+    fn push(&mut self, operation: BatchOp, max_value: u64) -> Result<u16> {
+        let parse_key = |key: JsonBytes| Key::from_stored(key.0.into()).map(|key| (key.slot(), key));
+        let Transaction { preconditions, commands, .. } = &mut self.transaction;
+        self.is_check.push(matches!(operation, BatchOp::Check { .. }));
+        match operation {
+            BatchOp::Put { key, value: JsonBytes(value), content_type, ttl } => {
+                if value.len() > CHUNK_SIZE {
+                    let detail = format!(
+                        "the value is {} bytes long; the limit in a batch is {CHUNK_SIZE}",
+                        value.len()
+                    );
+                    return Err(
+                        Error::new(ErrorCode::ValueTooLarge, detail).hint("store it with PUT /kv/KEY")
+                    );
+                }
+                check_value_size(value.len() as u64, max_value)?;
+                let content_type = check_content_type(content_type.as_deref().unwrap_or_default())?;
+                let ttl = Ttl::from_millis(ttl.as_deref().map(parse_ttl).transpose()?);
+                let (slot, key) = parse_key(key)?;
+                commands.push(
+                    StringCommand::Set(Set { content_type, ttl, ..Set::new(key, value.into()) }).into(),
+                );
+                Ok(slot)
+            }
+            BatchOp::Delete { key } => {
+                let (slot, key) = parse_key(key)?;
+                commands.push(KeyCommand::BatchDelete(key).into());
+                Ok(slot)
+            }
+            BatchOp::Check { key, version } => {
+                let (slot, key) = parse_key(key)?;
+                let expected = if version == 0 { Expected::Absent } else { Expected::Version(version) };
+                preconditions.push(Precondition { key, expected });
+                Ok(slot)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn checks_become_preconditions_and_writes_become_commands() {
+        let body = r#"{"ops":[
+            {"op":"check","key":"{a}1","version":0},
+            {"op":"put","key":"{a}2","value":{"base64":"/wA="},"ttl":"5s","content_type":"text/plain"},
+            {"op":"check","key":"{a}1","version":7},
+            {"op":"delete","key":"{a}3"}]}"#;
+        let Batch { transaction, is_check } = parse(body.as_bytes(), u64::MAX).unwrap();
+        assert_eq!(is_check, [true, false, true, false]);
+        let expected: Vec<_> = transaction.preconditions.iter().map(|check| check.expected).collect();
+        assert_eq!(expected, [Expected::Absent, Expected::Version(7)]);
+        let key = |name: &'static str| Key::from_stored(name.into()).unwrap();
+        let set = Set::new(key("{a}2"), vec![0xff, 0].into());
+        let set = Set { content_type: "text/plain".into(), ttl: Ttl::from_millis(Some(5000)), ..set };
+        let commands = [StringCommand::Set(set).into(), KeyCommand::BatchDelete(key("{a}3")).into()];
+        assert_eq!(transaction.commands[..], commands);
+    }
+
+    #[test]
+    fn invalid_batches_have_specific_error_codes() {
+        let long_key = format!(r#"{{"op":"delete","key":"{}"}}"#, "k".repeat(4097));
+        let too_many = vec![r#"{"op":"delete","key":"a"}"#; MAX_BATCH_OPERATIONS + 1].join(",");
+        for (operations, code) in [
+            ("happy", ErrorCode::BadRequest),
+            ("", ErrorCode::BadRequest),
+            (r#"{"op":"get","key":"a"}"#, ErrorCode::BadRequest),
+            (r#"{"op":"delete","key":"a","extra":1}"#, ErrorCode::BadRequest),
+            (r#"{"op":"put","key":"a","value":"b","ttl":"0"}"#, ErrorCode::BadRequest),
+            (r#"{"op":"put","key":"a","value":"b","content_type":"a\nb"}"#, ErrorCode::BadRequest),
+            (r#"{"op":"put","key":"a","value":"large"}"#, ErrorCode::ValueTooLarge),
+            (r#"{"op":"delete","key":""}"#, ErrorCode::KeyEmpty),
+            (r#"{"op":"delete","key":"a"},{"op":"delete","key":"b"}"#, ErrorCode::CrossSlot),
+            (&long_key, ErrorCode::KeyTooLong),
+            (&too_many, ErrorCode::RequestTooLarge),
+        ] {
+            let body = format!(r#"{{"ops":[{operations}]}}"#);
+            assert_eq!(parse(body.as_bytes(), 4).unwrap_err().code(), code, "{operations:.80}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bodies_never_panic(body: Vec<u8>, text in r#"\{"ops":\[\{"op":"(put|delete|check)".{0,40}"#) {
+            let _ = parse(&body, u64::MAX);
+            let _ = parse(text.as_bytes(), u64::MAX);
+        }
+    }
+}

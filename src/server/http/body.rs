@@ -1,0 +1,127 @@
+//! Reads request bodies within limits on size, time and memory.
+//!
+//! An oversized body is rejected by its `Content-Length` before it is read. A client that stalls or sends too slowly is
+//! cut off, and a truncated body is an error, so it never changes anything.
+
+use super::call::{Call, content_length};
+use super::params::bad_request;
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::Reservation;
+use crate::node::Node;
+use crate::server::socket::ReadAhead;
+use actix_web::dev::Payload;
+use actix_web::error::PayloadError;
+use bytes::Bytes;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// How long a body may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time, a body must have averaged at least [`MIN_BYTES_PER_SECOND`].
+const RATE_GRACE: Duration = Duration::from_secs(30);
+const MIN_BYTES_PER_SECOND: u64 = 4096;
+/// How long a body is awaited at shutdown. This is enough for data that is already in transit.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(400);
+
+/// An incoming body.
+pub struct BodyReader<'a> {
+    node: &'a Node,
+    payload: Payload,
+    /// Set if the body is read from a connection.
+    read_ahead: Option<&'a Rc<ReadAhead>>,
+    /// The announced length in bytes, if any.
+    pub length: Option<u64>,
+    started: Instant,
+    received: u64,
+}
+
+impl<'a> BodyReader<'a> {
+    /// Takes the body of a request.
+    pub fn take(call: &mut Call<'a>) -> BodyReader<'a> {
+        let reader =
+            BodyReader::new(call.node, Payload::take(&mut call.payload), content_length(call.request));
+        BodyReader { read_ahead: call.request.conn_data(), ..reader }
+    }
+
+    /// Reads `payload` from another source under the same rules.
+    pub fn new(node: &'a Node, payload: Payload, length: Option<u64>) -> BodyReader<'a> {
+        BodyReader { node, payload, read_ahead: None, length, started: Instant::now(), received: 0 }
+    }
+
+    /// Converts the reader into a stream of the body's pieces.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Bytes>> + 'a {
+        stream::try_unfold(self, async |mut reader| Ok(reader.next().await?.map(|piece| (piece, reader))))
+    }
+
+    /// Returns the next piece, or `None` at the end.
+    async fn next(&mut self) -> Result<Option<Bytes>> {
+        let piece = match self.payload.next().now_or_never() {
+            Some(piece) => piece,
+            None => Box::pin(self.wait()).await?,
+        };
+        match piece {
+            Some(Ok(bytes)) => {
+                self.received += bytes.len() as u64;
+                self.node.metrics.request_body_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                Ok(Some(bytes))
+            }
+            None if self.length.is_none_or(|length| length == self.received) => Ok(None),
+            _ => Err(bad_request(format!("the request body was truncated after {} bytes", self.received))),
+        }
+    }
+
+    async fn wait(&mut self) -> Result<Option<Result<Bytes, PayloadError>>> {
+        if let Some(read_ahead) = self.read_ahead.filter(|_| self.length.is_none()) {
+            read_ahead.allow_more_body();
+        }
+        let (received, elapsed) = (self.received, self.started.elapsed());
+        let timed_out = || {
+            let detail = format!("timed out reading the request body after {received} bytes");
+            Error::new(ErrorCode::RequestTimeout, detail)
+        };
+        if elapsed > RATE_GRACE && received < MIN_BYTES_PER_SECOND * elapsed.as_secs() {
+            return Err(timed_out());
+        }
+        let mut stopping = self.node.stopping.subscribe();
+        let shutdown = async {
+            // The sender lives as long as the node, so this cannot fail.
+            let _ = stopping.wait_for(|stopping| *stopping).await;
+            sleep(SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            piece = self.payload.next() => Ok(piece),
+            () = sleep(STALL_TIMEOUT) => Err(timed_out()),
+            () = shutdown => {
+                Err(Error::new(ErrorCode::Closed, "this node is stopping; the request body was not read"))
+            }
+        }
+    }
+}
+
+/// Reads a complete body of at most `limit` bytes. Keep the reservation for as long as the bytes.
+///
+/// # Errors
+///
+/// [`ErrorCode::RequestTooLarge`], [`ErrorCode::RequestTimeout`], [`ErrorCode::Overloaded`], [`ErrorCode::BadRequest`]
+/// if the body is truncated, or [`ErrorCode::Closed`] if the node is stopping.
+pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, Reservation)> {
+    let check_length = |length: u64| {
+        if length <= limit as u64 {
+            return Ok(());
+        }
+        Err(Error::new(ErrorCode::RequestTooLarge, format!("the request body exceeds {limit} bytes"))
+            .hint("split it into smaller requests"))
+    };
+    let (mut reader, mut reservation) = (BodyReader::take(call), call.request_memory().reserve());
+    check_length(reader.length.unwrap_or(0))?;
+    let mut bytes = Vec::new();
+    while let Some(piece) = reader.next().await? {
+        check_length(reader.received)?;
+        reservation.grow(piece.len())?;
+        bytes.extend_from_slice(&piece);
+    }
+    Ok((bytes, reservation))
+}

@@ -1,0 +1,132 @@
+//! The original data paths, which work with a plain `GET`: `/get`, `/put`, `/put_file`, `/delete` and `/clear`.
+//!
+//! They take their arguments from the path and respond with a line of text, but otherwise behave like `/kv`. A key is
+//! a single path segment here.
+
+use super::body::BodyReader;
+use super::call::Call;
+use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, bad_request};
+use super::{local_file, respond, values};
+use crate::access::printable;
+use crate::cluster::view::GroupView;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{Key, Reply};
+use crate::limits::blocking;
+use crate::node::{Node, percent};
+use actix_web::HttpResponse;
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+
+/// `/get/KEY`.
+pub async fn get(mut call: Call<'_>) -> Result<HttpResponse> {
+    let key = only_key(&call)?;
+    values::read(&mut call, key).await
+}
+
+/// `/put/KEY/VALUE`.
+pub async fn put(call: Call<'_>) -> Result<HttpResponse> {
+    let (key, value) = key_and_argument(&call, "/put/KEY/VALUE")?;
+    let content_type = if str::from_utf8(&value).is_ok() { TEXT_CONTENT_TYPE } else { DEFAULT_CONTENT_TYPE };
+    let length = value.len() as u64;
+    store(call, key, content_type.to_owned(), length, stream::iter([Ok(value.into())])).await
+}
+
+/// `/put_file/KEY/PATH`: stores a file from this worker's disk.
+pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
+    let ((key, path), node) = (key_and_argument(&call, "/put_file/KEY/PATH")?, call.node);
+    if !node.is_worker() {
+        return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
+            .hint("send the request to a worker; catstore status lists them"));
+    }
+    // The data directory is known once the store is open.
+    node.check_open()?;
+    let Some(root) = node.files_dir().map(ToOwned::to_owned) else {
+        let detail = "this worker does not read local files because it was started without --files";
+        return Err(
+            Error::new(ErrorCode::Forbidden, detail).hint("start it with --files DIR, or use PUT /kv/KEY")
+        );
+    };
+    let data = node.info().map(|info| info.data.clone()).unwrap_or_default();
+    let token_files: Vec<_> = node.tokens.iter().flat_map(|file| file.paths()).cloned().collect();
+    let file = blocking(move || local_file::open_below(&root, &data, &token_files, &path)).await?;
+    let (content_type, length) = (file.content_type.clone(), file.length);
+    let body = BodyReader::new(node, file.into_payload(), Some(length));
+    store(call, key, content_type, length, body.into_stream()).await
+}
+
+async fn store(
+    mut call: Call<'_>,
+    key: Key,
+    content_type: String,
+    length: u64,
+    body: impl Stream<Item = Result<Bytes>>,
+) -> Result<HttpResponse> {
+    let put = values::put_arguments(&mut call, key.clone(), content_type)?;
+    let (reply, size) =
+        call.node.router.upload(call.caller, put, Some(length), body, call.options()?).await?;
+    let unit = if size == 1 { "byte" } else { "bytes" };
+    values::stored(&key, &reply, |version, _| {
+        respond::text(format!("{}: {size} {unit}, version {version}", printable(&key)))
+    })
+}
+
+/// `/delete/KEY`.
+pub async fn delete(call: Call<'_>) -> Result<HttpResponse> {
+    let key = only_key(&call)?;
+    values::remove(&call, &key, || respond::text(format!("{}: deleted", printable(&key)))).await
+}
+
+/// `/clear/GROUP`: removes every key of a group.
+pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
+    // The empty key stands for all keys.
+    call.caller.check_key(b"")?;
+    let group = call.index()?;
+    let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
+    call.node.check_open()?;
+    check_group(call.node, group)?;
+    match call.node.router.clear(call.caller, group, id, call.options()?).await? {
+        Reply::Integer(keys) => {
+            Ok(respond::json(&serde_json::json!({ "group": group, "cleared": keys }), false))
+        }
+        reply => Err(reply.unexpected()),
+    }
+}
+
+/// Checks that `index` names a group. A group has the index of the worker that created it, so a clone's does not.
+fn check_group(node: &Node, index: u32) -> Result<()> {
+    let view = node.view();
+    if view.group(index).is_some() || node.group() == Some(index) {
+        return Ok(());
+    }
+    Err(match view.worker(index) {
+        _ if view.groups.is_empty() => node.no_workers_error(),
+        Some((GroupView { group, .. }, _)) => {
+            let detail =
+                format!("worker {index} is a replica in group {group}, and there is no group {index}");
+            Error::new(ErrorCode::Conflict, detail)
+                .hint(format!("to clear all replicas of that group, run catstore clear {group}"))
+        }
+        None => Error::new(ErrorCode::NotFound, format!("group {index} does not exist"))
+            .hint("run catstore status to list the groups"),
+    })
+}
+
+/// Parses a path that ends with a key and an optional slash.
+fn only_key(call: &Call<'_>) -> Result<Key> {
+    let segment = call.rest.strip_suffix('/').unwrap_or(call.rest);
+    if segment.contains('/') {
+        return Err(bad_request("the key must be a single path segment")
+            .hint("encode a slash in a key as %2F, or use /kv/KEY"));
+    }
+    call.key(segment)
+}
+
+/// Parses a path of the form `usage`: a key, followed by an argument that may contain slashes.
+fn key_and_argument(call: &Call<'_>, usage: &str) -> Result<(Key, Vec<u8>)> {
+    let Some((key, argument)) = call.rest.split_once('/') else {
+        call.key(call.rest)?;
+        return Err(bad_request("a path segment is missing after the key")
+            .hint(format!("use {usage}, or send the value as the body of PUT /kv/KEY")));
+    };
+    Ok((call.key(key)?, percent::decode(argument.as_bytes())?))
+}

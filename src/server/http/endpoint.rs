@@ -1,0 +1,421 @@
+//! The table of endpoints: paths, methods, parameters and required roles.
+//!
+//! The table drives both request dispatch and `GET /openapi.json`. The first matching row wins.
+
+use super::params::{Query, bad_request};
+use crate::access::Role;
+use crate::error::{Error, ErrorCode, Result};
+use Access::{Control, Inspect, Read, Write};
+use Operation as Op;
+use Shape::{Any, Empty, Json};
+
+/// Selects the function that handles a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Get,
+    Put,
+    Delete,
+    FinishUpload,
+    List,
+    Batch,
+    ClassicGet,
+    ClassicPut,
+    ClassicPutFile,
+    ClassicDelete,
+    Clear,
+    Page,
+    Live,
+    Ready,
+    Health,
+    OpenApi,
+    Admin(AdminOperation),
+    /// `OPTIONS`, or a method that the path does not support.
+    OtherMethod,
+}
+
+/// An operation that the node carries out, and whose response is passed on unchanged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdminOperation {
+    Close,
+    WorkerStatus,
+    MasterStatus,
+    StartVerification,
+    VerificationStatus,
+    Cluster,
+    Metrics,
+    Promote,
+    Rebalance,
+    Drain,
+    BeginBackup,
+    ReadBackup,
+    EndBackup,
+}
+
+/// What an endpoint does. This determines its default role and the browser checks that apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Returns keys or values.
+    Read,
+    /// Modifies keys or values.
+    Write,
+    /// Returns the state of the node or the cluster.
+    Inspect,
+    /// Modifies the node or the cluster.
+    Control,
+}
+
+/// The type of a request or response body.
+#[derive(Debug, Clone, Copy)]
+pub enum Shape {
+    Empty,
+    /// Arbitrary bytes of any content type.
+    Any,
+    Text,
+    /// JSON that follows the named schema.
+    Json(&'static str),
+}
+
+/// A path and the methods that share one handler.
+pub struct Endpoint {
+    /// Separated by spaces.
+    pub methods: &'static str,
+    /// The path in OpenAPI notation, such as `/kv/{key}`.
+    pub template: &'static str,
+    /// The template up to its first brace. If this ends with a slash, it matches as a prefix.
+    path: &'static str,
+    /// The permitted query parameters.
+    pub parameters: &'static [&'static str],
+    pub access: Access,
+    /// The minimum role of the caller.
+    pub role: Role,
+    /// The description in the OpenAPI document; empty if the endpoint is not a stable interface.
+    pub summary: &'static str,
+    /// The statuses that it returns in addition to the common ones.
+    pub statuses: &'static [u16],
+    /// The bodies of the request and of a successful response.
+    pub bodies: (Shape, Shape),
+    /// The `route` label in metrics.
+    pub label: &'static str,
+    pub operation: Operation,
+}
+
+const LIST: &[&str] = &["prefix", "after", "limit", "values", "consistency"];
+const FINISH: &[&str] = &["upload", "size", "checksum", "ttl"];
+const READ_STATUSES: &[u16] = &[200, 206, 304, 404, 412, 416];
+const TEXT: (Shape, Shape) = (Empty, Shape::Text);
+const OBJECT: (Shape, Shape) = (Empty, Json("Object"));
+
+/// All endpoints.
+pub static ENDPOINTS: &[Endpoint] = &[
+    // This matches `/`, because every path may have a trailing slash.
+    on("GET HEAD", "", &[], Inspect, "page", Op::Page).doc(
+        "Get the web page (for browsers) or the routing table (for other clients)",
+        &[200],
+        (Empty, Any),
+    ),
+    on("GET HEAD", "/kv/{key}", &["consistency", "upload"], Read, "get", Op::Get).doc(
+        "Get a value, or the number of the next chunk of an upload",
+        READ_STATUSES,
+        (Empty, Any),
+    ),
+    on("PUT", "/kv/{key}", &["ttl", "upload", "part"], Write, "put", Op::Put).doc(
+        "Store a value, or one chunk of an upload",
+        &[200, 201, 204, 404, 411, 412],
+        (Any, Empty),
+    ),
+    on("DELETE", "/kv/{key}", &["upload"], Write, "delete", Op::Delete).doc(
+        "Delete a key, or abort an upload",
+        &[204, 404, 412],
+        (Empty, Empty),
+    ),
+    on("POST", "/kv/{key}", FINISH, Write, "put", Op::FinishUpload).doc(
+        "Complete an upload",
+        &[200, 201, 404, 405, 412],
+        (Empty, Empty),
+    ),
+    on("GET HEAD", "/kv", LIST, Read, "list", Op::List).doc(
+        "List keys in byte order, one page at a time",
+        &[200],
+        (Empty, Json("ListPage")),
+    ),
+    on("POST", "/batch", &[], Write, "batch", Op::Batch).doc(
+        "Apply several operations on keys of one slot atomically",
+        &[200, 412],
+        (Json("Batch"), Json("BatchReply")),
+    ),
+    on("GET HEAD", "/get/{key}", &["consistency"], Read, "get", Op::ClassicGet).doc(
+        "Get a value",
+        READ_STATUSES,
+        (Empty, Any),
+    ),
+    on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", Op::ClassicPut).doc(
+        "Store the rest of the path as the value",
+        &[200, 412],
+        TEXT,
+    ),
+    // A worker's files may include secrets, so the write role is not enough.
+    on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", Op::ClassicPutFile)
+        .doc("Store a file from the worker's disk", &[200, 404, 412], TEXT)
+        .requires(Role::Admin),
+    on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", Op::ClassicDelete).doc(
+        "Delete a key",
+        &[200, 404, 412],
+        TEXT,
+    ),
+    on("GET DELETE POST", "/clear/{index}", &[], Write, "clear", Op::Clear).doc(
+        "Delete all keys of a group",
+        &[200, 404],
+        OBJECT,
+    ),
+    on("GET POST", "/close", &[], Control, "close", Op::Admin(AdminOperation::Close)).doc(
+        "Close this master's store",
+        &[200],
+        TEXT,
+    ),
+    on("GET POST", "/close/{index}", &[], Control, "close", Op::Admin(AdminOperation::Close)).doc(
+        "Close this worker's store",
+        &[200],
+        TEXT,
+    ),
+    on("GET POST", "/worker", &[], Control, "open", Op::Admin(AdminOperation::WorkerStatus))
+        .doc(
+            "Get this worker's status; reopens a closed worker if the caller is an admin",
+            &[200, 404],
+            OBJECT,
+        )
+        .requires(Role::Read),
+    on("GET POST", "/worker/{index}", &[], Control, "open", Op::Admin(AdminOperation::WorkerStatus))
+        .doc("Same as /worker, but fails unless this worker has the given index", &[200, 404], OBJECT)
+        .requires(Role::Read),
+    on("GET POST", "/master", &[], Control, "open", Op::Admin(AdminOperation::MasterStatus))
+        .doc("Get the cluster status; reopens a closed master if the caller is an admin", &[200, 404], OBJECT)
+        .requires(Role::Read),
+    on("POST", "/verify/{index}", &[], Control, "other", Op::Admin(AdminOperation::StartVerification)).doc(
+        "Start verifying and repairing this worker's data",
+        &[200],
+        OBJECT,
+    ),
+    // The response contains key names.
+    on("GET", "/verify/{index}", &[], Inspect, "other", Op::Admin(AdminOperation::VerificationStatus))
+        .doc("Get the progress of the verification", &[200, 404], OBJECT)
+        .requires(Role::Admin),
+    on("GET HEAD", "/cluster", &[], Inspect, "cluster", Op::Admin(AdminOperation::Cluster)).doc(
+        "Get the routing table: masters, groups, leaders and slots",
+        &[200],
+        OBJECT,
+    ),
+    on("GET HEAD", "/health", &[], Inspect, "health", Op::Health).doc(
+        "Check whether this node can serve requests, with details",
+        &[200],
+        OBJECT,
+    ),
+    on("GET HEAD", "/livez", &[], Inspect, "probe", Op::Live).doc(
+        "Liveness probe: check that the process responds; needs no token",
+        &[200],
+        TEXT,
+    ),
+    on("GET HEAD", "/readyz", &[], Inspect, "probe", Op::Ready).doc(
+        "Readiness probe: check that a request to this node can succeed now; needs no token",
+        &[200],
+        TEXT,
+    ),
+    on("GET HEAD", "/metrics", &[], Inspect, "metrics", Op::Admin(AdminOperation::Metrics)).doc(
+        "Get metrics in the Prometheus text format",
+        &[200],
+        TEXT,
+    ),
+    on("GET HEAD", "/openapi.json", &[], Inspect, "other", Op::OpenApi).doc(
+        "Get this OpenAPI document",
+        &[200],
+        OBJECT,
+    ),
+    // The interface of the CLI.
+    unstable("POST", "/admin/promote", &[], Control, AdminOperation::Promote),
+    unstable("POST", "/admin/rebalance", &[], Control, AdminOperation::Rebalance),
+    unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
+    unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),
+    unstable("GET", "/admin/backups/{id}", &["after"], Inspect, AdminOperation::ReadBackup),
+    unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
+];
+
+/// Stands in for the endpoint of a request that matches no row.
+pub static OTHER: Endpoint = on("", "", &[], Inspect, "other", Op::OtherMethod);
+
+const fn on(
+    methods: &'static str,
+    template: &'static str,
+    parameters: &'static [&'static str],
+    access: Access,
+    label: &'static str,
+    operation: Operation,
+) -> Endpoint {
+    let mut length = 0;
+    while length < template.len() && template.as_bytes()[length] != b'{' {
+        length += 1;
+    }
+    let role = match access {
+        Read | Inspect => Role::Read,
+        Write => Role::Write,
+        Control => Role::Admin,
+    };
+    let (path, summary, bodies) = (template.split_at(length).0, "", (Any, Any));
+    Endpoint {
+        methods,
+        template,
+        path,
+        parameters,
+        access,
+        role,
+        summary,
+        statuses: &[],
+        bodies,
+        label,
+        operation,
+    }
+}
+
+const fn unstable(
+    methods: &'static str,
+    template: &'static str,
+    parameters: &'static [&'static str],
+    access: Access,
+    operation: AdminOperation,
+) -> Endpoint {
+    on(methods, template, parameters, access, "internal", Op::Admin(operation)).requires(Role::Admin)
+}
+
+/// Finds the endpoint for the raw `path`, and returns it with the part of the path that follows its prefix.
+///
+/// # Errors
+///
+/// [`ErrorCode::NotFound`] if no method supports the path.
+pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a str)> {
+    let mut is_known = false;
+    for endpoint in ENDPOINTS {
+        if let Some(rest) = endpoint.strip_path(path) {
+            if endpoint.methods.split(' ').any(|supported| supported == method) {
+                return Ok((endpoint, rest));
+            }
+            is_known = true;
+        }
+    }
+    if is_known {
+        return Ok((&OTHER, path));
+    }
+    let excerpt: String = path.chars().take(80).collect();
+    let paths = ENDPOINTS.iter().filter(|endpoint| endpoint.is_documented()).map(|endpoint| endpoint.path);
+    let mut paths: Vec<&str> = paths.map(|path| if path.is_empty() { "/" } else { path }).collect();
+    paths.dedup();
+    Err(Error::new(ErrorCode::NotFound, format!("unknown path {}", excerpt.escape_debug()))
+        .hint(format!("available paths: {}", paths.join(" "))))
+}
+
+/// Finds the endpoint of a request if it needs no token.
+pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
+    // Saves all other requests a search of the table.
+    if !path.starts_with("/livez") && !path.starts_with("/readyz") {
+        return None;
+    }
+    find(method, path).ok().map(|(endpoint, _)| endpoint).filter(|endpoint| endpoint.is_public())
+}
+
+/// The value of the `Allow` header for `path`.
+pub fn allowed_methods(path: &str) -> String {
+    let matching = ENDPOINTS.iter().filter(|endpoint| endpoint.strip_path(path).is_some());
+    let methods = matching.flat_map(|endpoint| endpoint.methods.split(' '));
+    methods.chain(["OPTIONS"]).collect::<Vec<_>>().join(", ")
+}
+
+impl Endpoint {
+    const fn doc(self, summary: &'static str, statuses: &'static [u16], bodies: (Shape, Shape)) -> Endpoint {
+        Endpoint { summary, statuses, bodies, ..self }
+    }
+
+    /// Overrides the role that [`Endpoint::access`] implies.
+    const fn requires(self, role: Role) -> Endpoint {
+        Endpoint { role, ..self }
+    }
+
+    /// Whether anyone may call it. Such an endpoint reveals nothing and is never relayed to another node.
+    pub fn is_public(&self) -> bool {
+        matches!(self.operation, Op::Live | Op::Ready)
+    }
+
+    /// Whether it is part of the stable API.
+    pub fn is_documented(&self) -> bool {
+        !self.summary.is_empty()
+    }
+
+    /// Whether a request may modify data, the node or the cluster.
+    pub fn modifies(&self) -> bool {
+        matches!(self.access, Write | Control)
+    }
+
+    /// Whether caches may store its responses. All other paths can have side effects on `GET`.
+    pub fn is_cacheable(&self) -> bool {
+        self.path.starts_with("/kv")
+    }
+
+    /// Parses the raw query string of a request.
+    pub fn query(&self, raw: Option<&str>) -> Result<Query> {
+        if raw == Some("") && self.access == Write {
+            return Err(bad_request("the key or value ends with an unescaped ?").hint("encode a ? as %3F"));
+        }
+        Query::parse(raw, self.parameters)
+    }
+
+    fn strip_path<'a>(&self, path: &'a str) -> Option<&'a str> {
+        match path.strip_prefix(self.path)? {
+            "" | "/" if !self.path.ends_with('/') => Some(""),
+            rest if self.path.ends_with('/') => Some(rest),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn requests_match_their_rows() {
+        for (method, path, expected) in [
+            ("GET", "/put/A/x/y/", (Op::ClassicPut, "A/x/y/")),
+            ("HEAD", "/kv/a/b%2Fc/", (Op::Get, "a/b%2Fc/")),
+            ("GET", "/kv", (Op::List, "")),
+            ("GET", "/kv/", (Op::Get, "")),
+            ("PUT", "/kv/a", (Op::Put, "a")),
+            ("GET", "/master/", (Op::Admin(AdminOperation::MasterStatus), "")),
+            ("POST", "/close/3", (Op::Admin(AdminOperation::Close), "3")),
+            ("GET", "/admin/backups/7", (Op::Admin(AdminOperation::ReadBackup), "7")),
+            ("OPTIONS", "/put/A/x", (Op::OtherMethod, "/put/A/x")),
+            ("HEAD", "/delete/A", (Op::OtherMethod, "/delete/A")),
+        ] {
+            let (endpoint, rest) = find(method, path).unwrap();
+            assert_eq!((endpoint.operation, rest), expected, "{method} {path}");
+        }
+        for path in ["/nothing", "/master/x", "/kvx", "*"] {
+            assert_eq!(find("GET", path).map(drop).unwrap_err().code(), ErrorCode::NotFound, "{path}");
+        }
+    }
+
+    #[test]
+    fn undocumented_endpoints_need_an_admin_and_head_modifies_nothing() {
+        for endpoint in ENDPOINTS {
+            let path = endpoint.path;
+            assert_eq!(path.starts_with("/admin/"), !endpoint.is_documented(), "{path}");
+            assert!(endpoint.is_documented() || endpoint.role == Role::Admin, "{path}");
+            assert!(!endpoint.methods.contains("HEAD") || !endpoint.modifies(), "{path}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_requests_never_panic(method in "[A-Z]{0,8}", path: String, query: Option<String>) {
+            if let Ok((endpoint, _)) = find(&method, &path) {
+                let _ = endpoint.query(query.as_deref());
+            }
+        }
+    }
+}

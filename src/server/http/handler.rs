@@ -1,0 +1,224 @@
+//! The entry point of every HTTP request: authentication, checks, dispatch and metrics.
+
+use super::call::{Call, content_length, header};
+use super::endpoint::{self, Access, Endpoint, Operation};
+use super::guard::{Guard, check_browser};
+use super::{admin, batch, classic, error, openapi, respond, values};
+use crate::access::{Caller, Role, printable};
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::{FairSemaphore, GaugeGuard};
+use crate::node::{Node, starting_error};
+use crate::server::admission::Connection;
+use crate::server::auth;
+use crate::server::socket::{ReadAhead, Socket};
+use crate::system::scale_to_memory;
+use actix_web::dev::{Extensions, Payload, ServiceRequest, ServiceResponse};
+use actix_web::http::header::{
+    ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,
+};
+use actix_web::http::{ConnectionType, Method, StatusCode};
+use actix_web::{HttpRequest, HttpResponse};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// `Catstore-Cluster`: the id of the cluster that a request is meant for, or that a response comes from.
+const CLUSTER: HeaderName = HeaderName::from_static("catstore-cluster");
+/// `Catstore-Epoch`: the epoch of this node's routes, returned to requests that name their cluster.
+const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
+
+/// After a request that took longer than this, the other connections of the thread run first.
+const YIELD_AFTER: Duration = Duration::from_micros(100);
+/// A connection without a slot is closed after one response. This limits the requests pipelined behind it.
+const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
+/// Paths that monitoring and `catstore status` need. They are answered even if all client slots are taken.
+const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
+/// Maximum length of a conditional or range header.
+const MAX_CONDITION_BYTES: usize = 8 << 10;
+/// Maximum number of batches that a node with plenty of memory parses concurrently.
+const MAX_BATCH_PARSERS: usize = 4;
+
+/// The state that all HTTP connections of a node share.
+pub struct Handler {
+    node: Arc<Node>,
+    guard: Guard,
+    batch_parsers: FairSemaphore,
+}
+
+/// A request that has passed all checks.
+struct Authorized<'a> {
+    endpoint: &'static Endpoint,
+    /// The raw path after the endpoint's prefix.
+    rest: &'a str,
+    caller: Caller,
+}
+
+/// Makes the state of a new connection available to its requests.
+pub fn on_connect(socket: &Socket, data: &mut Extensions) {
+    data.insert(Arc::clone(&socket.connection));
+    data.insert(socket.read_ahead.clone().unwrap_or_default());
+}
+
+impl Handler {
+    /// Creates the handler of `node`.
+    pub fn new(node: Arc<Node>) -> Handler {
+        let guard = Guard::new(node.tokens.is_some(), node.host_names.iter().cloned());
+        Handler { node, guard, batch_parsers: FairSemaphore::new(scale_to_memory(MAX_BATCH_PARSERS)) }
+    }
+
+    /// Serves a request on a connection that [`on_connect`] has seen. Never fails: errors become responses.
+    pub async fn serve(&self, request: ServiceRequest) -> actix_web::Result<ServiceResponse> {
+        let (started, node) = (Instant::now(), &self.node);
+        let (request, payload) = request.into_parts();
+        let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
+        let connection: &Arc<Connection> = request.conn_data().expect("set by on_connect");
+        let read_ahead: &Rc<ReadAhead> = request.conn_data().expect("set by on_connect");
+        if !connection.is_admitted() && connection.count_request_without_slot() > MAX_REQUESTS_WITHOUT_SLOT {
+            connection.abort();
+            // The connection's task drops this future.
+            return std::future::pending().await;
+        }
+        connection.set_busy(true);
+        let serving = read_ahead.begin_request(content_length(&request).unwrap_or(0) as usize);
+
+        let (endpoint, mut response) = match self.authorize(&request, connection) {
+            Ok(authorized) => {
+                let result = self.dispatch(&request, payload, connection, &authorized).await;
+                let Authorized { endpoint, caller, .. } = authorized;
+                let response = result.unwrap_or_else(|error| error::respond(&error));
+                (endpoint, respond::charge(response, &node.reply_memory, &caller, endpoint.modifies()))
+            }
+            Err(error) => (&endpoint::OTHER, error::respond(&error)),
+        };
+        respond::add_security_headers(&mut response, endpoint.is_cacheable());
+        if request.headers().contains_key(CLUSTER)
+            && !endpoint.is_public()
+            && let Some(Ok(cluster)) = node.cluster_id().map(HeaderValue::try_from)
+        {
+            response.headers_mut().insert(CLUSTER, cluster);
+            response.headers_mut().insert(EPOCH, node.view().epoch.into());
+        }
+        let has_slot = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
+        // After an upgrade offer, actix parses no further requests on the connection.
+        if !has_slot || node.is_stopping() || request.head().upgrade() {
+            response.head_mut().set_connection_type(ConnectionType::Close);
+        }
+        let elapsed = started.elapsed();
+        node.metrics.record(1, endpoint.label, response.status().as_u16(), elapsed);
+        // actix handles pipelined requests back to back without yielding, and reads can complete without ever waiting.
+        if endpoint.access != Access::Write && elapsed > YIELD_AFTER {
+            tokio::task::yield_now().await;
+        }
+        connection.set_busy(false);
+        Ok(ServiceResponse::new(request, respond::keep_while_streaming(response, serving)))
+    }
+
+    /// Authenticates a request, admits its connection, finds its endpoint and checks that it may be served.
+    fn authorize<'a>(&self, request: &'a HttpRequest, connection: &Connection) -> Result<Authorized<'a>> {
+        let (method, uri, headers) = (request.method(), request.uri(), request.headers());
+        if let Some(endpoint) = endpoint::find_public(method.as_str(), uri.path()) {
+            // Public endpoints do not use the caller.
+            return Ok(Authorized { endpoint, rest: "", caller: Caller::admin() });
+        }
+        let mut caller = auth::login_http(&self.node, connection, header(request, AUTHORIZATION))?;
+        if let Err(error) = connection.admit_client(caller.token_id)
+            && !MONITORING_PATHS.contains(&uri.path())
+        {
+            return Err(error);
+        }
+        headers.get_all(CLUSTER).try_for_each(|cluster| self.check_cluster(cluster))?;
+        let (endpoint, rest) = endpoint::find(method.as_str(), uri.path())?;
+        caller.check_role(endpoint.role)?;
+        check_condition_lengths(request)?;
+
+        let host = uri.authority().map(|host| host.as_str().as_bytes()).or_else(|| header(request, HOST));
+        // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
+        let is_admin = endpoint.role == Role::Admin;
+        if endpoint.modifies() {
+            self.guard.check_site(headers, host)?;
+        } else if endpoint.access == Access::Read || is_admin {
+            self.guard.check_reader(host)?;
+        }
+        if endpoint.modifies() || is_admin {
+            match check_browser(method, headers, host) {
+                // `/master` and `/worker` still describe the node to a reader, but do not open it.
+                Err(_) if endpoint.role == Role::Read => caller.role = Role::Read,
+                checked => checked?,
+            }
+        }
+        Ok(Authorized { endpoint, rest, caller })
+    }
+
+    fn check_cluster(&self, expected: &HeaderValue) -> Result<()> {
+        // A starting node may turn out to belong to another cluster.
+        let own = self.node.cluster_id().ok_or_else(starting_error)?;
+        if expected == own {
+            return Ok(());
+        }
+        let expected = printable(expected.as_bytes());
+        let detail = format!("this node belongs to cluster {own}, not {expected}; nothing was done");
+        Err(Error::new(ErrorCode::WrongCluster, detail)
+            .hint("refresh your routes from a node of your cluster, for example with catstore status"))
+    }
+
+    /// Calls the endpoint's function. The future of every request has the size of the largest arm, so all but the
+    /// single-key read are boxed.
+    async fn dispatch(
+        &self,
+        request: &HttpRequest,
+        payload: Payload,
+        connection: &Connection,
+        Authorized { endpoint, rest, caller }: &Authorized<'_>,
+    ) -> Result<HttpResponse> {
+        let query = endpoint.query(request.uri().query())?;
+        let call = Call { node: &self.node, request, payload, caller, rest, query };
+        match endpoint.operation {
+            Operation::Get => values::get(call).await,
+            Operation::Put => Box::pin(values::put(call)).await,
+            Operation::Delete => Box::pin(values::delete(call)).await,
+            Operation::FinishUpload => match Box::pin(values::finish_upload(call)).await? {
+                Some(response) => Ok(response),
+                None => Ok(other_method(request)),
+            },
+            Operation::List => Box::pin(values::list(call)).await,
+            Operation::Batch => Box::pin(batch::execute(call, &self.batch_parsers)).await,
+            Operation::ClassicGet => Box::pin(classic::get(call)).await,
+            Operation::ClassicPut => Box::pin(classic::put(call)).await,
+            Operation::ClassicPutFile => Box::pin(classic::put_file(call)).await,
+            Operation::ClassicDelete => Box::pin(classic::delete(call)).await,
+            Operation::Clear => Box::pin(classic::clear(call)).await,
+            Operation::Page => Box::pin(admin::page(call)).await,
+            Operation::Live => Ok(admin::live()),
+            Operation::Ready => admin::ready(&call, connection),
+            Operation::Health => Box::pin(admin::health(call, connection)).await,
+            Operation::OpenApi => Ok(openapi::document()),
+            Operation::Admin(operation) => Box::pin(admin::execute(call, operation)).await,
+            Operation::OtherMethod => Ok(other_method(request)),
+        }
+    }
+}
+
+fn check_condition_lengths(request: &HttpRequest) -> Result<()> {
+    for name in [IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE] {
+        if request.headers().get(&name).is_some_and(|value| value.len() > MAX_CONDITION_BYTES) {
+            let detail = format!("the header {name} is longer than {MAX_CONDITION_BYTES} bytes");
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("send fewer tags or ranges"));
+        }
+    }
+    Ok(())
+}
+
+/// Responds to `OPTIONS`, and to a method that the path does not support.
+fn other_method(request: &HttpRequest) -> HttpResponse {
+    let allowed = endpoint::allowed_methods(request.path());
+    let error = Error::new(ErrorCode::MethodNotAllowed, "this path does not support the method");
+    let mut response = match *request.method() {
+        Method::OPTIONS => HttpResponse::NoContent().finish(),
+        Method::POST if request.path().starts_with("/kv/") => {
+            error::respond(&error.hint("use PUT to store a value; POST only completes an upload"))
+        }
+        _ => error::respond(&error.hint(format!("use one of: {allowed}"))),
+    };
+    respond::set_header(&mut response, ALLOW, &allowed);
+    response
+}

@@ -1,0 +1,185 @@
+//! Reads files from a worker's disk for `/put_file`.
+//!
+//! Only regular files below `--files` may be read. The requested path is checked component by component, and
+//! then the resolved path of the open file, so that a symbolic link cannot escape.
+
+use super::params::content_type_of_path;
+use super::secret_files;
+use crate::access::printable;
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::blocking;
+use actix_web::dev::Payload;
+use bytes::Bytes;
+use futures_util::stream;
+use std::ffi::OsStr;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Bytes per read.
+const READ_SIZE: u64 = 256 << 10;
+
+/// An open file that has passed all checks.
+#[derive(Debug)]
+pub struct LocalFile {
+    file: File,
+    /// The size in bytes when the file was opened.
+    pub length: u64,
+    /// The content type that the file name suggests.
+    pub content_type: String,
+}
+
+impl LocalFile {
+    /// Streams the contents like a request body.
+    pub fn into_payload(self) -> Payload {
+        let payload = stream::try_unfold(self.file.take(self.length), |mut rest| async {
+            let read = blocking(move || {
+                let mut piece = Vec::new();
+                Ok(rest.by_ref().take(READ_SIZE).read_to_end(&mut piece).map(|_| (Bytes::from(piece), rest)))
+            });
+            let (piece, rest) = read.await.map_err(io::Error::other)??;
+            Ok((!piece.is_empty()).then_some((piece, rest)))
+        });
+        Payload::Stream { payload: Box::pin(payload) }
+    }
+}
+
+/// Opens `path`, which is relative to `root` and must not resolve into the `data` directory. Blocks.
+///
+/// # Errors
+///
+/// [`ErrorCode::Forbidden`], [`ErrorCode::NotFound`] or [`ErrorCode::BadRequest`].
+pub fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]) -> Result<LocalFile> {
+    check_components(path)?;
+    let requested = root.join(OsStr::from_bytes(path));
+    // Without O_NONBLOCK, opening a FIFO would wait for a writer.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&requested);
+    let file = file.map_err(|error| unreadable(path, error))?;
+    let resolved = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let resolved = resolved.map_err(|error| unreadable(path, error))?;
+    check_resolved(root, data, &resolved, path)?;
+    let metadata = file.metadata().map_err(|error| unreadable(path, error))?;
+    if !metadata.is_file() {
+        return Err(Error::new(ErrorCode::Forbidden, format!("{} is not a regular file", printable(path))));
+    }
+    let reason = secret_files::reason_to_reject(&file, &resolved, token_files);
+    if let Some(reason) = reason.map_err(|error| unreadable(path, error))? {
+        return Err(Error::new(
+            ErrorCode::Forbidden,
+            format!("{} may not be read: {reason}", printable(path)),
+        )
+        .hint("to store it anyway, upload it with `catstore put-file` or PUT /kv/KEY"));
+    }
+    Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&requested) })
+}
+
+fn check_components(path: &[u8]) -> Result<()> {
+    if path.is_empty() || path.contains(&0) {
+        return Err(Error::new(ErrorCode::BadRequest, "the file path is empty or contains a NUL byte"));
+    }
+    for component in path.split(|byte| *byte == b'/') {
+        if component.is_empty() || component.starts_with(b".") {
+            return Err(Error::new(
+                ErrorCode::Forbidden,
+                format!("{} has a component that is empty or starts with a dot", printable(path)),
+            )
+            .hint("use a plain path relative to --files"));
+        }
+    }
+    Ok(())
+}
+
+fn check_resolved(root: &Path, data: &Path, resolved: &Path, path: &[u8]) -> Result<()> {
+    let below = resolved.strip_prefix(root).map_err(|_| {
+        Error::new(ErrorCode::Forbidden, format!("{} is outside the --files directory", printable(path)))
+            .hint("start the worker with --files DIR")
+    })?;
+    let hidden = below.components().any(|component| component.as_os_str().as_bytes().starts_with(b"."));
+    if hidden || resolved.starts_with(data) {
+        return Err(Error::new(
+            ErrorCode::Forbidden,
+            format!("{} resolves to a hidden or protected file", printable(path)),
+        ));
+    }
+    Ok(())
+}
+
+fn unreadable(path: &[u8], error: io::Error) -> Error {
+    use io::ErrorKind;
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+            Error::new(ErrorCode::NotFound, format!("file {} not found", printable(path)))
+                .hint("paths are relative to the worker's --files directory")
+        }
+        _ => Error::new(ErrorCode::Forbidden, format!("cannot read {}", printable(path))).cause(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn only_regular_files_below_the_root_are_read() {
+        let outside = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let data = root.join("data");
+        std::fs::write(outside.path().join("secret"), "s").unwrap();
+        std::fs::create_dir(root.join("sub")).unwrap();
+        std::fs::create_dir(&data).unwrap();
+        std::fs::write(data.join("LOG"), "s").unwrap();
+        std::fs::write(root.join("sub/cat.jpg"), "meow").unwrap();
+        std::fs::write(root.join(".hidden"), "s").unwrap();
+        symlink(outside.path().join("secret"), root.join("out")).unwrap();
+        symlink(outside.path(), root.join("outdir")).unwrap();
+        symlink(root.join(".hidden"), root.join("tohidden")).unwrap();
+        symlink(root.join("sub/cat.jpg"), root.join("cat.png")).unwrap();
+        symlink("loop", root.join("loop")).unwrap();
+        let load = |path: &[u8]| {
+            let (mut file, mut bytes) = (open_below(&root, &data, &[], path)?, Vec::new());
+            file.file.read_to_end(&mut bytes).unwrap();
+            Ok::<_, Error>((bytes, file.content_type))
+        };
+        let kind = |path: &[u8]| load(path).unwrap_err().code();
+
+        assert_eq!(load(b"sub/cat.jpg").unwrap(), (b"meow".to_vec(), "image/jpeg".to_owned()));
+        assert_eq!(&load(b"cat.png").unwrap().0[..], b"meow");
+        for path in [
+            &b"out"[..],
+            b"outdir/secret",
+            b"../x",
+            b"sub/../out",
+            b".hidden",
+            b"tohidden",
+            b"/etc/passwd",
+            b"sub//cat.jpg",
+            b"data/LOG",
+            b"sub",
+            b"./sub/cat.jpg",
+            b"sub/",
+        ] {
+            assert_eq!(kind(path), ErrorCode::Forbidden, "{}", String::from_utf8_lossy(path));
+        }
+        assert_eq!(kind(b"nothing"), ErrorCode::NotFound);
+        assert_eq!(kind(b"sub/cat.jpg/x"), ErrorCode::NotFound);
+        assert_eq!(kind(b""), ErrorCode::BadRequest);
+        assert_eq!(kind(b"a\0b"), ErrorCode::BadRequest);
+        assert!(load(b"loop").is_err());
+    }
+
+    #[test]
+    fn a_pipe_does_not_hang() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let made = std::process::Command::new("mkfifo").arg(root.join("pipe")).status();
+        if made.is_ok_and(|status| status.success()) {
+            let opened = open_below(&root, Path::new("/none"), &[], b"pipe");
+            assert_eq!(opened.unwrap_err().code(), ErrorCode::Forbidden);
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The HTTP API, as an adapter between actix and the node.
+//!
+//! `handler` authenticates a request, looks it up in the table of `endpoint`, applies the browser checks of `guard`,
+//! and calls one function of `values`, `batch`, `classic` or `admin`. That function builds a transaction for the
+//! router or an admin request for the node, and formats the result with `respond`. `error` maps error codes to
+//! statuses.
+//!
+//! Paths are split before they are percent-decoded, so keys and values can be arbitrary bytes. Request bodies and
+//! large responses are charged to the node's memory budgets, and nothing waits without a deadline.
+
+mod admin;
+mod batch;
+mod body;
+mod call;
+mod classic;
+mod endpoint;
+mod error;
+mod guard;
+mod handler;
+mod local_file;
+mod openapi;
+mod params;
+mod respond;
+mod secret_files;
+mod values;
+
+pub use crate::node::percent::{decode as percent_decode, encode as percent_encode};
+pub use batch::{Batch, parse as parse_batch};
+pub(super) use error::raw_response;
+pub(super) use handler::{Handler, on_connect};
+pub use params::{
+    DEFAULT_CONTENT_TYPE, MAX_TTL_MS, TEXT_CONTENT_TYPE, check_content_type, content_type_of_path, parse_ttl,
+};

@@ -1,0 +1,274 @@
+//! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
+
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Condition;
+use crate::node::percent;
+use mime_guess::mime;
+use std::path::Path;
+
+/// The content type of a value that was stored without one.
+pub const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
+/// The content type of plain text.
+pub const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+const MAX_CONTENT_TYPE_LEN: usize = 255;
+/// Maximum time to live: 100 years of 365 days, in milliseconds.
+pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3600 * 1000;
+
+/// Creates an [`ErrorCode::BadRequest`] error.
+pub fn bad_request(detail: impl Into<String>) -> Error {
+    Error::new(ErrorCode::BadRequest, detail)
+}
+
+/// The start of `text`, escaped for an error message.
+fn excerpt(text: &[u8]) -> String {
+    String::from_utf8_lossy(&text[..text.len().min(60)]).escape_debug().to_string()
+}
+
+/// Trims and validates a content type, which is later returned as a response header.
+///
+/// # Errors
+///
+/// [`ErrorCode::BadRequest`] if it is too long, not printable ASCII, or a multipart form.
+pub fn check_content_type(text: &str) -> Result<String> {
+    let text = text.trim();
+    if text.len() > MAX_CONTENT_TYPE_LEN || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+        return Err(bad_request("invalid content type")
+            .hint(format!("use at most {MAX_CONTENT_TYPE_LEN} printable ASCII characters")));
+    }
+    if text.to_ascii_lowercase().starts_with("multipart/form-data") {
+        return Err(bad_request("multipart form data is not supported")
+            .hint("send the file as the request body: curl -T FILE URL"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Guesses a content type from the extension of `path`. Falls back to [`DEFAULT_CONTENT_TYPE`].
+pub fn content_type_of_path(path: &Path) -> String {
+    match mime_guess::from_path(path).first() {
+        Some(guess) if guess.type_() == mime::TEXT => format!("{guess}; charset=utf-8"),
+        Some(guess) => guess.to_string(),
+        None => DEFAULT_CONTENT_TYPE.to_owned(),
+    }
+}
+
+/// Parses a time to live such as `500ms`, `60s`, `5m`, `2h` or `1d` into milliseconds. A plain number means seconds.
+///
+/// # Errors
+///
+/// [`ErrorCode::BadRequest`] if it is malformed, zero or above [`MAX_TTL_MS`].
+pub fn parse_ttl(text: &str) -> Result<u64> {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let factor = match unit {
+        "ms" => Some(1),
+        "" | "s" => Some(1000),
+        "m" => Some(60 * 1000),
+        "h" => Some(3600 * 1000),
+        "d" => Some(24 * 3600 * 1000),
+        _ => None,
+    };
+    let milliseconds = factor.and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor));
+    milliseconds.filter(|ttl| (1..=MAX_TTL_MS).contains(ttl)).ok_or_else(|| {
+        bad_request(format!("invalid TTL `{}`", excerpt(text.as_bytes())))
+            .hint("use a duration from 1ms to 36500d, such as 500ms, 60s, 5m, 2h or 1d")
+    })
+}
+
+/// Parses the `If-Match` and `If-None-Match` headers of a write (RFC 9110, section 13.1). A command has a single
+/// condition, so only one strong tag or `*` is accepted.
+pub fn write_condition(if_match: Option<&[u8]>, if_none_match: Option<&[u8]>) -> Result<Condition> {
+    match (if_match.map(<[u8]>::trim_ascii), if_none_match.map(<[u8]>::trim_ascii)) {
+        (None, None) => Ok(Condition::Any),
+        (Some(b"*"), None) => Ok(Condition::Exists),
+        (None, Some(b"*")) => Ok(Condition::Absent),
+        (Some(tag), None) => parse_etag(tag).map(Condition::Version).ok_or_else(|| {
+            bad_request(format!("invalid If-Match header: {}", excerpt(tag)))
+                .hint("send one quoted version, as in If-Match: \"7\", or *")
+        }),
+        (None, Some(tag)) => Err(bad_request(format!("invalid If-None-Match header: {}", excerpt(tag)))
+            .hint("writes support only If-None-Match: * (the key must not exist)")),
+        (Some(_), Some(_)) => {
+            Err(bad_request("If-Match and If-None-Match cannot be combined").hint("send only one of them"))
+        }
+    }
+}
+
+/// Whether a read's conditional header names version `current` or is `*`. Caches send lists and weak tags.
+pub fn etag_matches(header: &[u8], current: u64) -> bool {
+    header.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).any(|tag| {
+        let tag = tag.strip_prefix(b"W/").unwrap_or(tag);
+        tag == b"*" || parse_etag(tag) == Some(current)
+    })
+}
+
+/// Parses the version in an entity tag such as `"7"`.
+fn parse_etag(tag: &[u8]) -> Option<u64> {
+    let digits = tag.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+    let digits = Some(digits).filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// The query parameters of a request. Unlike in a form, `+` is not a space, because the values include keys.
+#[derive(Debug, Default)]
+pub struct Query(Vec<(String, Vec<u8>)>);
+
+impl Query {
+    /// Splits and decodes `raw`. Rejects a parameter that is not `allowed`, is repeated or has no value.
+    pub fn parse(raw: Option<&str>, allowed: &[&str]) -> Result<Query> {
+        let mut pairs: Vec<(String, Vec<u8>)> = Vec::new();
+        for part in raw.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            let problem = match name {
+                _ if name.len() == part.len() => "has no value",
+                _ if !allowed.contains(&name) => "is not supported",
+                _ if pairs.iter().any(|(known, _)| known == name) => "is given more than once",
+                _ => {
+                    pairs.push((name.to_owned(), percent::decode(value.as_bytes())?));
+                    continue;
+                }
+            };
+            let error = bad_request(format!("the parameter `{}` {problem}", excerpt(name.as_bytes())));
+            return Err(match allowed {
+                [] => error.hint("this path takes no parameters; encode a ? in a key or value as %3F"),
+                allowed => error.hint(format!("supported parameters: {}", allowed.join(", "))),
+            });
+        }
+        Ok(Query(pairs))
+    }
+
+    /// Removes a parameter and returns its value.
+    pub fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
+        let position = self.0.iter().position(|(known, _)| known == name)?;
+        Some(self.0.swap_remove(position).1)
+    }
+
+    /// Removes a parameter that must be UTF-8.
+    pub fn text(&mut self, name: &str) -> Result<Option<String>> {
+        let text = self.bytes(name).map(String::from_utf8).transpose();
+        text.map_err(|_| bad_request(format!("the parameter `{name}` is not valid UTF-8")))
+    }
+
+    /// Removes a parameter that must be a number.
+    pub fn number<T: std::str::FromStr>(&mut self, name: &str) -> Result<Option<T>> {
+        self.text(name)?.as_deref().map(number).transpose()
+    }
+
+    /// Removes a number that must be present.
+    pub fn required<T: std::str::FromStr>(&mut self, name: &str) -> Result<T> {
+        number(&self.text(name)?.unwrap_or_default())
+    }
+
+    /// Whether the request has `consistency=stale`.
+    pub fn is_stale(&mut self) -> Result<bool> {
+        self.choice("consistency", ["linearizable", "stale"])
+    }
+
+    /// Removes a parameter that must be one of `words`. Returns `true` for the second; the first is the default.
+    pub fn choice(&mut self, name: &str, words: [&str; 2]) -> Result<bool> {
+        match self.text(name)? {
+            Some(text) if text == words[1] => Ok(true),
+            Some(text) if text != words[0] => Err(bad_request(format!("invalid value for `{name}`"))
+                .hint(format!("{name} must be one of: {}", words.join(", ")))),
+            _ => Ok(false),
+        }
+    }
+}
+
+/// Parses a number in a path or a parameter.
+pub fn number<T: std::str::FromStr>(text: &str) -> Result<T> {
+    text.parse().map_err(|_| {
+        bad_request(format!("`{}` is not a number in the valid range", excerpt(text.as_bytes())))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn content_types_are_valid_header_values() {
+        assert_eq!(check_content_type(" text/plain ").unwrap(), "text/plain");
+        assert_eq!(check_content_type("").unwrap(), "");
+        for bad in ["a\r\nSet-Cookie: x", "caf\u{e9}", "\u{0}", &"a".repeat(256)] {
+            assert_eq!(check_content_type(bad).unwrap_err().code(), ErrorCode::BadRequest);
+        }
+        assert_eq!(content_type_of_path(Path::new("a/cat.JPG")), "image/jpeg");
+        assert_eq!(content_type_of_path(Path::new("cat.txt")), TEXT_CONTENT_TYPE);
+        assert_eq!(content_type_of_path(Path::new("cat.html")), "text/html; charset=utf-8");
+        assert_eq!(content_type_of_path(Path::new("cat")), DEFAULT_CONTENT_TYPE);
+    }
+
+    #[test]
+    fn ttl_accepts_units() {
+        let table = [
+            ("500ms", 500),
+            ("60s", 60_000),
+            ("60", 60_000),
+            ("5m", 300_000),
+            ("2h", 7_200_000),
+            ("1d", 86_400_000),
+        ];
+        for (text, milliseconds) in table {
+            assert_eq!(parse_ttl(text).unwrap(), milliseconds, "{text}");
+        }
+        for bad in ["", "0", "0s", "s", "-1", "1.5s", "1 s", "99999999999999999999", "36501d", "1w", "１s"] {
+            assert_eq!(parse_ttl(bad).unwrap_err().code(), ErrorCode::BadRequest, "{bad}");
+        }
+        assert!(parse_ttl("18446744073709551615d").is_err());
+    }
+
+    #[test]
+    fn conditions_of_writes_and_reads() {
+        assert_eq!(write_condition(None, None).unwrap(), Condition::Any);
+        assert_eq!(write_condition(Some(b"\"7\""), None).unwrap(), Condition::Version(7));
+        assert_eq!(write_condition(Some(b" * "), None).unwrap(), Condition::Exists);
+        assert_eq!(write_condition(None, Some(b"*")).unwrap(), Condition::Absent);
+        let table = [
+            &b"7"[..],
+            b"W/\"7\"",
+            b"\"7\", \"8\"",
+            b"\"\"",
+            b"\"+7\"",
+            b"\"99999999999999999999\"",
+            b"\"",
+            b"",
+        ];
+        for bad in table {
+            assert_eq!(
+                write_condition(Some(bad), None).unwrap_err().code(),
+                ErrorCode::BadRequest,
+                "{bad:?}"
+            );
+        }
+        assert!(write_condition(None, Some(b"\"7\"")).is_err());
+        assert!(write_condition(Some(b"*"), Some(b"*")).is_err());
+        assert!(etag_matches(b"\"7\"", 7) && etag_matches(b"\"6\", W/\"7\"", 7) && etag_matches(b"*", 7));
+        assert!(!etag_matches(b"\"6\"", 7) && !etag_matches(b"7", 7) && !etag_matches(b"", 7));
+    }
+
+    #[test]
+    fn parameters_are_strict() {
+        let mut query = Query::parse(Some("prefix=a%2Fb&limit=5&"), &["prefix", "limit"]).unwrap();
+        assert_eq!(query.bytes("prefix").unwrap(), b"a/b");
+        assert_eq!(query.text("limit").unwrap().unwrap(), "5");
+        assert_eq!(query.bytes("prefix"), None);
+        for bad in ["limits=5", "limit=1&limit=2", "limit", "limit=%4", "=5"] {
+            assert_eq!(
+                Query::parse(Some(bad), &["limit"]).unwrap_err().code(),
+                ErrorCode::BadRequest,
+                "{bad}"
+            );
+        }
+        let mut query = Query::parse(Some("values=maybe"), &["values"]).unwrap();
+        assert!(query.choice("values", ["false", "true"]).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_input_never_panics(bytes: Vec<u8>, text: String, other: Option<Vec<u8>>, current: u64) {
+            let _ = (Query::parse(Some(&text), &["prefix", "after"]), parse_ttl(&text));
+            let _ = (write_condition(Some(&bytes), other.as_deref()), etag_matches(&bytes, current));
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Builds responses: text, JSON and stored values, with their headers and their memory accounting.
+
+use super::error;
+use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, etag_matches};
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode};
+use crate::kv::Meta;
+use crate::limits::MemoryBudget;
+use actix_web::HttpResponse;
+use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream};
+use actix_web::http::header::{
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
+    CROSS_ORIGIN_RESOURCE_POLICY, ETAG, HeaderMap, HeaderName, HeaderValue, HttpDate, IF_MATCH,
+    IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
+};
+use actix_web::http::{Method, StatusCode};
+use bytes::Bytes;
+use futures_util::stream;
+use serde::Serialize;
+use std::convert::Infallible;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+
+/// `Catstore-Checksum`: the CRC-32 of the complete value.
+const CHECKSUM: HeaderName = HeaderName::from_static("catstore-checksum");
+/// `Catstore-Applied-Lag`: how many milliseconds a stale read may lag behind the leader, or `unknown`.
+const LAG: HeaderName = HeaderName::from_static("catstore-applied-lag");
+/// `Catstore-TTL-Ms`: the remaining time to live of a key, in milliseconds.
+pub const TTL: HeaderName = HeaderName::from_static("catstore-ttl-ms");
+/// Bodies up to this size are not charged to the memory budget.
+const UNCHARGED_BYTES: u64 = 64 << 10;
+/// Larger bodies are passed to actix in pieces of this size. A connection buffers a copy of up to two.
+const PIECE_BYTES: usize = 32 << 10;
+
+/// Adds the headers that every response carries. They keep a stored value from acting as a page of this origin.
+pub fn add_security_headers(response: &mut HttpResponse, cacheable: bool) {
+    let headers = response.headers_mut();
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // Otherwise another site could embed a value as a script or an image, using the browser's cached credentials.
+    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    // The node's web page sets its own policy.
+    if !headers.contains_key(CONTENT_SECURITY_POLICY) {
+        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    }
+    // Without `no-cache`, a cache may derive a lifetime of days from `Last-Modified`.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static(if cacheable { "no-cache" } else { "no-store" }));
+}
+
+/// A response with one line of text.
+pub fn text(line: String) -> HttpResponse {
+    HttpResponse::Ok().content_type(TEXT_CONTENT_TYPE).body(line + "\n")
+}
+
+/// A JSON response, indented if `pretty` is set.
+pub fn json<T: Serialize>(document: &T, pretty: bool) -> HttpResponse {
+    let body = if pretty { serde_json::to_vec_pretty(document) } else { serde_json::to_vec(document) };
+    // The API's types always serialize.
+    json_bytes(body.unwrap_or_default())
+}
+
+/// A response with JSON that is already serialized.
+pub fn json_bytes(mut body: Vec<u8>) -> HttpResponse {
+    body.push(b'\n');
+    HttpResponse::Ok().content_type("application/json").body(body)
+}
+
+/// Sets a header. `text` must be printable ASCII, or it is omitted.
+pub fn set_header(response: &mut HttpResponse, name: HeaderName, text: &str) {
+    if let Ok(value) = HeaderValue::try_from(text) {
+        response.headers_mut().insert(name, value);
+    }
+}
+
+/// Sets `ETag` to a key's version.
+pub fn set_etag(response: &mut HttpResponse, version: u64) {
+    set_header(response, ETAG, &format!("\"{version}\""));
+}
+
+/// Reports the lag of a stale read.
+pub fn set_lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
+    response.headers_mut().insert(LAG, milliseconds.map_or(HeaderValue::from_static("unknown"), Into::into));
+}
+
+/// Evaluates the conditions and the range of a read against `meta`. Returns the response, and the bytes of the value
+/// that the caller must set as its body, if any.
+pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse, Option<Range<u64>>) {
+    let (version, size) = (meta.version, meta.size);
+    let names_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
+    if names_version(IF_MATCH) == Some(false) {
+        let error = Error::new(ErrorCode::ConditionFailed, format!("the key has version {version}"));
+        let mut response = error::respond(&error);
+        set_etag(&mut response, version);
+        return (response, None);
+    }
+    let (mut response, body) = match requested_range(headers, meta) {
+        _ if names_version(IF_NONE_MATCH) == Some(true) => {
+            (HttpResponse::new(StatusCode::NOT_MODIFIED), None)
+        }
+        _ if method == Method::HEAD => {
+            // Only the length is sent.
+            let body = SizedStream::new(size, stream::empty::<Result<Bytes, Infallible>>());
+            (HttpResponse::Ok().body(body), None)
+        }
+        None => (HttpResponse::new(StatusCode::OK), Some(0..size)),
+        Some(range) if range.is_empty() => {
+            let detail = format!("the range is outside the value, which is {size} bytes long");
+            let mut response = error::respond(&Error::new(ErrorCode::OutOfRange, detail));
+            set_header(&mut response, CONTENT_RANGE, &format!("bytes */{size}"));
+            (response, None)
+        }
+        Some(range) => {
+            let mut response = HttpResponse::new(StatusCode::PARTIAL_CONTENT);
+            set_header(
+                &mut response,
+                CONTENT_RANGE,
+                &format!("bytes {}-{}/{size}", range.start, range.end - 1),
+            );
+            (response, Some(range))
+        }
+    };
+    if response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
+        let (content_type, encoding) = meta.content_type_and_encoding();
+        let content_type = if content_type.is_empty() { DEFAULT_CONTENT_TYPE } else { content_type };
+        set_header(&mut response, CONTENT_TYPE, content_type);
+        if let Some(encoding) = encoding {
+            set_header(&mut response, CONTENT_ENCODING, encoding);
+        }
+    }
+    set_etag(&mut response, version);
+    set_header(&mut response, LAST_MODIFIED, &last_modified(meta));
+    set_header(&mut response, CHECKSUM, &format!("crc32={:08X}", meta.checksum));
+    (response, body)
+}
+
+/// The bytes that `Range` and `If-Range` select (RFC 9110, sections 13.1.5 and 14); empty if they lie outside the
+/// value. `None` selects the whole value, which is also the result for multiple or malformed ranges.
+fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
+    let (first, last) = headers.get(RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?.split_once('-')?;
+    if let Some(validator) = headers.get(IF_RANGE)
+        && *validator != format!("\"{}\"", meta.version)
+        && *validator != last_modified(meta)
+    {
+        return None;
+    }
+    let number = |text: &str| text.parse::<u64>().ok();
+    let range = match (first, last) {
+        ("", last) => meta.size.saturating_sub(number(last)?)..meta.size,
+        (first, "") => number(first)?..meta.size,
+        (first, last) if number(first)? > number(last)? => return None,
+        (first, last) => number(first)?..number(last)?.saturating_add(1).min(meta.size),
+    };
+    Some(range).filter(|_| meta.size > 0)
+}
+
+fn last_modified(meta: &Meta) -> String {
+    HttpDate::from(SystemTime::UNIX_EPOCH + Duration::from_millis(meta.modified)).to_string()
+}
+
+/// Charges a large in-memory body to the caller's share of `budget` until it has been sent, and streams it in pieces
+/// because actix copies what it is given.
+///
+/// If the body does not fit, the response becomes a 503, which means that nothing was written. Set `may_have_written`
+/// to exceed the budget instead.
+pub fn charge(
+    response: HttpResponse,
+    budget: &Arc<MemoryBudget>,
+    caller: &Caller,
+    may_have_written: bool,
+) -> HttpResponse {
+    if !matches!(response.body().size(), BodySize::Sized(size) if size > UNCHARGED_BYTES) {
+        return response;
+    }
+    let (head, body) = response.into_parts();
+    let mut bytes = match body.try_into_bytes() {
+        Ok(bytes) => bytes,
+        // A stream is bounded by its source.
+        Err(body) => return head.set_body(body),
+    };
+    let (mut reservation, length) = (budget.for_token(caller.token_id).reserve(), bytes.len());
+    if may_have_written {
+        reservation.grow_unchecked(length);
+    } else if let Err(error) = reservation.grow(length) {
+        return error::respond(&error);
+    }
+    let pieces = std::iter::from_fn(move || {
+        let (_held, length) = (&reservation, PIECE_BYTES.min(bytes.len()));
+        (length > 0).then(|| Ok::<_, Infallible>(bytes.split_to(length)))
+    });
+    head.set_body(BoxBody::new(SizedStream::new(length as u64, stream::iter(pieces))))
+}
+
+/// Keeps `guard` until the body of `response` has been produced. Drops it immediately unless the body is a stream.
+pub fn keep_while_streaming<G: Unpin + 'static>(response: HttpResponse, guard: G) -> HttpResponse {
+    if response.body().size().is_eof() {
+        return response;
+    }
+    response.map_body(|_, body| match body.try_into_bytes() {
+        Ok(bytes) => BoxBody::new(bytes),
+        Err(body) => BoxBody::new(GuardedBody { body, _guard: guard }),
+    })
+}
+
+struct GuardedBody<G> {
+    body: BoxBody,
+    _guard: G,
+}
+
+impl<G: Unpin> MessageBody for GuardedBody<G> {
+    type Error = <BoxBody as MessageBody>::Error;
+
+    fn size(&self) -> BodySize {
+        self.body.size()
+    }
+
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Self::Error>>> {
+        Pin::new(&mut self.body).poll_next(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::ValueType;
+
+    const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+
+    /// Reads a value of 10 bytes at version 7. Returns the status and the selected bytes.
+    fn read(method: &Method, headers: &[(&'static str, &str)]) -> (u16, Option<Range<u64>>) {
+        let meta = Meta {
+            value_type: ValueType::String,
+            version: 7,
+            modified: 784_111_777_250,
+            expires: None,
+            checksum: 0,
+            content_type: String::new(),
+            size: 10,
+            chunks: None,
+            indirect: false,
+        };
+        let headers =
+            headers.iter().map(|(name, text)| (HeaderName::from_static(name), text.parse().unwrap()));
+        let (response, range) = value(&meta, method, &headers.collect());
+        assert_eq!(response.headers().get(ETAG).unwrap(), "\"7\"");
+        (response.status().as_u16(), range)
+    }
+
+    #[test]
+    fn single_ranges_are_served_and_others_ignored() {
+        let get = |range| read(&Method::GET, &[("range", range)]);
+        for (range, bytes) in [
+            ("bytes=0-4", 0..5),
+            ("bytes=5-", 5..10),
+            ("bytes=-3", 7..10),
+            ("bytes=-30", 0..10),
+            ("bytes=9-18446744073709551615", 9..10),
+        ] {
+            assert_eq!(get(range), (206, Some(bytes)), "{range}");
+        }
+        for range in ["", "bytes=-", "bytes=4-2", "bytes=a-b", "bytes=1", "bytes=0-1,5-6", "lines=0-1"] {
+            assert_eq!(get(range), (200, Some(0..10)), "{range}");
+        }
+        for range in ["bytes=10-", "bytes=10-12", "bytes=-0"] {
+            assert_eq!(get(range), (416, None), "{range}");
+        }
+        assert_eq!(read(&Method::HEAD, &[("range", "bytes=0-1")]), (200, None));
+    }
+
+    #[test]
+    fn conditions_take_precedence_over_ranges() {
+        for (condition, expected) in [
+            (("if-none-match", "\"7\""), (304, None)),
+            (("if-match", "\"8\""), (412, None)),
+            (("if-range", "\"7\""), (206, Some(0..2))),
+            (("if-range", DATE), (206, Some(0..2))),
+            (("if-range", "\"8\""), (200, Some(0..10))),
+            (("if-range", "W/\"7\""), (200, Some(0..10))),
+        ] {
+            assert_eq!(read(&Method::GET, &[("range", "bytes=0-1"), condition]), expected, "{condition:?}");
+        }
+    }
+
+    #[test]
+    fn full_budget_rejects_only_large_reads() {
+        let budget = Arc::new(MemoryBudget::default());
+        let respond = |size, may_have_written| {
+            charge(HttpResponse::Ok().body(vec![0; size]), &budget, &Caller::admin(), may_have_written)
+        };
+        let held: Vec<_> = (0..100)
+            .map(|_| respond(8 << 20, false))
+            .take_while(|response| response.status() == 200)
+            .collect();
+        assert_eq!(budget.held(), held.len() * (8 << 20));
+        assert_eq!(respond(8 << 20, false).status(), 503);
+        assert_eq!(respond(100, false).status(), 200);
+        assert_eq!(respond(8 << 20, true).status(), 200);
+        drop(held);
+        assert_eq!(budget.held(), 0);
+    }
+}

@@ -1,0 +1,61 @@
+//! Files that `/put_file` must not read although they are below `--files`.
+//!
+//! `--files` defaults to the current directory, which is where `catstore token` writes its secrets and where other
+//! nodes often keep their data. A stored file is readable with any read token. The checks use the open file rather
+//! than the requested name, so links and renamed copies do not bypass them.
+
+use crate::node::is_data_dir;
+use crate::node::tokens::looks_like_token_file;
+use memchr::memmem;
+use rustls::pki_types::PrivateKeyDer;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// How many bytes at the start of a file are searched for secrets.
+const SCAN_LEN: u64 = 1 << 20;
+/// Text that occurs in PEM, OpenSSH, PGP and PuTTY private keys.
+const KEY_MARKERS: [&[u8]; 3] = [b"PRIVATE KEY-----", b"PRIVATE KEY BLOCK-----", b"PuTTY-User-Key-File-"];
+/// Extensions of key stores, whose contents are not recognized.
+const KEY_STORE_EXTENSIONS: [&str; 3] = ["p12", "pfx", "jks"];
+
+/// Returns why the regular file `file` must not be stored, if there is a reason. `path` is its resolved path, and
+/// `token_files` are the node's own. Blocks, and leaves `file` positioned at its start.
+pub fn reason_to_reject(
+    mut file: &File,
+    path: &Path,
+    token_files: &[PathBuf],
+) -> io::Result<Option<&'static str>> {
+    let metadata = file.metadata()?;
+    let is_at = |path: &Path| {
+        fs::metadata(path).is_ok_and(|other| (other.dev(), other.ino()) == (metadata.dev(), metadata.ino()))
+    };
+    // A link in /proc can lead to a deleted file or into another mount namespace, where `path` means nothing.
+    if rustix::fs::fstatfs(file)?.f_type == rustix::fs::PROC_SUPER_MAGIC || !is_at(path) {
+        return Ok(Some("it is in /proc, or is no longer at its path"));
+    }
+    if metadata.nlink() > 1 {
+        return Ok(Some("it has other hard links, which may be in a protected directory"));
+    }
+    if path.ancestors().skip(1).any(is_data_dir) {
+        return Ok(Some("it is in a node's data directory"));
+    }
+    let mut start = Vec::new();
+    file.take(SCAN_LEN).read_to_end(&mut start)?;
+    file.rewind()?;
+    if is_private_key(path, &start) {
+        return Ok(Some("it contains a private key"));
+    }
+    if token_files.iter().any(|own| is_at(own)) || str::from_utf8(&start).is_ok_and(looks_like_token_file) {
+        return Ok(Some("it looks like a token file"));
+    }
+    Ok(None)
+}
+
+fn is_private_key(path: &Path, start: &[u8]) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    KEY_STORE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
+        || KEY_MARKERS.iter().any(|marker| memmem::find(start, marker).is_some())
+        || PrivateKeyDer::try_from(start).is_ok()
+}

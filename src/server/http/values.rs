@@ -1,0 +1,268 @@
+//! The `/kv` endpoints: reading, storing, deleting and listing keys, and resumable uploads.
+//!
+//! A client can send a large value in chunks of its own, and resume after a failure:
+//!
+//! | Request | Effect |
+//! |---|---|
+//! | `PUT /kv/KEY?upload=ID&part=N` | Stores chunk `N` |
+//! | `GET /kv/KEY?upload=ID` | Returns the number of the next chunk |
+//! | `POST /kv/KEY?upload=ID&size=S` | Makes the chunks the key's value |
+//! | `DELETE /kv/KEY?upload=ID` | Discards the chunks |
+
+use super::body::{self, BodyReader};
+use super::call::Call;
+use super::params::{bad_request, check_content_type, parse_ttl};
+use super::{error, respond};
+use crate::access::printable;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    CHUNK_SIZE, ChunkedValue, Command, FinishUpload, Key, KeyCommand, ListQuery, Reply, StringCommand,
+    Transaction, Ttl, UploadCommand, UploadId, ValueData,
+};
+use crate::limits::blocking;
+use crate::router::Put;
+use actix_web::HttpResponse;
+use actix_web::body::{BoxBody, SizedStream};
+use actix_web::http::header::{
+    ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, TRANSFER_ENCODING,
+};
+use actix_web::http::{Method, StatusCode};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use std::io;
+use std::ops::Range;
+
+const MAX_UPLOAD_ID_LEN: usize = 128;
+const DEFAULT_PAGE_KEYS: usize = 1000;
+const MAX_PAGE_KEYS: usize = 10_000;
+
+/// `GET` and `HEAD /kv/KEY`.
+pub async fn get(mut call: Call<'_>) -> Result<HttpResponse> {
+    let key = call.key(call.rest)?;
+    if let Some(upload) = upload_id(&mut call, &key)? {
+        return match Box::pin(execute(&call, UploadCommand::NextChunk { key, upload }, None)).await? {
+            Reply::Integer(next) => Ok(respond::text(next.to_string())),
+            reply => Err(reply.unexpected()),
+        };
+    }
+    let mut response = read(&mut call, key).await?;
+    if !matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED) {
+        response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    }
+    Ok(response)
+}
+
+/// Reads `key`, honoring the method, the conditional and range headers, and the `consistency` parameter.
+pub async fn read(call: &mut Call<'_>, key: Key) -> Result<HttpResponse> {
+    let (stale, method) = (call.query.is_stale()?, call.request.method());
+    let transaction = match *method {
+        Method::HEAD => Transaction::single(KeyCommand::Stat(key.clone())),
+        _ => Transaction::single(StringCommand::Get(key.clone())),
+    };
+    let options = call.options()?.stale(stale);
+    let (outcome, lag) = call.node.router.execute_with_lag(call.caller, transaction, options).await?;
+    let mut response = match outcome.into_reply() {
+        Reply::Nil => error::respond(&not_found(&key)),
+        Reply::Value(value) => {
+            let (mut response, range) = respond::value(&value.meta, method, call.request.headers());
+            if let Some(ttl) = value.ttl_ms {
+                response.headers_mut().insert(respond::TTL, ttl.into());
+            }
+            match (value.data, range) {
+                (ValueData::Inline(bytes), Some(range)) => response.set_body(inline_body(bytes.0, range)),
+                (ValueData::Chunked(chunks), Some(range)) => {
+                    response.set_body(Box::pin(chunked_body(call, &key, chunks, range)).await?)
+                }
+                _ => response,
+            }
+        }
+        reply => return Err(reply.unexpected()),
+    };
+    if stale {
+        respond::set_lag(&mut response, lag);
+    }
+    Ok(response)
+}
+
+fn inline_body(value: Bytes, range: Range<u64>) -> BoxBody {
+    let range = range.start as usize..range.end as usize;
+    // A slice would keep the whole value in memory, but be charged only for its own length.
+    BoxBody::new(if range.len() == value.len() { value } else { Bytes::copy_from_slice(&value[range]) })
+}
+
+/// Streams a chunked value. The first piece is read before the head is sent, so that a failure can still be reported
+/// as an error. A later failure closes the connection.
+async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Range<u64>) -> Result<BoxBody> {
+    let length = range.end - range.start;
+    let mut chunks = call.node.router.open_chunks(call.caller, value, range, key);
+    let first = stream::iter(chunks.next().await?.map(Ok));
+    let rest = stream::try_unfold(chunks, async |mut chunks| match chunks.next().await {
+        Ok(piece) => Ok(piece.map(|piece| (piece, chunks))),
+        Err(error) => {
+            log::error!("aborting a reply: {error}");
+            Err(io::Error::other(error.to_string()))
+        }
+    });
+    Ok(BoxBody::new(SizedStream::new(length, first.chain(rest))))
+}
+
+/// `PUT /kv/KEY`.
+pub async fn put(mut call: Call<'_>) -> Result<HttpResponse> {
+    let key = call.key(call.rest)?;
+    if let Some(upload) = upload_id(&mut call, &key)? {
+        return Box::pin(put_chunk(call, key, upload)).await;
+    }
+    let content_type = content_type(&call)?;
+    let put = put_arguments(&mut call, key.clone(), content_type)?;
+    if call.header(CONTENT_LENGTH).or(call.header(TRANSFER_ENCODING)).is_none() {
+        return Err(Error::new(ErrorCode::LengthRequired, "the request has no body; nothing was written")
+            .hint("to store an empty value, send Content-Length: 0, for example with curl -X PUT -d ''"));
+    }
+    let body = BodyReader::take(&mut call);
+    let (reply, _) =
+        call.node.router.upload(call.caller, put, body.length, body.into_stream(), call.options()?).await?;
+    stored(&key, &reply, empty_success)
+}
+
+async fn put_chunk(mut call: Call<'_>, key: Key, upload: UploadId) -> Result<HttpResponse> {
+    let number = call.query.required("part")?;
+    let (bytes, _reservation) = body::read(&mut call, CHUNK_SIZE).await?;
+    if bytes.is_empty() {
+        return Err(bad_request("a chunk must not be empty").hint("to store an empty value, omit ?upload"));
+    }
+    upload_step(&call, UploadCommand::put_chunk(key, upload, number, bytes.into())).await
+}
+
+async fn upload_step(call: &Call<'_>, command: UploadCommand) -> Result<HttpResponse> {
+    call.node.router.upload_step(call.caller, command, call.options()?).await?;
+    Ok(HttpResponse::NoContent().finish())
+}
+
+/// `POST /kv/KEY`. Returns `None` if the request names no upload, in which case the method is not supported.
+pub async fn finish_upload(mut call: Call<'_>) -> Result<Option<HttpResponse>> {
+    let key = call.key(call.rest)?;
+    let Some(upload) = upload_id(&mut call, &key)? else { return Ok(None) };
+    let size = call.query.required("size")?;
+    let checksum = call.query.text("checksum")?.map(|text| u32::from_str_radix(&text, 16)).transpose();
+    let checksum = checksum.map_err(|_| bad_request("`checksum` must be a CRC-32 in hexadecimal"))?;
+    let content_type = content_type(&call)?;
+    let Put { key, content_type, ttl_ms, condition, id } = put_arguments(&mut call, key, content_type)?;
+    let ttl = Ttl::from_millis(ttl_ms);
+    let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
+    stored(&key, &execute(&call, UploadCommand::Finish(finish), id).await?, empty_success).map(Some)
+}
+
+/// `DELETE /kv/KEY`.
+pub async fn delete(mut call: Call<'_>) -> Result<HttpResponse> {
+    let key = call.key(call.rest)?;
+    match upload_id(&mut call, &key)? {
+        Some(upload) => upload_step(&call, UploadCommand::Abort { key, upload }).await,
+        None => remove(&call, &key, || HttpResponse::NoContent().finish()).await,
+    }
+}
+
+/// Deletes `key` under the request's condition. `success` builds the response if the key was deleted.
+pub async fn remove(
+    call: &Call<'_>,
+    key: &Key,
+    success: impl FnOnce() -> HttpResponse,
+) -> Result<HttpResponse> {
+    let (condition, id) = call.write_headers()?;
+    match execute(call, KeyCommand::DeleteIf { key: key.clone(), condition }, id).await? {
+        Reply::Integer(0) => Err(not_found(key)),
+        Reply::Integer(_) => Ok(success()),
+        Reply::ConditionFailed { current } => Ok(condition_failed(key, current)),
+        reply => Err(reply.unexpected()),
+    }
+}
+
+/// `GET /kv`.
+pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
+    let limit = call.query.number("limit")?.unwrap_or(DEFAULT_PAGE_KEYS);
+    if !(1..=MAX_PAGE_KEYS).contains(&limit) {
+        return Err(bad_request(format!("limit must be between 1 and {MAX_PAGE_KEYS}")));
+    }
+    let values = call.query.choice("values", ["false", "true"])?;
+    let prefix = call.caller.narrow(&call.query.bytes("prefix").unwrap_or_default())?.to_vec().into();
+    let query = ListQuery { prefix, after: call.query.bytes("after").map(Into::into), limit, values };
+    for bound in query.after.iter().chain([&query.prefix]).filter(|bound| !bound.is_empty()) {
+        Key::from_stored(bound.clone())?;
+    }
+    let stale = call.query.is_stale()?;
+    let (page, lag) = call.node.router.list(call.caller, query, call.options()?.stale(stale)).await?;
+    // Serializing a full page takes milliseconds.
+    let json = blocking(move || Ok(serde_json::to_vec(&page).unwrap_or_default())).await?;
+    let mut response = respond::json_bytes(json);
+    if stale {
+        respond::set_lag(&mut response, lag);
+    }
+    Ok(response)
+}
+
+async fn execute(call: &Call<'_>, command: impl Into<Command>, id: Option<String>) -> Result<Reply> {
+    let transaction = Transaction::single(command).with_id(id);
+    Ok(call.node.router.execute(call.caller, transaction, call.options()?).await?.into_reply())
+}
+
+/// The upload that the `upload` parameter names, if there is one.
+fn upload_id(call: &mut Call<'_>, key: &Key) -> Result<Option<UploadId>> {
+    match call.query.text("upload")? {
+        Some(name) if !(1..=MAX_UPLOAD_ID_LEN).contains(&name.len()) => {
+            Err(bad_request(format!("an upload ID must be 1 to {MAX_UPLOAD_ID_LEN} bytes long")))
+        }
+        name => Ok(name.map(|name| UploadId::new(call.caller.tenant(), key, &name))),
+    }
+}
+
+/// Collects the condition, the request id and the TTL of a request that stores a value.
+pub fn put_arguments(call: &mut Call<'_>, key: Key, content_type: String) -> Result<Put> {
+    let (condition, id) = call.write_headers()?;
+    let ttl_ms = call.query.text("ttl")?.as_deref().map(parse_ttl).transpose()?;
+    Ok(Put { key, content_type, ttl_ms, condition, id })
+}
+
+/// The request's content type in its stored form: empty if there is none, with the encoding on a second line.
+fn content_type(call: &Call<'_>) -> Result<String> {
+    let header = |name| check_content_type(&String::from_utf8_lossy(call.header(name).unwrap_or_default()));
+    let (content_type, encoding) = (header(CONTENT_TYPE)?, header(CONTENT_ENCODING)?);
+    Ok(if encoding.is_empty() { content_type } else { format!("{content_type}\n{encoding}") })
+}
+
+/// The response to a request that stores a value. `success` gets the new version, and whether the key is new.
+pub fn stored(
+    key: &Key,
+    reply: &Reply,
+    success: impl FnOnce(u64, bool) -> HttpResponse,
+) -> Result<HttpResponse> {
+    match *reply {
+        Reply::Stored { version, created } => {
+            let mut response = success(version, created);
+            respond::set_etag(&mut response, version);
+            Ok(response)
+        }
+        Reply::ConditionFailed { current } => Ok(condition_failed(key, current)),
+        _ => Err(reply.unexpected()),
+    }
+}
+
+fn empty_success(_version: u64, created: bool) -> HttpResponse {
+    HttpResponse::new(if created { StatusCode::CREATED } else { StatusCode::OK })
+}
+
+/// A 412 response. It carries the current version, so that the client can retry without reading the key.
+fn condition_failed(key: &Key, current: Option<u64>) -> HttpResponse {
+    let detail = match current {
+        Some(version) => format!("{} has version {version}", printable(key)),
+        None => format!("key {} not found", printable(key)),
+    };
+    let error = Error::new(ErrorCode::ConditionFailed, detail);
+    let mut response = error::respond(&error.hint("the condition failed, so nothing was written"));
+    if let Some(version) = current {
+        respond::set_etag(&mut response, version);
+    }
+    response
+}
+
+fn not_found(key: &Key) -> Error {
+    Error::new(ErrorCode::NotFound, format!("key {} not found", printable(key)))
+}

@@ -1,0 +1,405 @@
+//! The node's port: accepts connections and hands each one to the protocol that its first bytes indicate.
+//!
+//! actix provides the acceptor and the network threads. A connection stays on the thread that it was given to.
+
+use super::admission::{Admission, Connection};
+use super::socket::{Duplex, Socket};
+use super::{http, resp};
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::GaugeGuard;
+use crate::node::{self, Node, NodeOptions, spawn_thread, wait_until};
+use crate::{rpc, system};
+use actix_http::error::DispatchError;
+use actix_http::{HttpService, KeepAlive};
+use actix_service::map_config;
+use actix_web::App;
+use actix_web::dev::{AppConfig, Server, ServerHandle, Service, ServiceFactory, fn_factory, fn_service};
+use actix_web::rt::System;
+use futures_util::FutureExt as _;
+use rustix::net::sockopt;
+use rustix::process::{Resource, getrlimit};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io::{self, Write as _};
+use std::net::{self, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::{sleep, timeout};
+
+/// Length of the kernel's queue of connections that have not been accepted yet.
+const BACKLOG: i32 = 4096;
+const MAX_CLIENT_SLOTS: usize = 50_000;
+/// Memory per client slot. A connection can hold about half of this in buffers that no budget covers.
+const MEMORY_PER_SLOT: usize = 512 << 10;
+/// Connections that are accepted beyond the capacity. Each of them causes an eviction.
+const ACCEPT_HEADROOM: usize = 8;
+/// Estimated size of the TLS and protocol buffers of a connection that has started to send.
+const BUFFER_OVERHEAD: usize = 32 << 10;
+
+/// Time limit for the TLS handshake, and for the first HTTP request head.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// An HTTP connection without requests is closed after one to two times this period.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long a client may take to close its side after the final response.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection may take to authenticate. A slow HTTP head gets its 408 first.
+const AUTH_TIMEOUT: Duration = HEAD_TIMEOUT.saturating_add(DISCONNECT_TIMEOUT);
+/// How long an idle connection is kept at shutdown, so that a request that is already in transit is answered.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
+/// How long to wait for actix to carry out a command.
+const COMMAND_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time for a paused acceptor to pass on the connections that it has already accepted.
+const ACCEPTOR_DELAY: Duration = Duration::from_millis(10);
+
+/// The kernel drops a connection whose output stays unacknowledged for this long, which includes a client that does
+/// not read (`TCP_USER_TIMEOUT`).
+const USER_TIMEOUT_MS: u32 = 30_000;
+/// TCP keepalive probes start after this much silence. A peer that answers none is dropped once it has been
+/// silent for [`USER_TIMEOUT_MS`], which takes the place of the probe count (tcp(7)).
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The first byte that a TLS client sends (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// Binds the node's port and serves it on background threads.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the port cannot be bound or a thread cannot be started.
+pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
+    let NodeOptions { host, port, .. } = options;
+    let failed = |error: io::Error| {
+        Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
+            .cause(error)
+            .hint("choose another port or --host, or stop the process that is using it")
+    };
+    let sockets = bind(host, *port).map_err(failed)?;
+    let address = sockets.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
+    let threads = options.threads.or_else(|| thread::available_parallelism().ok().map(Into::into));
+    let threads = threads.unwrap_or(2).max(1);
+    let slots = client_slots(getrlimit(Resource::Nofile).current, system::memory_limit());
+    let admission = Arc::new(Admission::new(slots, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
+    let handler = Arc::new(http::Handler::new(Arc::clone(node)));
+
+    let mut server = Server::build()
+        .workers(threads)
+        .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
+        .disable_signals();
+    for socket in &sockets {
+        let (node, admission, handler) = (Arc::clone(node), Arc::clone(&admission), Arc::clone(&handler));
+        let factory = move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler));
+        server = server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
+    }
+    let server = server.run();
+    let handle = server.handle();
+    let thread = spawn_thread("http", {
+        let (node, admission) = (Arc::clone(node), Arc::clone(&admission));
+        move || {
+            let system = System::new();
+            system.runtime().spawn(admission.enforce());
+            if let Err(error) = system.block_on(server) {
+                log::error!("HTTP server error: {error}");
+            }
+            node.listener_stopped();
+        }
+    })?;
+    let (node, port) = (Arc::clone(node), address.map_or(*port, |address| address.port()));
+    Ok(Box::new(Listener { node, port, handle, thread, sockets, admission, rejected: Vec::new() }))
+}
+
+/// Binds every address that `host` resolves to. Fails only if none can be bound.
+fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let (mut sockets, mut last_error) = (Vec::new(), None);
+    for address in (host, port).to_socket_addrs()? {
+        match TcpListener::bind(address) {
+            Ok(socket) => {
+                socket.set_nonblocking(true)?;
+                rustix::net::listen(&socket, BACKLOG)?;
+                sockets.push(socket);
+            }
+            Err(error) => last_error = Some(error),
+        }
+    }
+    last_error.filter(|_| sockets.is_empty()).map_or(Ok(sockets), Err)
+}
+
+/// The number of client slots for a limit of open files and of memory. Clients get a third of the files, and
+/// reserved slots another 27%. The rest is for the store and for outgoing connections.
+fn client_slots(open_files: Option<u64>, memory: usize) -> usize {
+    let by_files = open_files.and_then(|files| usize::try_from(files / 3).ok()).unwrap_or(usize::MAX);
+    by_files.min(memory / MEMORY_PER_SLOT).min(MAX_CLIENT_SLOTS)
+}
+
+struct Listener {
+    node: Arc<Node>,
+    port: u16,
+    handle: ServerHandle,
+    thread: JoinHandle<()>,
+    /// Duplicates of the sockets that actix accepts from.
+    sockets: Vec<TcpListener>,
+    admission: Arc<Admission>,
+    /// Connections that were rejected at shutdown. Closing them with unread input could discard the response.
+    rejected: Vec<net::TcpStream>,
+}
+
+impl node::Listener for Listener {
+    fn port(&self) -> u16 {
+        self.port
+    }
+
+    fn tokens_changed(&self) {
+        self.admission.demote_revoked(|token| self.node.authenticate(token).is_some());
+    }
+
+    /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
+    /// request was executed. They are therefore accepted, and told that nothing was done.
+    fn stop_accepting(&mut self) {
+        let mut paused = pin!(self.handle.pause());
+        wait_until(Instant::now() + COMMAND_TIMEOUT, || paused.as_mut().now_or_never().is_some());
+        thread::sleep(ACCEPTOR_DELAY);
+        // Respond only after every socket is shut down, because a client may reconnect immediately.
+        for socket in &self.sockets {
+            self.rejected.extend(std::iter::from_fn(|| socket.accept().ok()).map(|(stream, _)| stream));
+            if let Err(error) = rustix::net::shutdown(socket, rustix::net::Shutdown::Read) {
+                log::debug!("cannot stop listening on a socket: {error}");
+            }
+        }
+        let error = Error::new(ErrorCode::Closed, "this node is stopping; nothing was done");
+        let response = http::raw_response(&error.hint("use another node"));
+        for stream in &mut self.rejected {
+            // The send buffer is empty, so this does not block. It fails only if the client is gone.
+            let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.shutdown(Shutdown::Write));
+        }
+    }
+
+    fn stop(self: Box<Self>) {
+        // The call sends the command; the future only waits for it.
+        drop(self.handle.stop(false));
+        wait_until(Instant::now() + COMMAND_TIMEOUT, || self.thread.is_finished());
+    }
+}
+
+/// The connections of one thread that are closed when idle: HTTP, and those whose protocol is not known yet. One task
+/// checks all of them periodically, which is cheaper than actix's timer per request.
+type IdleTracked = RefCell<HashMap<u64, Arc<Connection>>>;
+
+/// The state of one network thread.
+struct NetworkThread<H> {
+    node: Arc<Node>,
+    admission: Arc<Admission>,
+    http: H,
+    idle_tracked: Rc<IdleTracked>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Http,
+    Resp,
+    Rpc,
+}
+
+/// Creates the service that handles the accepted sockets of one thread.
+fn service(
+    node: Arc<Node>,
+    admission: Arc<Admission>,
+    handler: Arc<http::Handler>,
+) -> impl ServiceFactory<TcpStream, Config = (), Response = (), Error = (), InitError = ()> {
+    fn_factory(move || {
+        let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
+        // The `Rc` spares each request an atomic operation on a shared cache line.
+        let handler = Rc::new(Arc::clone(&handler));
+        async move {
+            let app = App::new().default_service(fn_service(move |request| {
+                let handler = Rc::clone(&handler);
+                async move { handler.serve(request).await }
+            }));
+            let http = HttpService::build()
+                .keep_alive(KeepAlive::Os)
+                .client_request_timeout(HEAD_TIMEOUT)
+                .client_disconnect_timeout(DISCONNECT_TIMEOUT)
+                .on_connect_ext(http::on_connect)
+                .h1(map_config(app, |()| AppConfig::default()));
+            let (http, idle_tracked) = (http.new_service(()).await?, Rc::default());
+            spawn_local(keep_blocking_thread());
+            spawn_local(close_idle_connections(Arc::clone(&node), Rc::clone(&idle_tracked)));
+            let thread = Rc::new(NetworkThread { node, admission, http, idle_tracked });
+            Ok(fn_service(move |tcp| Rc::clone(&thread).accept(tcp)))
+        }
+    })
+}
+
+/// Unregisters a connection when its task ends, even by a panic.
+struct Registration<'a> {
+    connection: &'a Connection,
+    idle_tracked: &'a IdleTracked,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.idle_tracked.borrow_mut().remove(&self.connection.id);
+        self.connection.release();
+    }
+}
+
+impl<H> NetworkThread<H>
+where
+    H: Service<(Socket, Option<SocketAddr>), Response = (), Error = DispatchError>,
+{
+    /// Serves a connection until it ends or is evicted.
+    async fn accept(self: Rc<Self>, tcp: TcpStream) -> Result<(), ()> {
+        // This fails only if the client has already reset the connection.
+        let connection = self.admission.register(tcp.peer_addr().map_err(drop)?);
+        self.idle_tracked.borrow_mut().insert(connection.id, Arc::clone(&connection));
+        let _registration = Registration { connection: &connection, idle_tracked: &self.idle_tracked };
+        tokio::select! {
+            biased;
+            () = connection.aborted() => {}
+            served = self.serve(&connection, tcp) => {
+                if let Err(error) = served {
+                    log::debug!("connection closed: {error}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn serve(&self, connection: &Arc<Connection>, tcp: TcpStream) -> Result<(), DispatchError> {
+        let counted = GaugeGuard::new(&self.node.metrics.connections);
+        if let Err(error) = configure(&tcp) {
+            log::debug!("cannot set the TCP options of a connection: {error}");
+        }
+        // Needs no waker of its own: closing the input wakes this task.
+        let input_closed =
+            poll_fn(|_| if connection.is_input_closed() { Poll::Ready(()) } else { Poll::Pending });
+        let (stream, protocol) = tokio::select! {
+            biased;
+            opened = Box::pin(negotiate(&self.node, connection, tcp)) => opened?,
+            () = input_closed => return Ok(()),
+        };
+        let socket = Socket::new(stream, Arc::clone(connection));
+        if protocol != Protocol::Http {
+            self.idle_tracked.borrow_mut().remove(&connection.id);
+        }
+        match protocol {
+            Protocol::Http => self.http.call((socket.with_backpressure(), Some(connection.address))).await?,
+            Protocol::Resp => Box::pin(resp::serve(Arc::clone(&self.node), socket)).await,
+            Protocol::Rpc => {
+                // The gauge counts clients, for which shutdown waits. The node drains its peers itself.
+                drop(counted);
+                let admit = |_: &rpc::Peer| connection.admit_peer();
+                Box::pin(self.node.serve_rpc(socket, Some(connection.address), admit)).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Disables Nagle's algorithm and makes the kernel detect peers that vanish, with or without data in flight.
+fn configure(tcp: &TcpStream) -> io::Result<()> {
+    tcp.set_nodelay(true)?;
+    sockopt::set_tcp_keepidle(tcp, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(tcp, KEEPALIVE_INTERVAL)?;
+    sockopt::set_socket_keepalive(tcp, true)?;
+    Ok(sockopt::set_tcp_user_timeout(tcp, USER_TIMEOUT_MS)?)
+}
+
+/// Completes the TLS handshake, if any, and detects the protocol without consuming its first bytes. A node either
+/// requires TLS or does not offer it; a client that gets this wrong is told so.
+async fn negotiate(
+    node: &Node,
+    connection: &Connection,
+    mut tcp: TcpStream,
+) -> io::Result<(Pin<Box<dyn Duplex>>, Protocol)> {
+    let mut first = [0; 32];
+    let count = tcp.peek(&mut first).await?;
+    connection.charge(BUFFER_OVERHEAD);
+    let protocol = detect(&first[..count]);
+    let reason = match (&node.tls, first[0] == TLS_HANDSHAKE) {
+        (None, false) => return Ok((Box::pin(tcp), protocol)),
+        (Some(tls), true) => {
+            let mut stream = timeout(HEAD_TIMEOUT, tls.accept(tcp)).await??;
+            let protocol = detect(stream.fill_buf().await?);
+            return Ok((Box::pin(stream), protocol));
+        }
+        (Some(_), false) => "this node requires TLS; use --ca FILE, https:// or redis-cli --tls",
+        (None, true) => "TLS is not enabled on this node",
+    };
+    let response = match protocol {
+        Protocol::Http => http::raw_response(&Error::new(ErrorCode::Forbidden, reason)),
+        Protocol::Resp | Protocol::Rpc => format!("-ERR {reason}\r\n"),
+    };
+    tcp.write_all(response.as_bytes()).await.and(tcp.shutdown().await)?;
+    // Closing with unread input would reset the connection, which can discard the response.
+    timeout(DISCONNECT_TIMEOUT, tokio::io::copy(&mut tcp, &mut tokio::io::sink())).await??;
+    Err(io::Error::other(reason))
+}
+
+/// Identifies a protocol by the first bytes of a connection. Redis accepts arbitrary inline commands, so it is the
+/// fallback for anything that cannot be the start of an HTTP request line.
+fn detect(first: &[u8]) -> Protocol {
+    if rpc::is_rpc(first) {
+        return Protocol::Rpc;
+    }
+    let first = first.trim_ascii_start();
+    let method_len = first.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    let rest = &first[method_len..];
+    let fits = |target: &&[u8]| rest.starts_with(target) || target.starts_with(rest);
+    let is_http =
+        first.is_empty() || method_len > 0 && [&b" /"[..], b" http://", b" * HTTP/"].iter().any(fits);
+    if is_http { Protocol::Http } else { Protocol::Resp }
+}
+
+/// Closes connections after [`IDLE_TIMEOUT`], and at shutdown all that have no request in flight. Only their input
+/// is closed, so requests that have arrived are still answered.
+async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
+    let mut stopping = node.stopping.subscribe();
+    loop {
+        let is_stopping = timeout(IDLE_TIMEOUT, stopping.wait_for(|stopping| *stopping)).await.is_ok();
+        if is_stopping {
+            sleep(SHUTDOWN_GRACE).await;
+        }
+        for connection in connections.borrow().values() {
+            connection.close_if_idle(is_stopping);
+        }
+    }
+}
+
+/// Keeps one thread of this runtime's blocking pool alive. Tokio retires them after ten idle seconds, and panics if
+/// the pool is empty and the system cannot create a thread.
+async fn keep_blocking_thread() {
+    loop {
+        let _ = spawn_blocking(|| ()).await;
+        sleep(Duration::from_secs(5)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_slots_leave_files_and_memory_for_the_store() {
+        let slots = [Some(1024), Some(65_536), Some(1 << 20), None].map(|files| client_slots(files, 1 << 40));
+        assert_eq!(slots, [341, 21_845, MAX_CLIENT_SLOTS, MAX_CLIENT_SLOTS]);
+        assert_eq!(client_slots(None, 256 << 20), 512);
+    }
+
+    #[test]
+    fn protocol_is_detected_from_a_partial_request() {
+        for first in ["", "G", "GET ", "\r\nGET /kv", "GET ht", "OPTIONS * HTTP/1.1"] {
+            assert_eq!(detect(first.as_bytes()), Protocol::Http, "{first}");
+        }
+        for first in ["*1\r\n", "PING\r\n", "GET key", "get /", "KEYS *\r\n"] {
+            assert_eq!(detect(first.as_bytes()), Protocol::Resp, "{first}");
+        }
+    }
+}

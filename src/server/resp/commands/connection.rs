@@ -1,0 +1,166 @@
+//! Commands on the client's connection.
+
+use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session};
+use crate::kv::{CommandError, Reply};
+use crate::server::auth;
+use crate::server::resp::errors::{SYNTAX, wrong_arity};
+use crate::server::resp::session::{ReplyMode, Session};
+use bytes::Bytes;
+
+const ANONYMOUS: &str = "noscript loading stale fast no_auth";
+
+pub(super) const COMMANDS: &[Spec] = &[
+    session("auth", -2, ANONYMOUS, authenticate),
+    session("client", -2, "noscript loading stale", client),
+    session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))),
+    session("hello", -1, ANONYMOUS, hello),
+    session("ping", -1, "fast", ping),
+    session("quit", -1, ANONYMOUS, quit),
+    session("reset", 1, ANONYMOUS, reset),
+    session("select", 2, "loading stale fast", select),
+];
+
+/// The Redis version that catstore reports. Clients use it to decide which commands to send.
+pub(super) const VERSION: &str = "7.4.0";
+/// Maximum length of a client name.
+const MAX_NAME_BYTES: usize = 1024;
+
+/// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does.
+fn ping(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    if args.len() <= 2 {
+        // Clients treat `LOADING` as temporary, and keep retrying.
+        session.node.check_health().map_err(|error| format!("LOADING {error}"))?;
+    }
+    match args.len() {
+        1 => Ok(Reply::Status("PONG".into())),
+        2 => Ok(bulk(args.get(1))),
+        _ => Err(wrong_arity("ping")),
+    }
+}
+
+/// Validates a client name and copies it, so that the session does not keep the request buffer alive.
+fn client_name(name: &[u8]) -> Result<Bytes, CommandError> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(format!("ERR Client names cannot be longer than {MAX_NAME_BYTES} bytes.").into());
+    }
+    if !name.iter().all(u8::is_ascii_graphic) {
+        return Err(CommandError::new(
+            "ERR Client names cannot contain spaces, newlines or special characters.",
+        ));
+    }
+    Ok(Bytes::copy_from_slice(name))
+}
+
+/// `HELLO [VERSION [AUTH USER PASSWORD] [SETNAME NAME]]`.
+fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    args.check_count()?;
+    let resp3 = match args.get(1) {
+        b"" => session.resp3,
+        b"2" | b"3" => args.get(1) == b"3",
+        _ => return Err(CommandError::new("NOPROTO unsupported protocol version")),
+    };
+    let (mut rest, mut name) = (args.rest(2), session.name.clone());
+    while let [option, more @ ..] = rest {
+        let option = excerpt(option);
+        rest = match (&option.to_ascii_uppercase()[..], more) {
+            ("AUTH", [_, password, rest @ ..]) => log_in(session, password).map(|_| rest)?,
+            ("SETNAME", [new, rest @ ..]) => {
+                name = client_name(new)?;
+                rest
+            }
+            _ => return Err(format!("ERR Syntax error in HELLO option '{option}'").into()),
+        };
+    }
+    if session.caller.is_none() {
+        return Err(CommandError::new(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
+             AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
+             version at the same time",
+        ));
+    }
+    (session.name, session.resp3) = (name, resp3);
+    Ok(fields([
+        ("server", bulk("redis")),
+        ("version", bulk(VERSION)),
+        ("proto", Reply::Integer(if resp3 { 3 } else { 2 })),
+        ("id", Reply::Integer(session.id)),
+        ("mode", bulk("standalone")),
+        ("role", bulk("master")),
+        ("modules", Reply::Array(Vec::new())),
+    ]))
+}
+
+fn quit(session: &mut Session, _: &Args<'_>) -> CommandResult {
+    session.closing = true;
+    Ok(Reply::Ok)
+}
+
+fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
+    *session = Session::new(session.node.clone(), session.connection.clone(), session.id);
+    Ok(Reply::Status("RESET".into()))
+}
+
+fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    session.database = args.database_at(1)?;
+    Ok(Reply::Ok)
+}
+
+/// `AUTH [username] password`. The password is a token, and the username is ignored.
+fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    match args.len() {
+        2 if session.node.tokens.is_none() => Err(CommandError::new(
+            "ERR AUTH <password> called without any password configured for the default user. Are you sure \
+             your configuration is correct?",
+        )),
+        2 | 3 => log_in(session, args.get(args.len() - 1)),
+        _ => Err(SYNTAX),
+    }
+}
+
+fn log_in(session: &mut Session, token: &[u8]) -> CommandResult {
+    let caller = auth::login(&session.node, &session.connection, "Redis", token)
+        .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))?;
+    if let Err(error) = session.connection.admit_client(caller.token_id) {
+        session.closing = true;
+        return Err(format!("ERR {error}").into());
+    }
+    session.caller = Some(caller);
+    // Without a token file any password is accepted, and none needs to be checked again.
+    if session.node.tokens.is_some() {
+        session.token = token.to_vec();
+    }
+    Ok(Reply::Ok)
+}
+
+fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
+        ("id", 2) => Reply::Integer(session.id),
+        ("getname", 2) if session.name.is_empty() => Reply::Nil,
+        ("getname", 2) => bulk(session.name.to_vec()),
+        ("list", _) => {
+            return Err(CommandError::new(
+                "ERR CLIENT LIST is not supported; use CLIENT INFO or INFO clients",
+            ));
+        }
+        ("info", 2) => {
+            let (name, resp) = (String::from_utf8_lossy(&session.name), if session.resp3 { 3 } else { 2 });
+            bulk(format!("id={} name={name} db={} resp={resp} cmd=client\n", session.id, session.database))
+        }
+        ("setinfo", 4) | ("no-evict" | "no-touch", 3) => Reply::Ok,
+        ("setname", 3) => {
+            session.name = client_name(args.get(2))?;
+            Reply::Ok
+        }
+        ("reply", 3) => {
+            session.reply_mode = match &args.option(2)[..] {
+                "ON" => ReplyMode::On,
+                "OFF" => ReplyMode::Off,
+                "SKIP" if session.reply_mode == ReplyMode::Off => ReplyMode::Off,
+                "SKIP" => ReplyMode::SkipNext,
+                _ => return Err(SYNTAX),
+            };
+            Reply::Ok
+        }
+        _ => return Err(args.unknown_subcommand()),
+    })
+}

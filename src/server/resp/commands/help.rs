@@ -1,0 +1,132 @@
+//! The `HELP` subcommand of every command that has subcommands. The replies use the layout of Redis, but list
+//! only what catstore supports.
+
+use super::{Args, CommandResult, Spec, session};
+use crate::kv::Reply;
+use crate::server::resp::session::Session;
+
+/// Stands in for the table entry of a command that is called with `HELP`. It accesses no keys, even if the
+/// command's other subcommands do.
+pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
+
+/// The help text of each command, by lower-case name.
+const TEXTS: [(&str, &str); 7] = [
+    (
+        "client",
+        "CLIENT <subcommand> [<arg> ...]. Subcommands are:
+GETNAME
+    Return the name of this connection.
+ID
+    Return the ID of this connection.
+INFO
+    Return information about this connection.
+NO-EVICT (ON|OFF)
+    Accepted for compatibility. Has no effect.
+NO-TOUCH (ON|OFF)
+    Accepted for compatibility. Has no effect.
+REPLY (ON|OFF|SKIP)
+    Control whether commands on this connection get replies.
+SETINFO <option> <value>
+    Accepted for compatibility. Has no effect.
+SETNAME <name>
+    Set the name of this connection.",
+    ),
+    (
+        "cluster",
+        "CLUSTER <subcommand> [<arg> ...]. Subcommands are:
+INFO
+    Return the state of the cluster.
+KEYSLOT <key>
+    Return the hash slot of <key>.
+MYID
+    Return the ID of this node.
+NODES
+    Return one line per worker.
+SHARDS
+    Return the workers as a single shard, because every node serves all slots.
+SLOTS
+    Return the workers as the owners of a single slot range.",
+    ),
+    (
+        "command",
+        "COMMAND <subcommand> [<arg> ...]. Subcommands are:
+(no subcommand)
+    Return details about all commands.
+COUNT
+    Return the number of commands.
+DOCS
+    Accepted for compatibility. Returns an empty reply.
+INFO [<command-name> ...]
+    Return details about the given commands, or about all commands.
+LIST
+    Return the names of all commands.",
+    ),
+    (
+        "config",
+        "CONFIG <subcommand> [<arg> ...]. Subcommands are:
+GET <pattern> [<pattern> ...]
+    Return the read-only parameters that match a glob pattern.",
+    ),
+    (
+        "function",
+        "FUNCTION <subcommand> [<arg> ...]. Subcommands are:
+FLUSH
+    Accepted for compatibility. Functions are not supported.",
+    ),
+    (
+        "memory",
+        "MEMORY <subcommand> [<arg> ...]. Subcommands are:
+USAGE <key>
+    Return the approximate number of bytes that <key> and its value occupy.",
+    ),
+    (
+        "script",
+        "SCRIPT <subcommand> [<arg> ...]. Subcommands are:
+EXISTS <sha1> [<sha1> ...]
+    Return whether each of the scripts is available.
+FLUSH
+    Remove the loaded scripts from the script cache.
+LOAD <script>
+    Load a script and return its SHA-1 digest. Only the lock scripts of common clients are supported.",
+    ),
+];
+
+/// The last lines of every help text.
+const FOOTER: [&str; 2] = ["HELP", "    Print this help."];
+
+fn text(command: &[u8]) -> Option<&'static str> {
+    TEXTS.iter().find(|(name, _)| command.eq_ignore_ascii_case(name.as_bytes())).map(|(_, text)| *text)
+}
+
+/// Returns `true` if `arguments` is `<command> HELP` for a command that has subcommands.
+pub(super) fn is_requested(arguments: &[impl AsRef<[u8]>]) -> bool {
+    matches!(arguments, [command, subcommand]
+        if subcommand.as_ref().eq_ignore_ascii_case(b"help") && text(command.as_ref()).is_some())
+}
+
+fn reply(_: &mut Session, args: &Args<'_>) -> CommandResult {
+    let lines = text(args.get(0)).unwrap_or_default().lines().chain(FOOTER);
+    Ok(Reply::Array(lines.map(|line| Reply::Status(line.into())).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::resp::commands;
+
+    #[test]
+    fn every_help_text_belongs_to_a_command() {
+        for (name, text) in TEXTS {
+            assert!(commands::find(name.as_bytes()).is_some(), "{name}");
+            assert!(text.starts_with(&name.to_ascii_uppercase()), "{name}");
+        }
+    }
+
+    #[test]
+    fn help_is_a_subcommand_only_for_commands_with_subcommands() {
+        assert!(is_requested(&["CLIENT", "HELP"]));
+        assert!(is_requested(&["memory", "help"]));
+        assert!(!is_requested(&["GET", "help"]));
+        assert!(!is_requested(&["MEMORY", "USAGE", "help"]));
+    }
+}

@@ -1,0 +1,212 @@
+//! Commands that involve every group: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY` and `SCAN`.
+
+use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
+use crate::access::Caller;
+use crate::cluster::slots::database_prefix;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
+use crate::limits::blocking;
+use crate::node::Node;
+use crate::router::{DEFAULT_TIMEOUT, Options};
+use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::glob::{Matcher, fixed_prefix};
+use crate::server::resp::session::Session;
+use crate::system::random_u64;
+use std::time::{Duration, Instant};
+
+pub(super) const COMMANDS: &[Spec] = &[
+    row("dbsize", 1, "readonly fast", NO_KEYS, Handler::Keyspace(|session, _| Box::pin(size(session)))),
+    row(
+        "flushall",
+        -1,
+        "write",
+        NO_KEYS,
+        Handler::Keyspace(|session, args| Box::pin(flush(session, args, None))),
+    ),
+    row(
+        "flushdb",
+        -1,
+        "write",
+        NO_KEYS,
+        Handler::Keyspace(|session, args| Box::pin(flush(session, args, Some(args.database)))),
+    ),
+    row("keys", 2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(keys(session, args)))),
+    row("randomkey", 1, "readonly", NO_KEYS, Handler::Keyspace(|session, _| Box::pin(random_key(session)))),
+    row("scan", -2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(scan(session, args)))),
+];
+
+/// Maximum memory of a `KEYS` reply, counting [`KEY_OVERHEAD`] bytes per key.
+const MAX_KEYS_REPLY_BYTES: usize = 64 << 20;
+const KEY_OVERHEAD: usize = 64;
+/// Maximum number of keys that are fetched at a time.
+const MAX_PAGE_KEYS: usize = 10_000;
+/// Enough to escape every byte of the longest key.
+const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_LEN;
+/// The matching budget for one page, which holds at most 1 MiB of keys.
+const MAX_MATCH_STEPS: usize = 16 << 20;
+/// How long a command may keep fetching pages.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn size(session: &Session) -> CommandResult {
+    let caller = session.caller()?;
+    caller.check_key(b"").map_err(|error| from_error(&error))?;
+    let counts = session.node.router.count(caller, Options::new(DEFAULT_TIMEOUT)).await;
+    Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?[usize::from(session.database)].keys))
+}
+
+/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`.
+async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
+    let caller = session.caller()?;
+    caller.check_key(b"").map_err(|error| from_error(&error))?;
+    if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
+        return Err(SYNTAX);
+    }
+    let flushed = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT)).await;
+    flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))
+}
+
+async fn keys(session: &Session, args: &Args<'_>) -> CommandResult {
+    Listing::new(session)?.all_matching(args.get(1)).await.map_err(|error| from_error(&error))
+}
+
+async fn random_key(session: &Session) -> CommandResult {
+    Listing::new(session)?.random_key().await.map_err(|error| from_error(&error))
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
+    let cursor = std::str::from_utf8(args.get(1)).ok().and_then(|text| text.parse::<u64>().ok());
+    let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
+    let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], 10, true);
+    for index in (2..args.len()).step_by(2) {
+        match &args.option(index)[..] {
+            _ if index + 1 == args.len() => return Err(SYNTAX),
+            "MATCH" => pattern = args.get(index + 1),
+            "COUNT" => count = args.integer(index + 1)?,
+            "TYPE" => wants_strings = args.get(index + 1).eq_ignore_ascii_case(b"string"),
+            _ => return Err(SYNTAX),
+        }
+    }
+    let limit = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
+    let (listing, router, resumed) = (Listing::new(session)?, &session.node.router, cursor != 0);
+    let step = async {
+        let after = if resumed { Some(router.resume_cursor(listing.caller, cursor).await?) } else { None };
+        let page = listing.matching_page(pattern, after, limit).await?;
+        let next = page.after.map(|after| router.issue_cursor(listing.caller, session.id, after, resumed));
+        Ok((next.transpose()?.unwrap_or(0), page.keys))
+    };
+    let (next, keys) = step.await.map_err(|error: Error| from_error(&error))?;
+    let keys = keys.into_iter().filter(|_| wants_strings).map(bulk).collect();
+    Ok(Reply::Array(vec![bulk(next.to_string()), Reply::Array(keys)]))
+}
+
+/// Keys in byte order, without their database prefix.
+struct Page {
+    keys: Vec<Vec<u8>>,
+    /// The key after which the next page begins; `None` on the last page.
+    after: Option<Vec<u8>>,
+}
+
+/// Lists the keys of the selected database that the client may read.
+struct Listing<'a> {
+    node: &'a Node,
+    caller: &'a Caller,
+    database_prefix: Vec<u8>,
+    started: Instant,
+}
+
+impl<'a> Listing<'a> {
+    fn new(session: &'a Session) -> Result<Listing<'a>, CommandError> {
+        let (caller, database_prefix) = (session.caller()?, database_prefix(session.database));
+        Ok(Listing { node: &session.node, caller, database_prefix, started: Instant::now() })
+    }
+
+    async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
+        let mut memory = self.node.reply_memory.for_token(self.caller.token_id).reserve();
+        let (mut after, mut found, mut bytes) = (None, Vec::new(), 0);
+        loop {
+            let page = self.matching_page(pattern, after, MAX_PAGE_KEYS).await?;
+            bytes += page.keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
+            if bytes > MAX_KEYS_REPLY_BYTES {
+                let detail = format!("the matching keys exceed {} MiB", MAX_KEYS_REPLY_BYTES >> 20);
+                return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use SCAN"));
+            }
+            found.extend(page.keys.into_iter().map(bulk));
+            after = page.after;
+            if after.is_none() {
+                return Ok(Reply::Array(found));
+            }
+            memory.grow_to(bytes)?;
+            self.check_may_continue()?;
+        }
+    }
+
+    /// Picks one of the hundred keys that follow a random position.
+    async fn random_key(&self) -> Result<Reply> {
+        let random = random_u64()?;
+        let mut keys = self.page(b"", Some(vec![random as u8]), 100).await?.keys;
+        let mut after = None;
+        // A page that holds only expired keys is empty without being the last one.
+        while keys.is_empty() {
+            Page { keys, after } = self.page(b"", after, 100).await?;
+            if after.is_none() {
+                break;
+            }
+            self.check_may_continue()?;
+        }
+        let index = (random >> 8) as usize % keys.len().max(1);
+        Ok(keys.into_iter().nth(index).map_or(Reply::Nil, bulk))
+    }
+
+    fn check_may_continue(&self) -> Result<()> {
+        if self.node.is_stopping() {
+            return Err(Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node"));
+        }
+        if self.started.elapsed() > LISTING_TIMEOUT {
+            let detail = format!("the command did not finish within {} seconds", LISTING_TIMEOUT.as_secs());
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use SCAN"));
+        }
+        Ok(())
+    }
+
+    /// Fetches up to `limit` keys and keeps those that match `pattern`.
+    async fn matching_page(&self, pattern: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+        if pattern.len() > MAX_PATTERN_BYTES {
+            let detail = format!("the pattern exceeds {MAX_PATTERN_BYTES} bytes");
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
+        }
+        let prefix = fixed_prefix(pattern);
+        if self.database_prefix.len() + prefix.len() > MAX_KEY_LEN {
+            return Ok(Page { keys: Vec::new(), after: None });
+        }
+        let page = self.page(prefix, after, limit).await?;
+        if page.keys.is_empty() || &pattern[prefix.len()..] == b"*" {
+            return Ok(page);
+        }
+        // Matching runs off the network thread, and shares the limit on concurrent listings.
+        let (permit, pattern) =
+            (self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?, pattern.to_vec());
+        blocking(move || {
+            let _permit = permit;
+            let (mut matcher, mut keys) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+            for key in page.keys {
+                if matcher.matches(&pattern, &key)? {
+                    keys.push(key);
+                }
+            }
+            Ok(Page { keys, after: page.after })
+        })
+        .await
+    }
+
+    /// Fetches up to `limit` keys that start with `prefix`.
+    async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+        let stored = |key: &[u8]| [&self.database_prefix[..], key].concat().into();
+        let (prefix, after) = (stored(self.caller.narrow(prefix)?), after.as_deref().map(stored));
+        let query = ListQuery { prefix, after, limit, values: false };
+        let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
+        let name = |key: &[u8]| key.get(self.database_prefix.len()..).unwrap_or_default().to_vec();
+        let keys = page.keys.iter().map(|listed| name(&listed.key.0)).collect();
+        Ok(Page { keys, after: page.after.map(|after| name(&after.0)) })
+    }
+}

@@ -1,0 +1,193 @@
+//! The command table. Each submodule has the rows and parsers for one data type or topic.
+//!
+//! To add a command on keys, add its row and parser here, and its [`Command`] variant and semantics to the
+//! matching file of [`crate::kv::types`].
+
+mod args;
+mod cluster;
+mod connection;
+mod help;
+mod key;
+mod keyspace;
+mod script;
+mod server;
+mod string;
+
+pub(super) use args::{Args, excerpt};
+
+use super::session::Session;
+use crate::access::Role;
+use crate::kv::{Command, CommandError, Reply};
+use bytes::Bytes;
+use foldhash::HashMap;
+use futures_util::future::LocalBoxFuture;
+use std::sync::LazyLock;
+
+/// The reply to a command.
+pub(super) type CommandResult = Result<Reply, CommandError>;
+/// A parsed command on keys.
+type ParseResult = Result<Command, CommandError>;
+
+/// A row of the command table.
+pub(super) struct Spec {
+    /// The name in lower case.
+    pub name: &'static str,
+    /// The number of arguments including the name. A negative number is a minimum.
+    arity: i64,
+    /// The flags that `COMMAND INFO` reports, separated by spaces.
+    flags: &'static str,
+    keys: KeyPositions,
+    /// The role that the client's token needs.
+    pub role: Role,
+    /// Whether the command is accepted before authentication. Such commands are not queued by `MULTI`.
+    pub allows_anonymous: bool,
+    pub handler: Handler,
+}
+
+/// How a command is executed.
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    /// Parsed here, and evaluated by the group that owns its keys.
+    Data(fn(&Args<'_>) -> ParseResult),
+    /// Answered from the state of the session or the node.
+    Session(fn(&mut Session, &Args<'_>) -> CommandResult),
+    /// Involves every group.
+    Keyspace(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
+    /// Controls a transaction.
+    Control(Control),
+}
+
+/// The commands that control a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Control {
+    Multi,
+    Exec,
+    Discard,
+    Watch,
+    Unwatch,
+}
+
+/// The index of a command's first key, of its last key (negative counts from the end), and the step between
+/// keys.
+type KeyPositions = (i64, i64, i64);
+const NO_KEYS: KeyPositions = (0, 0, 0);
+const ONE_KEY: KeyPositions = (1, 1, 1);
+const TWO_KEYS: KeyPositions = (1, 2, 1);
+const ALL_KEYS: KeyPositions = (1, -1, 1);
+
+const fn row(
+    name: &'static str,
+    arity: i64,
+    flags: &'static str,
+    keys: KeyPositions,
+    handler: Handler,
+) -> Spec {
+    let accesses_keys = matches!(handler, Handler::Data(_) | Handler::Keyspace(_));
+    let role = if accesses_keys && !has_flag(flags, "readonly") { Role::Write } else { Role::Read };
+    Spec { name, arity, flags, keys, role, allows_anonymous: has_flag(flags, "no_auth"), handler }
+}
+
+/// A row for a command on keys. It needs the write role unless it has the `readonly` flag.
+const fn data(
+    name: &'static str,
+    arity: i64,
+    flags: &'static str,
+    keys: KeyPositions,
+    parse: fn(&Args<'_>) -> ParseResult,
+) -> Spec {
+    row(name, arity, flags, keys, Handler::Data(parse))
+}
+
+/// A row for a command that the session answers.
+const fn session(
+    name: &'static str,
+    arity: i64,
+    flags: &'static str,
+    run: fn(&mut Session, &Args<'_>) -> CommandResult,
+) -> Spec {
+    row(name, arity, flags, NO_KEYS, Handler::Session(run))
+}
+
+const fn has_flag(flags: &str, flag: &str) -> bool {
+    let mut rest = flags.as_bytes();
+    while let Some((candidate, _)) = rest.split_at_checked(flag.len()) {
+        if candidate.eq_ignore_ascii_case(flag.as_bytes()) {
+            return true;
+        }
+        rest = rest.split_at(1).1;
+    }
+    false
+}
+
+const TRANSACTION_COMMANDS: &[Spec] = &[
+    row("discard", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Discard)),
+    row("exec", 1, "noscript loading stale", NO_KEYS, Handler::Control(Control::Exec)),
+    row("multi", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Multi)),
+    row("unwatch", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Unwatch)),
+    row("watch", -2, "noscript loading stale fast", ALL_KEYS, Handler::Control(Control::Watch)),
+];
+
+/// All commands.
+fn all() -> impl Iterator<Item = &'static Spec> {
+    [
+        string::COMMANDS,
+        key::COMMANDS,
+        keyspace::COMMANDS,
+        script::COMMANDS,
+        TRANSACTION_COMMANDS,
+        connection::COMMANDS,
+        server::COMMANDS,
+        cluster::COMMANDS,
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// Finds a command by name, ignoring case.
+pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
+    static BY_NAME: LazyLock<HashMap<&[u8], &Spec>> =
+        LazyLock::new(|| all().map(|spec| (spec.name.as_bytes(), spec)).collect());
+    let mut buffer = [0; 24];
+    let lower_case = buffer.get_mut(..name.len())?;
+    lower_case.copy_from_slice(name);
+    lower_case.make_ascii_lowercase();
+    BY_NAME.get(&*lower_case).copied()
+}
+
+/// Returns the row to use instead of the command's own if `arguments` is `<command> HELP`.
+pub(super) fn help_for(arguments: &[Bytes]) -> Option<&'static Spec> {
+    help::is_requested(arguments).then_some(&help::HELP)
+}
+
+/// Executes a command that this node handles itself, rather than the group that owns some key.
+pub(super) async fn execute_locally(
+    session: &mut Session,
+    spec: &Spec,
+    arguments: &[Bytes],
+) -> CommandResult {
+    let args = Args::new(arguments, session);
+    match spec.handler {
+        Handler::Session(run) => run(session, &args),
+        Handler::Keyspace(run) => run(session, &args).await,
+        // Only `UNWATCH` gets here, inside a transaction. `EXEC` forgets the watched keys anyway.
+        Handler::Control(_) => Ok(Reply::Ok),
+        Handler::Data(_) => Err(format!("ERR '{}' cannot be executed here", spec.name).into()),
+    }
+}
+
+impl Spec {
+    /// Whether the command takes `count` arguments, including its name.
+    pub(super) fn accepts(&self, count: usize) -> bool {
+        if self.arity < 0 { count as i64 >= -self.arity } else { count as i64 == self.arity }
+    }
+}
+
+/// A bulk string.
+fn bulk(bytes: impl Into<Vec<u8>>) -> Reply {
+    Reply::Bytes(bytes.into().into())
+}
+
+/// A map with constant field names.
+fn fields<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
+    Reply::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
+}

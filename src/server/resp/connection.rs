@@ -1,0 +1,359 @@
+//! Executes the requests of one client.
+
+use super::commands::{self, Args, Handler, Spec, excerpt};
+use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
+use super::parser::Arguments;
+use super::session::{ReplyMode, Session};
+use super::transaction::{COMMAND_TIMEOUT, TransactionState};
+use super::transport::{Transport, UNCHARGED_BYTES};
+use crate::error::Result;
+use crate::kv::wall_clock_ms;
+use crate::kv::{
+    CHUNK_SIZE, Command, CommandError, Condition, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS,
+    Outcome, Reply, Set, StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys,
+};
+use crate::limits::GaugeGuard;
+use crate::node::Node;
+use crate::router::{DEFAULT_TIMEOUT, Options, Put};
+use crate::server::socket::Socket;
+use bytes::Bytes;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Pending commands are executed once they have this many bytes, or are this many.
+const MAX_PENDING_BYTES: usize = 1 << 20;
+const MAX_PENDING_COMMANDS: usize = 1024;
+/// Other connections get a turn after this many requests, or after one that took this long. Requests that are
+/// answered locally would otherwise never yield.
+const REQUESTS_PER_TURN: u64 = 256;
+const YIELD_AFTER: Duration = Duration::from_micros(100);
+/// How long an incomplete request may make no progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes that a connection may exchange before it authenticates. It never draws on the memory budgets.
+const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
+/// Small reads keep the replies to an unauthenticated pipeline small.
+const ANONYMOUS_READ_BYTES: u64 = 1024;
+const NO_SLOT: &str = "ERR max number of clients reached";
+const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data in flight";
+
+/// Serves a client until it disconnects or the node stops.
+pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
+    let _connected = GaugeGuard::new(&node.metrics.redis_connections);
+    let id = node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) as i64 + 1;
+    let mut client = Client {
+        session: Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id),
+        transport: Transport::new(Arc::clone(&node), socket),
+        transaction: TransactionState::default(),
+        pending: Vec::new(),
+        requests: 0,
+    };
+    match client.run(&node).await {
+        Ok(()) => client.transport.close().await,
+        Err(error) => log::debug!("Redis connection {id} closed: {error}"),
+    }
+}
+
+struct Client {
+    session: Session,
+    transport: Transport,
+    transaction: TransactionState,
+    /// Consecutive commands on keys, which are submitted as one pipeline.
+    pending: Vec<Transaction>,
+    /// The number of requests so far.
+    requests: u64,
+}
+
+impl Client {
+    async fn run(&mut self, node: &Node) -> io::Result<()> {
+        let mut stopping = node.stopping.subscribe();
+        let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
+        loop {
+            self.check_limits();
+            if self.session.closing || self.transport.end_of_input {
+                return Ok(());
+            }
+            let max_read = if self.session.caller.is_some() { u64::MAX } else { ANONYMOUS_READ_BYTES };
+            let is_mid_request = !self.transport.parser.buffer.is_empty();
+            tokio::select! {
+                biased;
+                arrived = self.transport.transfer(max_read) => {
+                    if arrived? {
+                        self.process_input().await?;
+                    }
+                }
+                // Requests that have already arrived are still answered.
+                _ = async { stop.as_mut().await.is_ok() } => {
+                    self.transport.read_now();
+                    return self.process_input().await;
+                }
+                // The block delays creating the timer until the branch is enabled.
+                () = async { tokio::time::sleep(REQUEST_TIMEOUT).await }, if is_mid_request => {
+                    self.fail("ERR Protocol error: timed out waiting for the rest of the request");
+                }
+            }
+        }
+    }
+
+    /// Keeps the connection's slot in step with its authentication, and charges for its buffers.
+    fn check_limits(&mut self) {
+        let Client { session, transport, .. } = self;
+        if session.closing {
+            return;
+        }
+        if !session.connection.is_admitted() && !session.token.is_empty() {
+            // The token was revoked, and may have been restored since.
+            session.caller = session.node.authenticate(&session.token);
+        }
+        if let Some(caller) = &session.caller {
+            transport.traffic = 0;
+            if session.connection.admit_client(caller.token_id).is_err() {
+                return self.fail(NO_SLOT);
+            }
+        } else {
+            // `RESET` or a revoked token ends the authentication.
+            if session.connection.is_admitted() {
+                session.connection.demote();
+                transport.traffic = 0;
+            }
+            if transport.traffic + transport.unsent() + transport.parser.buffer.len() > MAX_ANONYMOUS_TRAFFIC
+            {
+                return self.fail("NOAUTH too much traffic before authentication; send AUTH first");
+            }
+        }
+        transport.trim();
+        transport.charge_output();
+        if !transport.charge_input() {
+            self.fail(NO_MEMORY);
+        }
+    }
+
+    /// Closes the connection with an error.
+    fn fail(&mut self, text: &str) {
+        self.transport.write_error(text);
+        self.session.closing = true;
+    }
+
+    /// Executes all complete requests in the input buffer.
+    async fn process_input(&mut self) -> io::Result<()> {
+        // Removing a token from the token file also affects open connections.
+        self.session.caller = self.session.node.authenticate(&self.session.token);
+        self.transport.set_token_id(self.session.caller.as_ref().and_then(|caller| caller.token_id));
+        let before = self.requests;
+        while !self.session.closing {
+            match self.transport.parser.next(self.session.caller.is_none() && self.session.token.is_empty()) {
+                Ok(Some(arguments)) => self.handle(arguments).await?,
+                // Waiting for the client to read may have brought in more input.
+                Ok(None) if !self.pending.is_empty() => self.execute_pending(true).await?,
+                Ok(None) => break,
+                Err(message) => {
+                    self.execute_pending(true).await?;
+                    self.fail(&format!("ERR Protocol error: {message}"));
+                }
+            }
+        }
+        self.session.node.metrics.redis_commands.fetch_add(self.requests - before, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Adds a request to the pending pipeline, or executes it after that pipeline.
+    async fn handle(&mut self, arguments: Arguments) -> io::Result<()> {
+        self.requests += 1;
+        if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
+            tokio::task::yield_now().await;
+        }
+        let size = arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum();
+        let mode = self.session.reply_mode;
+        if mode == ReplyMode::SkipNext {
+            self.session.reply_mode = ReplyMode::On;
+        }
+        let spec = self.look_up(&arguments);
+        let command = match &spec {
+            Ok(Spec { handler: Handler::Data(parse), .. }) if !self.transaction.is_open() => {
+                Some(parse(&Args::new(&arguments, &self.session)))
+            }
+            _ => None,
+        };
+        let command = match command {
+            Some(Ok(command)) if large_set(&command).is_none() => {
+                self.pending.push(Transaction::single(command));
+                self.transport.pending_request_bytes += size;
+                let is_full = self.transport.pending_request_bytes >= MAX_PENDING_BYTES
+                    || self.pending.len() >= MAX_PENDING_COMMANDS;
+                if is_full || mode != ReplyMode::On {
+                    self.execute_pending(mode == ReplyMode::On).await?;
+                }
+                return Ok(());
+            }
+            command => command,
+        };
+
+        self.execute_pending(true).await?;
+        self.transport.pending_request_bytes = size;
+        if size > UNCHARGED_BYTES && !self.transport.charge_input() {
+            self.fail(NO_MEMORY);
+            return Ok(());
+        }
+        let started = Instant::now();
+        let reply = match (spec, command) {
+            (Err(error), _) => {
+                self.transaction.reject(&arguments[0]);
+                Err(error)
+            }
+            (_, Some(Err(error))) => Err(error),
+            (_, Some(Ok(command))) => Box::pin(self.upload(&command)).await,
+            (Ok(spec), None) => self.execute(spec, &arguments).await,
+        };
+        drop(arguments);
+        self.transport.pending_request_bytes = 0;
+        let reply = reply.unwrap_or_else(Reply::Error);
+        self.session.node.metrics.record(1, "redis", status_of(&reply), started.elapsed());
+        // `CLIENT REPLY OFF` and `SKIP` get no reply themselves, whereas `ON` does.
+        if mode != ReplyMode::SkipNext && self.session.reply_mode == ReplyMode::On {
+            self.transport.pending_reply_bytes = reply.size();
+            self.transport.write_reply(reply, self.session.resp3, self.session.caller.as_ref()).await?;
+            self.transport.pending_reply_bytes = 0;
+        }
+        if started.elapsed() > YIELD_AFTER {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Finds the command of a request, and checks that the client may send it.
+    fn look_up(&mut self, arguments: &Arguments) -> Result<&'static Spec, CommandError> {
+        let spec = commands::find(&arguments[0]);
+        if self.session.caller.is_none() && !spec.is_some_and(|spec| spec.allows_anonymous) {
+            return Err(NO_AUTH);
+        }
+        let Some(spec) = spec else {
+            // These lines mean that a web page is sending an HTTP request to this port.
+            let name = &arguments[0];
+            self.session.closing |= name.eq_ignore_ascii_case(b"host:") || name.eq_ignore_ascii_case(b"post");
+            let rest = arguments[1..].iter().take(20).map(|argument| format!("'{}' ", excerpt(argument)));
+            let (name, rest) = (excerpt(name), rest.collect::<String>());
+            return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
+        };
+        let spec = commands::help_for(arguments).unwrap_or(spec);
+        if !spec.accepts(arguments.len()) {
+            return Err(wrong_arity(spec.name));
+        }
+        // Checked before parsing, which allocates for each argument. The router checks the exact limits.
+        if arguments.iter().map(Bytes::len).sum::<usize>() > MAX_TRANSACTION_BYTES
+            && !matches!(spec.name, "set" | "setex" | "psetex" | "setnx")
+        {
+            return Err(from_error(&too_many_bytes()));
+        }
+        if arguments.len() > 2 * MAX_TRANSACTION_KEYS + 1 {
+            return Err(from_error(&too_many_keys()));
+        }
+        if let Some(caller) = &self.session.caller {
+            caller.check_role(spec.role).map_err(|error| from_error(&error))?;
+        }
+        Ok(spec)
+    }
+
+    /// Executes a request that is not part of a pipeline.
+    async fn execute(&mut self, spec: &'static Spec, arguments: &Arguments) -> Result<Reply, CommandError> {
+        if self.transaction.queues(spec) {
+            return self.transaction.enqueue(&self.session, spec, arguments);
+        }
+        if spec.name == "reset" {
+            self.transaction = TransactionState::default();
+        }
+        match spec.handler {
+            Handler::Control(control) => {
+                Box::pin(self.transaction.control(&mut self.session, control, arguments)).await
+            }
+            _ => commands::execute_locally(&mut self.session, spec, arguments).await,
+        }
+    }
+
+    /// Executes the pending commands, and writes their replies as they arrive if `send_replies` is set.
+    async fn execute_pending(&mut self, send_replies: bool) -> io::Result<()> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let Client { session, transport, pending, .. } = self;
+        let (transactions, mut started) = (std::mem::take(pending), Instant::now());
+        // Commands are only pending for an authenticated client.
+        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
+        if !transport.charge_input() {
+            transactions.iter().filter(|_| send_replies).for_each(|_| transport.write_error(NO_MEMORY));
+            transport.pending_request_bytes = 0;
+            return Ok(());
+        }
+        let mut remaining = transactions.len();
+        let mut pipeline = session.node.router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
+        while let Some(results) = pipeline.next().await {
+            let replies: Vec<Reply> = results.into_iter().map(into_reply).collect();
+            let elapsed = started.elapsed();
+            for run in replies.chunk_by(|left, right| status_of(left) == status_of(right)) {
+                session.node.metrics.record(run.len() as u64, "redis", status_of(&run[0]), elapsed);
+            }
+            remaining -= replies.len();
+            transport.pending_reply_bytes = replies.iter().map(Reply::size).sum();
+            for reply in replies.into_iter().filter(|_| send_replies) {
+                transport.write_reply(reply, session.resp3, Some(caller)).await?;
+            }
+            transport.pending_reply_bytes = 0;
+            if remaining == 0 {
+                break;
+            }
+            // The next portion may take a while, and the client should not wait for it to get this one.
+            transport.write_now().transpose()?;
+            transport.charge_output();
+            tokio::task::yield_now().await;
+            started = Instant::now();
+        }
+        transport.pending_request_bytes = 0;
+        if !transport.parser.buffer.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Stores the value of a large `SET` chunk by chunk.
+    async fn upload(&self, command: &Command) -> Result<Reply, CommandError> {
+        let set = large_set(command).ok_or_else(|| from_error(&too_many_bytes()))?;
+        let ttl_ms = match set.ttl {
+            Ttl::Never | Ttl::Keep => None,
+            Ttl::Until(Expiry::In(after)) => Some(after.max(1) as u64),
+            Ttl::Until(Expiry::At(at)) => Some(at.saturating_sub(wall_clock_ms() as i64).max(1) as u64),
+        };
+        let put =
+            Put { key: set.key, content_type: String::new(), ttl_ms, condition: set.condition, id: None };
+        let (length, body) = (set.value.len() as u64, futures_util::stream::iter([Ok(set.value.0)]));
+        let (router, options) = (&self.session.node.router, Options::new(DEFAULT_TIMEOUT));
+        let uploaded = router.upload(self.session.caller()?, put, Some(length), body, options).await;
+        let (reply, _) = uploaded.map_err(|error| from_error(&error))?;
+        Ok(match command {
+            Command::String(StringCommand::Set(_)) => reply,
+            _ => Reply::from_bool(matches!(reply, Reply::Stored { .. })),
+        })
+    }
+}
+
+/// Returns `command` as a `SET` if it stores one value of several chunks, and an upload can express it.
+fn large_set(command: &Command) -> Option<Set> {
+    match command {
+        Command::String(StringCommand::Set(set @ Set { get: false, if_value: None, .. }))
+            if set.value.len() > CHUNK_SIZE && set.ttl != Ttl::Keep =>
+        {
+            Some(set.clone())
+        }
+        Command::String(StringCommand::SetManyIfAbsent(pairs)) => match &pairs[..] {
+            [(key, value)] if value.len() > CHUNK_SIZE => {
+                Some(Set { condition: Condition::Absent, ..Set::new(key.clone(), value.clone()) })
+            }
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn into_reply(result: Result<Outcome>) -> Reply {
+    result.map_or_else(|error| Reply::Error(from_error(&error)), Outcome::into_reply)
+}

@@ -1,0 +1,141 @@
+//! Encodes replies as RESP2 or RESP3, incrementally, so that a large reply is never held twice.
+
+use crate::kv::{ChunkedValue, Reply, ValueData};
+use bytes::Bytes;
+
+/// Strings longer than this are handed to the caller rather than copied into the buffer.
+const MAX_COPIED_BYTES: usize = 32 << 10;
+
+/// The part of a reply that the caller of [`Encoder::encode`] has to deal with.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// The reply is complete.
+    Done,
+    /// The buffer has reached its limit.
+    Full,
+    /// A long bulk string comes next.
+    Bulk(Bytes),
+    /// A bulk string comes next whose bytes must be fetched.
+    Chunked(ChunkedValue),
+}
+
+/// The unencoded rest of a reply.
+pub(super) struct Encoder {
+    next: Option<Reply>,
+    /// The remaining elements of each open aggregate, innermost last.
+    open: Vec<std::vec::IntoIter<Reply>>,
+    resp3: bool,
+}
+
+impl Encoder {
+    pub(super) fn new(reply: Reply, resp3: bool) -> Encoder {
+        Encoder { next: Some(reply), open: Vec::new(), resp3 }
+    }
+
+    /// Appends to `out` until the reply ends, `out` has `limit` bytes, or a long string is reached.
+    pub(super) fn encode(&mut self, out: &mut Vec<u8>, limit: usize) -> Step {
+        while let Some(reply) = self.take_next() {
+            if let Some(step) = self.encode_element(reply, out) {
+                return step;
+            }
+            if out.len() >= limit {
+                return Step::Full;
+            }
+        }
+        Step::Done
+    }
+
+    fn take_next(&mut self) -> Option<Reply> {
+        if let Some(reply) = self.next.take() {
+            return Some(reply);
+        }
+        loop {
+            match self.open.last_mut()?.next() {
+                Some(reply) => return Some(reply),
+                None => drop(self.open.pop()),
+            }
+        }
+    }
+
+    fn encode_element(&mut self, reply: Reply, out: &mut Vec<u8>) -> Option<Step> {
+        match reply {
+            Reply::Ok | Reply::Stored { .. } => out.extend_from_slice(b"+OK\r\n"),
+            Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } if self.resp3 => {
+                out.extend_from_slice(b"_\r\n");
+            }
+            Reply::Nil | Reply::ConditionFailed { .. } => out.extend_from_slice(b"$-1\r\n"),
+            Reply::NilArray => out.extend_from_slice(b"*-1\r\n"),
+            Reply::Status(text) => write_line(out, b'+', &text),
+            Reply::Error(error) => write_line(out, b'-', &error.0),
+            Reply::Integer(integer) => write_number(out, b':', integer),
+            Reply::Double(double) if self.resp3 => write_line(out, b',', &double.to_string()),
+            Reply::Double(double) => return write_bulk(out, double.to_string().into()),
+            Reply::Bytes(bytes) => return write_bulk(out, bytes.0),
+            Reply::Value(value) => match value.data {
+                ValueData::Inline(bytes) => return write_bulk(out, bytes.0),
+                ValueData::Chunked(chunked) => return Some(Step::Chunked(chunked)),
+                ValueData::Omitted => return self.encode_element(Reply::Nil, out),
+            },
+            Reply::Set(elements) if self.resp3 => self.open(out, b'~', elements.len(), elements),
+            Reply::Array(elements) | Reply::Set(elements) => self.open(out, b'*', elements.len(), elements),
+            Reply::Map(pairs) => {
+                let (kind, length) = if self.resp3 { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
+                self.open(out, kind, length, pairs.into_iter().flat_map(<[Reply; 2]>::from).collect());
+            }
+            Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) => {
+                write_line(out, b'-', "ERR the reply has no representation in this protocol");
+            }
+        }
+        None
+    }
+
+    fn open(&mut self, out: &mut Vec<u8>, kind: u8, length: usize, elements: Vec<Reply>) {
+        write_number(out, kind, length as i64);
+        self.open.push(elements.into_iter());
+    }
+}
+
+fn write_bulk(out: &mut Vec<u8>, bytes: Bytes) -> Option<Step> {
+    if bytes.len() > MAX_COPIED_BYTES {
+        return Some(Step::Bulk(bytes));
+    }
+    write_number(out, b'$', bytes.len() as i64);
+    out.extend_from_slice(&bytes);
+    out.extend_from_slice(b"\r\n");
+    None
+}
+
+/// Writes a status or an error, which cannot contain line breaks.
+pub(super) fn write_line(out: &mut Vec<u8>, kind: u8, text: &str) {
+    out.push(kind);
+    out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Writes an integer, or the length of a string or an aggregate.
+pub(super) fn write_number(out: &mut Vec<u8>, kind: u8, number: i64) {
+    out.push(kind);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::CommandError;
+
+    #[test]
+    fn nested_replies_resume_after_a_full_buffer() {
+        let map = Reply::Map(vec![(Reply::Bytes("a".into()), Reply::Array(vec![Reply::Nil]))]);
+        let error = Reply::Error(CommandError::new("ERR two\r\nlines"));
+        let reply = Reply::Array(vec![map, Reply::Array(Vec::new()), Reply::Integer(-1), error]);
+        for (resp3, expected) in [
+            (false, "*4\r\n*2\r\n$1\r\na\r\n*1\r\n$-1\r\n*0\r\n:-1\r\n-ERR two  lines\r\n"),
+            (true, "*4\r\n%1\r\n$1\r\na\r\n*1\r\n_\r\n*0\r\n:-1\r\n-ERR two  lines\r\n"),
+        ] {
+            let (mut encoder, mut out) = (Encoder::new(reply.clone(), resp3), Vec::new());
+            while !matches!(encoder.encode(&mut out, 1), Step::Done) {}
+            assert_eq!(String::from_utf8(out).unwrap(), expected);
+        }
+    }
+}

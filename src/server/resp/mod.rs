@@ -1,0 +1,23 @@
+//! The Redis protocol adapter. It turns requests into [`crate::kv`] transactions for the router, and their
+//! replies into RESP2 or RESP3.
+//!
+//! - [`parser`] splits the input into requests, and `commands` maps each request to a command.
+//! - `connection` executes the requests of one client. Consecutive commands on keys go to the router as one
+//!   pipeline.
+//! - `transport` buffers input and output, and applies backpressure.
+//!
+//! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of
+//! being submitted, because many clients retry after a longer silence. `docs/redis.md` describes the protocol
+//! for users.
+
+mod commands;
+mod connection;
+mod encoder;
+mod errors;
+mod glob;
+pub mod parser;
+mod session;
+mod transaction;
+mod transport;
+
+pub(super) use connection::serve;

@@ -1,0 +1,289 @@
+//! An incremental parser for Redis requests: arrays of bulk strings, and inline commands.
+//!
+//! It follows the Redis serialization protocol specification, and uses the error texts of Redis.
+
+use crate::kv::parse_integer;
+use bytes::{Buf, Bytes, BytesMut};
+use std::ops::Range;
+
+/// Maximum size of a request in bytes. Larger values must be sent over HTTP.
+const MAX_REQUEST_BYTES: usize = 64 << 20;
+/// Maximum number of arguments in a request.
+const MAX_ARGUMENTS: i64 = 1 << 17;
+/// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not keep them.
+const MAX_RETAINED_BYTES: usize = 64 << 10;
+/// The number of argument ranges whose allocation is kept between requests.
+const MAX_RETAINED_ARGUMENTS: usize = 64;
+/// Maximum length of an inline command or a length header, in bytes.
+const MAX_LINE_BYTES: usize = 64 << 10;
+/// Maximum number and length of arguments before the client has authenticated.
+const ANONYMOUS_LIMITS: (i64, i64) = (10, 16 << 10);
+
+/// The arguments of a request, starting with the command name.
+pub type Arguments = Vec<Bytes>;
+
+/// Buffers input until it forms complete requests.
+#[derive(Debug, Default)]
+pub struct Parser {
+    /// The unparsed input. It starts at the beginning of a request.
+    pub buffer: BytesMut,
+    /// The offset in `buffer` at which parsing resumes.
+    position: usize,
+    /// The number of arguments of the current request that have not been parsed yet.
+    missing: usize,
+    /// The positions in `buffer` of the arguments parsed so far.
+    arguments: Vec<Range<usize>>,
+}
+
+impl Parser {
+    /// Creates a parser with some initial input.
+    pub fn new(buffer: BytesMut) -> Parser {
+        Parser { buffer, ..Parser::default() }
+    }
+
+    /// Returns the memory that the incomplete requests take, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.buffer.len() + self.arguments.capacity() * size_of::<Range<usize>>()
+    }
+
+    /// Returns the next complete request, if any. Stricter limits apply while the client is `anonymous`.
+    ///
+    /// # Errors
+    ///
+    /// A description of the protocol error. The connection must then be closed.
+    pub fn next(&mut self, anonymous: bool) -> Result<Option<Arguments>, String> {
+        let (max_arguments, max_length) =
+            if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64) };
+        loop {
+            if self.missing == 0 {
+                match self.buffer.first() {
+                    None => return Ok(None),
+                    Some(b'*') => {}
+                    Some(_) => match self.line("inline request")? {
+                        None => return Ok(None),
+                        Some(line) => {
+                            let arguments = inline(&self.buffer[line])?;
+                            self.buffer.advance(std::mem::take(&mut self.position));
+                            if arguments.is_empty() {
+                                continue;
+                            }
+                            return Ok(Some(arguments));
+                        }
+                    },
+                }
+                let Some(line) = self.line("mbulk count string")? else { return Ok(None) };
+                match parse_integer(&self.buffer[line.start + 1..line.end]) {
+                    Some(count) if count <= 0 => {
+                        self.buffer.advance(std::mem::take(&mut self.position));
+                        continue;
+                    }
+                    Some(count) if count <= max_arguments => self.missing = count as usize,
+                    Some(count) if count <= i32::MAX.into() => {
+                        return Err(match anonymous {
+                            true => "unauthenticated multibulk length".into(),
+                            false => {
+                                format!("invalid multibulk length: the limit is {MAX_ARGUMENTS} arguments")
+                            }
+                        });
+                    }
+                    _ => return Err("invalid multibulk length".into()),
+                }
+            }
+            while self.missing > 0 {
+                let begin = self.position;
+                let Some(line) = self.line("bulk count string")? else { return Ok(None) };
+                let first = self.buffer[line.start];
+                if first != b'$' {
+                    return Err(format!("expected '$', got '{}'", char::from(first).escape_default()));
+                }
+                let length = match parse_integer(&self.buffer[line.start + 1..line.end]) {
+                    Some(length) if (0..=max_length).contains(&length) => length as usize,
+                    Some(length) if anonymous && length > max_length => {
+                        return Err("unauthenticated bulk length".into());
+                    }
+                    _ => return Err("invalid bulk length".into()),
+                };
+                let end = self.position + length;
+                if end + 2 > MAX_REQUEST_BYTES {
+                    return Err(format!(
+                        "invalid bulk length: a request is limited to {MAX_REQUEST_BYTES} bytes"
+                    ));
+                }
+                if self.buffer.len() < end + 2 {
+                    self.buffer.reserve((end + 2 - self.buffer.len()).min(1 << 20));
+                    self.position = begin;
+                    return Ok(None);
+                }
+                if self.buffer[end..end + 2] != *b"\r\n" {
+                    return Err("bulk string is longer than its declared length".into());
+                }
+                self.arguments.push(self.position..end);
+                self.position = end + 2;
+                self.missing -= 1;
+            }
+            let request = self.buffer.split_to(std::mem::take(&mut self.position)).freeze();
+            let arguments = self.arguments.drain(..).map(|argument| request.slice(argument)).collect();
+            self.arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
+            if request.len() > MAX_RETAINED_BYTES && self.buffer.len() < request.len() {
+                (self.buffer, self.arguments) = (BytesMut::from(&self.buffer[..]), Vec::new());
+            }
+            return Ok(Some(arguments));
+        }
+    }
+
+    /// Consumes a line and returns its position, excluding the terminator.
+    fn line(&mut self, what: &str) -> Result<Option<Range<usize>>, String> {
+        let rest = &self.buffer[self.position..];
+        match rest.iter().take(MAX_LINE_BYTES + 1).position(|byte| *byte == b'\n') {
+            Some(length) => {
+                let begin = self.position;
+                self.position += length + 1;
+                let end = begin + length - usize::from(length > 0 && rest[length - 1] == b'\r');
+                // Even for an empty line, `begin` is a valid index: that of the terminator.
+                Ok(Some(begin..end))
+            }
+            None if rest.len() > MAX_LINE_BYTES => Err(format!("too big {what}")),
+            None => Ok(None),
+        }
+    }
+}
+
+/// Rejects a line of another protocol, which a web page may have sent. After DNS rebinding a page can choose any
+/// method and path, so `del /key HTTP/1.1` would be a valid command. WebRTC's binary messages contain NUL bytes.
+/// The error closes the connection, so whatever follows the line is not executed either.
+fn check_protocol(line: &[u8]) -> Result<(), String> {
+    let last_argument = line.trim_ascii_end().rsplit(u8::is_ascii_whitespace).next().unwrap_or_default();
+    let is_http = last_argument.split_at_checked(5).is_some_and(|(name, version)| {
+        name.eq_ignore_ascii_case(b"HTTP/") && matches!(version, [b'0'..=b'9', b'.', b'0'..=b'9'])
+    });
+    if is_http {
+        return Err("inline request looks like HTTP; quote the last argument if it is a command".into());
+    }
+    if line.contains(&0) {
+        return Err("NUL byte in inline request".into());
+    }
+    Ok(())
+}
+
+/// Splits an inline command into arguments, with the quoting rules of Redis.
+fn inline(line: &[u8]) -> Result<Arguments, String> {
+    check_protocol(line)?;
+    let unbalanced = || "unbalanced quotes in request".to_owned();
+    let mut arguments = Arguments::new();
+    let mut rest = line.iter().copied().peekable();
+    loop {
+        while rest.next_if(u8::is_ascii_whitespace).is_some() {}
+        if rest.peek().is_none() {
+            return Ok(arguments);
+        }
+        let mut argument = Vec::new();
+        while let Some(byte) = rest.next_if(|byte| !byte.is_ascii_whitespace()) {
+            if !matches!(byte, b'"' | b'\'') {
+                argument.push(byte);
+                continue;
+            }
+            loop {
+                match rest.next().ok_or_else(unbalanced)? {
+                    end if end == byte => break,
+                    b'\\' if byte == b'"' => argument.push(match rest.next().ok_or_else(unbalanced)? {
+                        b'n' => b'\n',
+                        b'r' => b'\r',
+                        b't' => b'\t',
+                        other => other,
+                    }),
+                    b'\\' if rest.next_if_eq(&b'\'').is_some() => argument.push(b'\''),
+                    other => argument.push(other),
+                }
+            }
+            if rest.peek().is_some_and(|next| !next.is_ascii_whitespace()) {
+                return Err(unbalanced());
+            }
+        }
+        arguments.push(argument.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    /// Parses `bytes` in pieces of the given size. Returns the requests and the error that follows them.
+    fn parse(bytes: &[u8], piece: usize) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
+        let (mut parser, mut requests) = (Parser::default(), Vec::new());
+        for piece in bytes.chunks(piece) {
+            parser.buffer.extend_from_slice(piece);
+            loop {
+                match parser.next(false) {
+                    Ok(None) => break,
+                    Ok(Some(arguments)) => {
+                        requests.push(arguments.iter().map(|argument| argument.to_vec()).collect())
+                    }
+                    Err(error) => return (requests, Some(error)),
+                }
+            }
+        }
+        (requests, None)
+    }
+
+    #[test]
+    fn parses_requests_like_redis() {
+        type Case = (&'static str, &'static [&'static [&'static str]], Option<&'static str>);
+        let table: [Case; 15] = [
+            ("*2\r\n$3\r\nGET\r\n$1\r\nA\r\nPING\r\n", &[&["GET", "A"], &["PING"]], None),
+            ("\r\n*0\r\n*-1\r\n  SET  a\t'b c'\r\n", &[&["SET", "a", "b c"]], None),
+            ("set \"a\\\"\\n\" 'it\\'s' \"\"\n", &[&["set", "a\"\n", "it's", ""]], None),
+            ("set \"a\"b\r\n", &[], Some("unbalanced quotes in request")),
+            ("set 'a\r\n", &[], Some("unbalanced quotes in request")),
+            ("*3000000000\r\n", &[], Some("invalid multibulk length")),
+            ("*cat\r\n", &[], Some("invalid multibulk length")),
+            ("*2\r\n$4\r\nPING\r\nfoo\r\n", &[], Some("expected '$', got 'f'")),
+            ("*1\r\n\r\n", &[], Some("expected '$', got '\\r'")),
+            ("*1\r\n$-10\r\n", &[], Some("invalid bulk length")),
+            ("*1\r\n$9223372036854775807\r\n", &[], Some("invalid bulk length")),
+            ("*1\r\n$9223372036854775808\r\n", &[], Some("invalid bulk length")),
+            ("*1\r\n$cat\r\n", &[], Some("invalid bulk length")),
+            ("*1\r\n$4\r\nPI", &[], None),
+            ("*1\r\n$1\r\nPING\r\n", &[], Some("bulk string is longer than its declared length")),
+        ];
+        for (bytes, requests, error) in table {
+            for piece in [1, 3, bytes.len()] {
+                let (got, message) = parse(bytes.as_bytes(), piece);
+                let expected: Vec<Vec<Vec<u8>>> = requests
+                    .iter()
+                    .map(|arguments| arguments.iter().map(|argument| argument.as_bytes().to_vec()).collect())
+                    .collect();
+                assert_eq!((got, message.as_deref()), (expected, error), "{bytes:?} by {piece}");
+            }
+        }
+        let endless = vec![b'a'; MAX_LINE_BYTES + 1];
+        assert_eq!(parse(&endless, 1000).1.as_deref(), Some("too big inline request"));
+    }
+
+    #[test]
+    fn anonymous_clients_have_stricter_limits() {
+        for (bytes, error) in [
+            (&b"*11\r\n"[..], "unauthenticated multibulk length"),
+            (b"*2\r\n$16385\r\n", "unauthenticated bulk length"),
+        ] {
+            let mut parser = Parser::new(bytes.into());
+            assert_eq!(parser.next(true).unwrap_err(), error);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn encoded_requests_round_trip(arguments in proptest::collection::vec(any::<Vec<u8>>(), 1..8), piece in 1usize..9) {
+            let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
+            for argument in &arguments {
+                bytes.extend(format!("${}\r\n", argument.len()).bytes().chain(argument.iter().copied()).chain(*b"\r\n"));
+            }
+            prop_assert_eq!(parse(&bytes, piece), (vec![arguments], None));
+        }
+
+        #[test]
+        fn arbitrary_bytes_never_panic(bytes: Vec<u8>, piece in 1usize..9) {
+            parse(&bytes, piece);
+        }
+    }
+}

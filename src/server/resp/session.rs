@@ -1,0 +1,59 @@
+//! The state of a client that commands can read and change.
+
+use super::errors::NO_AUTH;
+use crate::access::Caller;
+use crate::kv::CommandError;
+use crate::node::Node;
+use crate::server::admission::Connection;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Which replies the client wants (`CLIENT REPLY`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplyMode {
+    On,
+    Off,
+    /// Omit the reply to the next command.
+    SkipNext,
+}
+
+/// A client's identity and settings.
+#[derive(Clone)]
+pub(super) struct Session {
+    pub node: Arc<Node>,
+    pub connection: Arc<Connection>,
+    /// The value of `CLIENT ID`, from 1.
+    pub id: i64,
+    pub name: Bytes,
+    pub database: u8,
+    /// The token that the client authenticated with, or empty.
+    pub token: Vec<u8>,
+    /// What that token allowed when input last arrived. `None` if the client is not authenticated.
+    pub caller: Option<Caller>,
+    pub resp3: bool,
+    pub reply_mode: ReplyMode,
+    /// Whether the connection closes after the pending replies.
+    pub closing: bool,
+}
+
+impl Session {
+    pub(super) fn new(node: Arc<Node>, connection: Arc<Connection>, id: i64) -> Session {
+        Session {
+            caller: node.authenticate(b""),
+            node,
+            connection,
+            id,
+            name: Bytes::new(),
+            database: 0,
+            token: Vec::new(),
+            resp3: false,
+            reply_mode: ReplyMode::On,
+            closing: false,
+        }
+    }
+
+    /// The authenticated client, or a `NOAUTH` error.
+    pub(super) fn caller(&self) -> Result<&Caller, CommandError> {
+        self.caller.as_ref().ok_or(NO_AUTH)
+    }
+}

@@ -1,0 +1,305 @@
+//! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
+//!
+//! `EXEC` sends the queued commands on keys to the router as one transaction, with the watched keys as its
+//! preconditions. Commands on the whole keyspace cannot be part of a transaction, so they are rejected unless
+//! they are the only data access in the `MULTI`.
+
+use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
+use super::errors::from_error;
+use super::parser::Arguments;
+use super::session::Session;
+use super::transport::UNCHARGED_BYTES;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{
+    Atomicity, CommandError, Expected, Key, KeyCommand, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome,
+    Precondition, Reply, Transaction, too_many_bytes, too_many_keys,
+};
+use crate::limits::Reservation;
+use crate::router::Options;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Clients retry after about two seconds of silence, so a command must be answered sooner.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
+/// The memory that a queued argument or a watched key takes in addition to its bytes.
+const OVERHEAD_BYTES: usize = 64;
+/// Maximum number of arguments of all queued commands together.
+const MAX_QUEUED_ARGUMENTS: usize = 6 * MAX_TRANSACTION_KEYS;
+/// `EXEC` lets other connections run after parsing this many commands.
+const COMMANDS_PER_TURN: usize = 256;
+
+/// A connection's queued commands and watched keys.
+#[derive(Default)]
+pub(super) struct TransactionState {
+    /// The commands since `MULTI`.
+    queue: Option<Queue>,
+    watched: BTreeMap<Key, Expected>,
+    watched_bytes: usize,
+    /// Whether a `WATCH` returned an error. A client that pipelines it with `EXEC` must not run the
+    /// transaction unguarded.
+    watch_failed: bool,
+    /// Its share of the node's memory for open transactions. Small ones need none.
+    memory: Option<Reservation>,
+}
+
+#[derive(Default)]
+struct Queue {
+    commands: Vec<(&'static Spec, Arguments)>,
+    /// The total length and number of their arguments.
+    bytes: usize,
+    arguments: usize,
+    /// Whether a command was rejected, so that `EXEC` must fail. Nothing more is stored then.
+    rejected: bool,
+}
+
+impl TransactionState {
+    /// Whether the connection is between `MULTI` and `EXEC`.
+    pub(super) fn is_open(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    /// Whether the command is queued rather than executed.
+    pub(super) fn queues(&self, spec: &Spec) -> bool {
+        let is_control = matches!(spec.handler, Handler::Control(control) if control != Control::Unwatch);
+        self.is_open() && !is_control && !spec.allows_anonymous
+    }
+
+    /// Records that the command `name` was rejected before it could be queued or executed.
+    pub(super) fn reject(&mut self, name: &[u8]) {
+        match &mut self.queue {
+            Some(queue) => *queue = Queue { rejected: true, ..Queue::default() },
+            None => self.watch_failed |= name.eq_ignore_ascii_case(b"watch"),
+        }
+        self.release_unused_memory();
+    }
+
+    /// Queues a command, or aborts the transaction if the command is forbidden or exceeds a limit.
+    pub(super) fn enqueue(
+        &mut self,
+        session: &Session,
+        spec: &'static Spec,
+        arguments: &[Bytes],
+    ) -> CommandResult {
+        self.try_enqueue(session, spec, arguments).inspect_err(|_| self.reject(&arguments[0]))?;
+        Ok(Reply::Status("QUEUED".into()))
+    }
+
+    fn try_enqueue(
+        &mut self,
+        session: &Session,
+        spec: &'static Spec,
+        arguments: &[Bytes],
+    ) -> Result<(), CommandError> {
+        // As in Redis, a forbidden key is reported now, and an invalid argument only by `EXEC`.
+        let caller = session.caller()?;
+        if let Handler::Data(parse) = spec.handler
+            && !caller.prefix().is_empty()
+            && let Ok(command) = parse(&Args::new(arguments, session))
+        {
+            command
+                .keys()
+                .iter()
+                .try_for_each(|key| caller.check_key(key))
+                .map_err(|error| from_error(&error))?;
+        }
+        let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
+        queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+        queue.arguments += arguments.len();
+        if queue.bytes > MAX_TRANSACTION_BYTES {
+            return Err(from_error(&too_many_bytes()));
+        }
+        if queue.commands.len() >= MAX_TRANSACTION_KEYS || queue.arguments > MAX_QUEUED_ARGUMENTS {
+            return Err(from_error(&too_many_keys()));
+        }
+        // The arguments are slices of the connection's input buffer, and would keep all of it alive.
+        queue
+            .commands
+            .push((spec, arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect()));
+        self.reserve_memory(session, 0)
+    }
+
+    fn bytes(&self) -> usize {
+        let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes + queue.arguments * OVERHEAD_BYTES);
+        queued + self.watched_bytes + self.watched.len() * OVERHEAD_BYTES
+    }
+
+    /// Reserves memory for the queued commands, the watched keys and `extra` bytes.
+    fn reserve_memory(&mut self, session: &Session, extra: usize) -> Result<(), CommandError> {
+        let bytes = self.bytes() + extra;
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(());
+        }
+        let token_id = session.caller()?.token_id;
+        let memory =
+            self.memory.get_or_insert_with(|| session.node.transaction_memory.for_token(token_id).reserve());
+        memory.grow_to(bytes).map_err(|_| {
+            let error =
+                Error::new(ErrorCode::Overloaded, "open transactions and watches hold too much memory");
+            from_error(&error.hint("finish or discard other transactions, then start this one again"))
+        })
+    }
+
+    fn release_unused_memory(&mut self) {
+        let bytes = self.bytes();
+        self.memory.iter_mut().for_each(|memory| memory.shrink_to(bytes));
+    }
+
+    /// Executes one of the transaction commands.
+    pub(super) async fn control(
+        &mut self,
+        session: &mut Session,
+        control: Control,
+        arguments: &[Bytes],
+    ) -> CommandResult {
+        match (control, self.is_open()) {
+            (Control::Multi, true) => return Err(CommandError::new("ERR MULTI calls can not be nested")),
+            (Control::Watch, true) => return Err(CommandError::new("ERR WATCH inside MULTI is not allowed")),
+            (Control::Exec, false) => return Err(CommandError::new("ERR EXEC without MULTI")),
+            (Control::Discard, false) => return Err(CommandError::new("ERR DISCARD without MULTI")),
+            (Control::Multi, false) => self.queue = Some(Queue::default()),
+            (Control::Watch, false) => {
+                let watched = self.watch(session, arguments).await;
+                self.watch_failed |= watched.is_err();
+                self.release_unused_memory();
+                watched?;
+            }
+            (Control::Exec, true) => return std::mem::take(self).exec(session).await,
+            (Control::Discard | Control::Unwatch, _) => *self = TransactionState::default(),
+        }
+        Ok(Reply::Ok)
+    }
+
+    async fn watch(&mut self, session: &Session, arguments: &[Bytes]) -> Result<(), CommandError> {
+        // The keys outlive the request, so they must not keep the input buffer alive.
+        let arguments: Arguments =
+            arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+        let mut keys = Args::new(&arguments, session).keys(1..arguments.len())?;
+        keys.sort_unstable();
+        keys.dedup();
+        keys.retain(|key| !self.watched.contains_key(key));
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let bytes: usize = keys.iter().map(|key| key.len()).sum();
+        if self.watched.len() + keys.len() > MAX_TRANSACTION_KEYS {
+            return Err(from_error(&too_many_keys()));
+        }
+        if self.watched_bytes + bytes > MAX_TRANSACTION_BYTES {
+            return Err(from_error(&too_many_bytes()));
+        }
+        self.reserve_memory(session, bytes + keys.len() * OVERHEAD_BYTES)?;
+        let transaction = Transaction::single(KeyCommand::Watch(keys.clone()));
+        let outcome =
+            session.node.router.execute(session.caller()?, transaction, Options::new(COMMAND_TIMEOUT));
+        let reply = outcome.await.map_err(|error| from_error(&error))?.into_reply();
+        let expected: Option<Vec<Expected>> = match &reply {
+            Reply::Array(states) if states.len() == keys.len() => {
+                states.iter().map(Expected::from_watch_reply).collect()
+            }
+            _ => None,
+        };
+        self.watched.extend(keys.into_iter().zip(expected.ok_or_else(|| from_error(&reply.unexpected()))?));
+        self.watched_bytes += bytes;
+        Ok(())
+    }
+
+    /// Executes the queued commands. If the transaction fails, commands such as `SELECT` have no effect either.
+    async fn exec(self, session: &mut Session) -> CommandResult {
+        let Queue { commands, rejected, .. } = self.queue.unwrap_or_default();
+        if rejected {
+            return Err(CommandError::new("EXECABORT Transaction discarded because of previous errors."));
+        }
+        if self.watch_failed {
+            return Err(CommandError::new("EXECABORT Transaction discarded because a WATCH failed."));
+        }
+        // The token may have changed since the commands were queued.
+        let caller = session.caller()?;
+        commands
+            .iter()
+            .try_for_each(|(spec, _)| caller.check_role(spec.role))
+            .map_err(|error| from_error(&error))?;
+        let preconditions = self.watched.into_iter().map(|(key, expected)| Precondition { key, expected });
+        let mut updated = session.clone();
+        match execute_queued(&mut updated, &commands, preconditions.collect()).await {
+            Ok(Some(replies)) => {
+                *session = updated;
+                Ok(Reply::Array(replies))
+            }
+            Ok(None) => Ok(Reply::NilArray),
+            Err(error) => Err(match error.code() {
+                ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
+                    format!("EXECABORT Transaction discarded because of: {error}").into()
+                }
+                _ => from_error(&error),
+            }),
+        }
+    }
+}
+
+/// Returns the replies to `queued`, or `None` if a precondition failed.
+async fn execute_queued(
+    session: &mut Session,
+    queued: &[(&'static Spec, Arguments)],
+    preconditions: Vec<Precondition>,
+) -> Result<Option<Vec<Reply>>> {
+    let splits = session.node.view().split_transactions && preconditions.is_empty();
+    let atomicity = if splits { Atomicity::PerGroup } else { Atomicity::Atomic };
+    let mut transaction = Transaction { preconditions, atomicity, ..Transaction::default() };
+
+    let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
+    let accesses =
+        queued.iter().filter(|(spec, _)| is_keyspace(spec) || matches!(spec.handler, Handler::Data(_)));
+    if let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec))
+        && (accesses.count() > 1 || !transaction.preconditions.is_empty())
+    {
+        // A changed watched key takes precedence, so that the client retries as usual.
+        if submit(session, transaction).await?.is_none() {
+            return Ok(None);
+        }
+        let name = spec.name.to_ascii_uppercase();
+        let detail = format!("{name} cannot share a transaction with WATCH or with commands on keys");
+        return Err(Error::new(ErrorCode::BadRequest, detail).hint("send it outside of MULTI"));
+    }
+
+    // `None` stands for the next reply of the transaction.
+    let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
+    for (index, (spec, arguments)) in queued.iter().enumerate() {
+        let reply = match spec.handler {
+            Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
+                Ok(command) => {
+                    transaction.commands.push(command);
+                    None
+                }
+                Err(error) => Some(Reply::Error(error)),
+            },
+            _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
+        };
+        reply_bytes += reply.as_ref().filter(|_| !is_keyspace(spec)).map_or(0, Reply::size);
+        if reply_bytes > MAX_TRANSACTION_BYTES {
+            return Err(too_many_bytes());
+        }
+        replies.push(reply);
+        if (index + 1).is_multiple_of(COMMANDS_PER_TURN) {
+            tokio::task::yield_now().await;
+        }
+    }
+    let Some(executed) = submit(session, transaction).await? else { return Ok(None) };
+    let mut executed = executed.into_iter();
+    let incomplete = || Error::new(ErrorCode::UnknownOutcome, "the transaction's reply is incomplete");
+    let replies = replies.into_iter().map(|reply| reply.or_else(|| executed.next()).ok_or_else(incomplete));
+    replies.collect::<Result<_>>().map(Some)
+}
+
+/// Returns the replies of `transaction`, or `None` if a precondition failed.
+async fn submit(session: &Session, transaction: Transaction) -> Result<Option<Vec<Reply>>> {
+    if transaction.preconditions.is_empty() && transaction.commands.is_empty() {
+        return Ok(Some(Vec::new()));
+    }
+    let unauthorized = || Error::new(ErrorCode::Unauthorized, "the connection is not authenticated");
+    let caller = session.caller.as_ref().ok_or_else(unauthorized)?;
+    match session.node.router.execute(caller, transaction, Options::new(COMMAND_TIMEOUT)).await? {
+        Outcome::Executed(replies) => Ok(Some(replies.into_vec())),
+        Outcome::PreconditionFailed { .. } => Ok(None),
+    }
+}

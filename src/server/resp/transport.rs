@@ -1,0 +1,305 @@
+//! Buffered input and output of a Redis connection.
+//!
+//! Commands are executed only while the client accepts their replies. Input is still read meanwhile, because
+//! many clients send a whole pipeline before they read anything. Both buffers are charged to the node's
+//! memory budgets. A client that neither reads nor leaves room for more input is disconnected by the TCP user
+//! timeout.
+
+use super::encoder::{Encoder, Step, write_line, write_number};
+use super::parser::Parser;
+use crate::access::Caller;
+use crate::kv::{ChunkedValue, Reply};
+use crate::limits::Reservation;
+use crate::node::Node;
+use crate::server::socket::Socket;
+use bytes::BytesMut;
+use futures_util::FutureExt as _;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Buffers up to this size are covered by the connection's slot rather than by the memory budgets.
+pub(super) const UNCHARGED_BYTES: usize = 64 << 10;
+/// Execution pauses while this much output is unsent.
+const OUTPUT_HIGH_WATER: usize = 64 << 10;
+/// A client that has sent this much input without reading is probably blocked in a write. Execution then
+/// continues until [`MAX_UNSENT_BYTES`] of output are buffered, because replies are often the smaller part.
+const LONG_PIPELINE_BYTES: usize = 1 << 20;
+const MAX_UNSENT_BYTES: usize = 16 << 20;
+/// Maximum input that is read ahead while execution is paused.
+const MAX_READ_AHEAD_BYTES: usize = 64 << 20;
+/// The minimum free capacity for a read between requests.
+const IDLE_READ_BYTES: usize = 1024;
+/// While the reply budget is exceeded, a client that accepts no output for this long is disconnected.
+const OVER_BUDGET_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a client has to read its last replies.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client's socket with its buffers.
+pub(super) struct Transport {
+    node: Arc<Node>,
+    reader: ReadHalf<Socket>,
+    writer: WriteHalf<Socket>,
+    /// Holds the input buffer.
+    pub parser: Parser,
+    /// Whether the client has shut down its side. It may still read.
+    pub end_of_input: bool,
+    /// Bytes read and written since this counter was last reset.
+    pub traffic: usize,
+    /// The size of the requests that were parsed but are not executed yet, in bytes.
+    pub pending_request_bytes: usize,
+    /// The size of the replies that are complete but not encoded yet, in bytes.
+    pub pending_reply_bytes: usize,
+    output: Vec<u8>,
+    /// The length of the prefix of `output` that has been written.
+    sent: usize,
+    /// TLS may hold back written data until it is flushed.
+    needs_flush: bool,
+    token_id: Option<u64>,
+    input_memory: Option<Reservation>,
+    output_memory: Option<Reservation>,
+}
+
+impl Transport {
+    pub(super) fn new(node: Arc<Node>, socket: Socket) -> Transport {
+        let (reader, writer) = tokio::io::split(socket);
+        Transport {
+            node,
+            reader,
+            writer,
+            parser: Parser::default(),
+            end_of_input: false,
+            traffic: 0,
+            pending_request_bytes: 0,
+            pending_reply_bytes: 0,
+            output: Vec::new(),
+            sent: 0,
+            needs_flush: false,
+            token_id: None,
+            input_memory: None,
+            output_memory: None,
+        }
+    }
+
+    /// Sets the token that is charged for the buffers from now on.
+    pub(super) fn set_token_id(&mut self, token_id: Option<u64>) {
+        if std::mem::replace(&mut self.token_id, token_id) != token_id {
+            (self.input_memory, self.output_memory) = (None, None);
+        }
+    }
+
+    /// The number of bytes of output that have not been written yet.
+    pub(super) fn unsent(&self) -> usize {
+        self.output.len() - self.sent
+    }
+
+    /// Updates the charge for input. Returns `false` if the budget cannot cover it.
+    pub(super) fn charge_input(&mut self) -> bool {
+        let bytes = self.parser.bytes() + self.pending_request_bytes;
+        if bytes <= UNCHARGED_BYTES {
+            // An idle connection must not keep the allocation of its last large request.
+            if self.input_memory.take().is_some() {
+                self.parser.buffer = BytesMut::from(&self.parser.buffer[..]);
+            }
+            return true;
+        }
+        let reserve = || self.node.request_memory.for_token(self.token_id).reserve();
+        let memory = self.input_memory.get_or_insert_with(reserve);
+        memory.shrink_to(bytes);
+        memory.grow_to(bytes).is_ok()
+    }
+
+    /// Updates the charge for output, which cannot be rejected. Returns `false` if the budget is exceeded.
+    pub(super) fn charge_output(&mut self) -> bool {
+        let bytes = self.output.len() + self.pending_reply_bytes;
+        if bytes <= UNCHARGED_BYTES {
+            self.output_memory = None;
+            return true;
+        }
+        let reserve = || self.node.reply_memory.for_token(self.token_id).reserve();
+        let memory = self.output_memory.get_or_insert_with(reserve);
+        memory.shrink_to(0);
+        memory.grow_unchecked(bytes);
+        memory.grow(0).is_ok()
+    }
+
+    /// Buffers an error reply, regardless of backpressure.
+    pub(super) fn write_error(&mut self, text: &str) {
+        write_line(&mut self.output, b'-', text);
+    }
+
+    /// Encodes `reply`, waiting for the client whenever too much output is unsent.
+    ///
+    /// # Errors
+    ///
+    /// If the connection has to be closed, because the client is gone or the reply cannot be completed.
+    pub(super) async fn write_reply(
+        &mut self,
+        reply: Reply,
+        resp3: bool,
+        caller: Option<&Caller>,
+    ) -> io::Result<()> {
+        let mut encoder = Encoder::new(reply, resp3);
+        loop {
+            // Waiting is boxed because it is rare, and would enlarge the future of every connection.
+            match encoder.encode(&mut self.output, self.sent + OUTPUT_HIGH_WATER) {
+                Step::Done => return Ok(()),
+                Step::Full => Box::pin(self.wait_for_client()).await?,
+                Step::Bulk(bytes) => {
+                    write_number(&mut self.output, b'$', bytes.len() as i64);
+                    Box::pin(self.write_bytes(&bytes)).await?;
+                    self.output.extend_from_slice(b"\r\n");
+                }
+                Step::Chunked(value) => {
+                    let caller = caller.ok_or(io::ErrorKind::PermissionDenied)?;
+                    Box::pin(self.write_chunked(caller, value)).await?;
+                }
+            }
+        }
+    }
+
+    async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for piece in bytes.chunks(OUTPUT_HIGH_WATER) {
+            self.output.extend_from_slice(piece);
+            self.wait_for_client().await?;
+        }
+        Ok(())
+    }
+
+    /// Streams a chunked value. RESP cannot report a failure after the length has been sent, so the connection
+    /// is closed in that case.
+    async fn write_chunked(&mut self, caller: &Caller, value: ChunkedValue) -> io::Result<()> {
+        let size = value.size;
+        let mut chunks = self.node.router.open_chunks(caller, value, 0..size, b"the key");
+        let mut piece = match chunks.next().await {
+            Ok(piece) => piece,
+            Err(error) => {
+                // The command may have been a write, such as `GETDEL`, so the error must not invite a retry.
+                self.write_error(&format!("ERR the command was executed, but {}", error.detail()));
+                return Ok(());
+            }
+        };
+        write_number(&mut self.output, b'$', size as i64);
+        while let Some(bytes) = piece {
+            self.write_bytes(&bytes).await?;
+            piece = chunks.next().await.map_err(io::Error::other)?;
+        }
+        self.output.extend_from_slice(b"\r\n");
+        Ok(())
+    }
+
+    /// Sends output until execution may continue, reading ahead meanwhile.
+    async fn wait_for_client(&mut self) -> io::Result<()> {
+        // Only output postpones the deadline. Otherwise a trickle of input could hold any amount of memory.
+        let mut deadline = None;
+        while self.unsent() >= OUTPUT_HIGH_WATER {
+            if let Some(written) = self.write_now() {
+                written?;
+                deadline = None;
+                continue;
+            }
+            let within_budget = self.charge_output();
+            let buffered = self.parser.buffer.len();
+            if within_budget && buffered >= LONG_PIPELINE_BYTES && self.unsent() < MAX_UNSENT_BYTES {
+                break;
+            }
+            let may_read = buffered < MAX_READ_AHEAD_BYTES && self.charge_input();
+            let transfer = self.transfer(if may_read { u64::MAX } else { 0 });
+            let is_input = if within_budget {
+                transfer.await?
+            } else {
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + OVER_BUDGET_WRITE_TIMEOUT);
+                timeout_at(deadline, transfer).await??
+            };
+            deadline = deadline.filter(|_| is_input && !within_budget);
+        }
+        Ok(())
+    }
+
+    /// Writes as much output as the socket accepts without waiting. Returns `None` if that is nothing.
+    pub(super) fn write_now(&mut self) -> Option<io::Result<()>> {
+        if self.unsent() == 0 {
+            return None;
+        }
+        let written = self.writer.write(&self.output[self.sent..]).now_or_never()?;
+        Some(written.and_then(|count| self.advance(count)))
+    }
+
+    /// Waits until some output is written or up to `max_read` bytes are read. Returns whether input arrived or
+    /// ended. Cancel safe.
+    pub(super) async fn transfer(&mut self, max_read: u64) -> io::Result<bool> {
+        let (unsent, may_read) = (&self.output[self.sent..], max_read > 0 && !self.end_of_input);
+        let buffer = &mut self.parser.buffer;
+        if may_read {
+            buffer.reserve(if buffer.is_empty() { IDLE_READ_BYTES } else { UNCHARGED_BYTES });
+        }
+        let mut reader = (&mut self.reader).take(max_read);
+        let writer = &mut self.writer;
+        let send = async {
+            match unsent {
+                [] => writer.flush().await.map(|()| None),
+                unsent => writer.write(unsent).await.map(Some),
+            }
+        };
+        tokio::select! {
+            biased;
+            written = send, if !unsent.is_empty() || self.needs_flush => {
+                match written? {
+                    Some(count) => self.advance(count)?,
+                    None => self.needs_flush = false,
+                }
+                Ok(false)
+            }
+            read = reader.read_buf(buffer), if may_read => {
+                let count = read?;
+                self.traffic += count;
+                self.end_of_input = count == 0;
+                Ok(true)
+            }
+            else => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
+
+    /// Reads the input that has already arrived.
+    pub(super) fn read_now(&mut self) {
+        self.parser.buffer.reserve(UNCHARGED_BYTES);
+        // An error is reported by the next write.
+        let _ = self.reader.read_buf(&mut self.parser.buffer).now_or_never();
+    }
+
+    fn advance(&mut self, written: usize) -> io::Result<()> {
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        self.sent += written;
+        self.traffic += written;
+        self.needs_flush = true;
+        if self.sent > self.output.len() / 2 {
+            self.output.drain(..std::mem::take(&mut self.sent));
+        }
+        Ok(())
+    }
+
+    /// Frees the output buffer's excess capacity if it is empty.
+    pub(super) fn trim(&mut self) {
+        if self.output.is_empty() {
+            self.output.shrink_to(UNCHARGED_BYTES);
+        }
+    }
+
+    /// Sends the remaining output and closes the connection. Does not wait if memory is short.
+    pub(super) async fn close(mut self) {
+        let limit = if self.charge_input() & self.charge_output() { CLOSE_TIMEOUT } else { Duration::ZERO };
+        let finish = async {
+            self.writer.write_all(&self.output[self.sent..]).await?;
+            self.writer.shutdown().await
+        };
+        tokio::select! {
+            biased;
+            _ = finish => {}
+            () = sleep(limit) => {}
+        }
+    }
+}

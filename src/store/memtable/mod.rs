@@ -1,0 +1,334 @@
+//! A write buffer in front of a [`State`], with cheap point-in-time views.
+//!
+//! Applied writes are already durable in the Raft log, so they need not wait for the index. They go to the
+//! *active* table. When that is full it is *rotated*: it becomes immutable, and a background thread *drains* it
+//! into the state as one sorted batch. After a crash the state is at a batch boundary, and the log replays the
+//! rest.
+//!
+//! Tables keep every version of a row, so a view is just the two tables, a sequence number in the active one,
+//! and a view of the underlying state as of the last drain. Neither views nor scans cause a drain.
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use super::state::{Batch, DiskUsage, State, View, Visitor, is_successor};
+use super::value_log::{ValueLog, ValueLogPin};
+use crate::error::{Error, ErrorCode, Result};
+use parking_lot::{Mutex, RwLock};
+use smallvec::SmallVec;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use table::{Change, Cursor, Direction, Sequence, Table};
+
+/// How long a compaction waits for views that predate the last drain. Replicas renew theirs every 100 ms.
+const OLD_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A scan that skips more deleted rows than this starts a background drain, but does not wait for it.
+const MAX_SKIPPED_TOMBSTONES: usize = 4096;
+
+/// Runs a task in the background.
+pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
+
+/// A [`State`] that buffers recent writes in memory. It must be the only writer of the state that it wraps.
+pub struct Memtable {
+    state: Arc<dyn State>,
+    /// Writers hold the read lock, which excludes a rotation.
+    layers: RwLock<Arc<Layers>>,
+    /// The current [`Layers::rotations`], readable without a lock.
+    rotations: AtomicU64,
+    /// Held during a drain, so that batches reach the state in order. Refers to the [`Layers::base`] that the
+    /// last drain replaced.
+    draining: Mutex<Option<Weak<dyn View>>>,
+    /// Whether a background drain has been requested but has not started yet.
+    drain_requested: AtomicBool,
+    /// The buffer size that triggers a drain, in bytes.
+    limit: usize,
+    spawn: SpawnFn,
+    this: Weak<Memtable>,
+}
+
+/// The sources of rows, newest first.
+#[derive(Clone)]
+struct Layers {
+    active: Arc<Table>,
+    /// The table that is being drained.
+    immutable: Option<Arc<Table>>,
+    /// The state after the last drain. It does not pin the value log, because an idle memtable keeps it
+    /// indefinitely.
+    base: Result<Arc<dyn View>>,
+    /// The number of tables that were active before `active`.
+    rotations: u64,
+}
+
+impl Layers {
+    fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Vec<u8>>> {
+        self.active.get(row, sequence).or_else(|| self.immutable.as_ref()?.get(row, Sequence::MAX))
+    }
+
+    fn base(&self) -> Result<&dyn View> {
+        self.base.as_deref().map_err(Error::clone)
+    }
+}
+
+impl Memtable {
+    /// Wraps `state` with a buffer of about `limit` bytes. A drain in progress holds about as much again.
+    pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
+        let base = state.unpinned_view();
+        let layers = Layers { active: Arc::default(), immutable: None, base, rotations: 0 };
+        Arc::new_cyclic(|this| Memtable {
+            state,
+            layers: RwLock::new(Arc::new(layers)),
+            rotations: AtomicU64::new(0),
+            draining: Mutex::default(),
+            drain_requested: AtomicBool::new(false),
+            limit,
+            spawn,
+            this: this.clone(),
+        })
+    }
+
+    /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
+    fn drain(&self) -> Result<()> {
+        let mut replaced_base = self.draining.lock();
+        self.drain_requested.store(false, SeqCst);
+        // Only a drain replaces the layers, so this copy stays current.
+        let mut layers = Layers::clone(&self.layers.read());
+        if layers.immutable.is_none() && layers.active.sequence() > 0 {
+            let successor = Arc::new(layers.active.successor());
+            layers.immutable = Some(std::mem::replace(&mut layers.active, successor));
+            layers.rotations += 1;
+            self.rotations.store(layers.rotations, SeqCst);
+            self.publish(layers.clone());
+        }
+        let Some(immutable) = layers.immutable.take() else { return Ok(()) };
+        // On error the table stays in the published layers, where readers still find its rows.
+        self.state.write_owned(immutable.to_batch())?;
+        *replaced_base = layers.base.as_ref().ok().map(Arc::downgrade);
+        layers.base = Ok(self.state.unpinned_view()?);
+        self.publish(layers);
+        Ok(())
+    }
+
+    fn publish(&self, layers: Layers) {
+        let replaced = std::mem::replace(&mut *self.layers.write(), Arc::new(layers));
+        // Release the old snapshot outside the lock.
+        drop(replaced);
+    }
+
+    fn current_view(&self) -> Result<MemtableView> {
+        let closing = || Error::new(ErrorCode::StorageFailure, "this generation is being closed");
+        let memtable = self.this.upgrade().ok_or_else(closing)?;
+        let pin = self.value_log().pin();
+        let layers = self.layers.read();
+        Ok(MemtableView { memtable, sequence: layers.active.sequence(), layers: layers.clone(), _pin: pin })
+    }
+
+    /// Starts a drain in the background, unless one has been requested already.
+    fn request_drain(&self) {
+        if !self.drain_requested.swap(true, SeqCst)
+            && let Some(this) = self.this.upgrade()
+        {
+            // The state latches any error, and the next write reports it.
+            (self.spawn)(Box::new(move || drop(this.drain())));
+        }
+    }
+}
+
+impl State for Memtable {
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+        let buffered = self.layers.read().get(row, Sequence::MAX);
+        buffered.map_or_else(|| self.state.get(row), Ok)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.current_view()?.scan(from, to, visit)
+    }
+
+    fn write(&self, batch: &Batch) -> Result<()> {
+        if let Some(error) = self.state.failure() {
+            return Err(error);
+        }
+        let size = self.layers.read().active.write(batch);
+        if size >= 4 * self.limit {
+            // Draining has fallen behind, so stall the writer.
+            return self.drain();
+        }
+        if size >= self.limit {
+            self.request_drain();
+        }
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.drain()?;
+        self.state.flush()
+    }
+
+    fn compact(&self, from: &[u8], to: &[u8]) {
+        if self.drain().is_err() {
+            return;
+        }
+        // A view from before the drain would keep the rows that the drain deleted.
+        let (replaced_base, started) = (self.draining.lock().clone(), Instant::now());
+        while replaced_base.as_ref().is_some_and(|base| base.strong_count() > 0)
+            && started.elapsed() < OLD_VIEW_TIMEOUT
+        {
+            std::thread::sleep(OLD_VIEW_POLL_INTERVAL);
+        }
+        self.state.compact(from, to);
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        self.state.disk_usage()
+    }
+
+    fn view(&self) -> Result<Arc<dyn View>> {
+        Ok(Arc::new(self.current_view()?))
+    }
+
+    fn failure(&self) -> Option<Error> {
+        self.state.failure()
+    }
+
+    fn value_log(&self) -> &Arc<ValueLog> {
+        self.state.value_log()
+    }
+}
+
+struct MemtableView {
+    memtable: Arc<Memtable>,
+    layers: Arc<Layers>,
+    /// The last visible batch of the active table.
+    sequence: Sequence,
+    _pin: ValueLogPin,
+}
+
+impl MemtableView {
+    /// Whether the view's active table is still the memtable's. Until it is rotated, the underlying state
+    /// differs from the view's base only in rows of the view's immutable table.
+    fn is_recent(&self) -> bool {
+        self.memtable.rotations.load(SeqCst) == self.layers.rotations
+    }
+
+    /// Merges the tables into a scan of the base.
+    fn merge(&self, from: &[u8], to: &[u8], direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
+        if from >= to {
+            return Ok(());
+        }
+        let immutable = self.layers.immutable.as_deref().map(|table| (table, Sequence::MAX));
+        let tables = std::iter::once((&*self.layers.active, self.sequence)).chain(immutable);
+        let cursors = tables.map(|(table, sequence)| Cursor::new(table, sequence, (from, to), direction));
+        let mut buffered = BufferedRows { cursors: cursors.collect(), direction, tombstones: 0 };
+
+        // A scan that stops at the very first possible row does not need the base. This is how the ends of a
+        // queue are read, and a LevelDB seek there may have to skip many tombstones.
+        let mut visited = None;
+        if let Some((row, Some(value))) = buffered.current()
+            && if direction == Direction::Forward { row == from } else { is_successor(row, to) }
+        {
+            if visit(row, value).is_break() || is_successor(from, to) {
+                return Ok(());
+            }
+            visited = Some(row.to_vec());
+            buffered.advance();
+        }
+
+        let mut flow = ControlFlow::Continue(());
+        let visit_base = &mut |row: &[u8], value: &[u8]| {
+            if visited.take().is_none_or(|visited| visited != row) {
+                flow = buffered.visit_through(row, value, visit);
+            }
+            flow
+        };
+        match direction {
+            Direction::Forward => self.layers.base()?.scan(from, to, visit_base)?,
+            Direction::Reverse => self.layers.base()?.scan_reverse(from, to, visit_base)?,
+        }
+        while flow.is_continue() && buffered.current().is_some() {
+            flow = buffered.visit_current(visit);
+        }
+        // Without further writes these would stay in memory, and every scan would have to skip them.
+        if buffered.tombstones > MAX_SKIPPED_TOMBSTONES && self.is_recent() {
+            self.memtable.request_drain();
+        }
+        Ok(())
+    }
+}
+
+impl View for MemtableView {
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+        if let Some(value) = self.layers.get(row, self.sequence) {
+            return Ok(value);
+        }
+        // Prefer the state, which has a row cache. Its result is valid if no newer table has begun to drain by
+        // the time the read completes.
+        if self.is_recent() {
+            let value = self.memtable.state.get(row)?;
+            if self.is_recent() {
+                return Ok(value);
+            }
+        }
+        self.layers.base()?.get(row)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.merge(from, to, Direction::Forward, visit)
+    }
+
+    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.merge(from, to, Direction::Reverse, visit)
+    }
+
+    fn value_log(&self) -> &Arc<ValueLog> {
+        self.memtable.value_log()
+    }
+}
+
+/// The changes in a view's tables, in scan order. Where both tables have a row, the newer one wins.
+struct BufferedRows<'a> {
+    /// Newest first.
+    cursors: SmallVec<[Cursor<'a>; 2]>,
+    direction: Direction,
+    /// The number of deleted rows that the scan has skipped.
+    tombstones: usize,
+}
+
+impl BufferedRows<'_> {
+    fn current(&self) -> Option<Change<'_>> {
+        // `min_by` returns the first of several equal elements.
+        self.cursors.iter().filter_map(Cursor::current).min_by(|a, b| self.direction.compare(a.0, b.0))
+    }
+
+    fn advance(&mut self) {
+        let current = self.current().map(|(row, _)| row);
+        let is_current = |cursor: &Cursor<'_>| cursor.current().map(|(row, _)| row) == current;
+        let at_current: SmallVec<[bool; 2]> = self.cursors.iter().map(is_current).collect();
+        for (cursor, _) in self.cursors.iter_mut().zip(at_current).filter(|(_, at_current)| *at_current) {
+            cursor.advance();
+        }
+    }
+
+    /// Visits the current row unless it is deleted, and moves past it.
+    fn visit_current(&mut self, visit: &mut Visitor<'_>) -> ControlFlow<()> {
+        match self.current() {
+            Some((row, Some(value))) => visit(row, value)?,
+            _ => self.tombstones += 1,
+        }
+        self.advance();
+        ControlFlow::Continue(())
+    }
+
+    /// Visits the buffered rows that precede a row of the base, and then that row or its buffered replacement.
+    fn visit_through(&mut self, row: &[u8], value: &[u8], visit: &mut Visitor<'_>) -> ControlFlow<()> {
+        loop {
+            match self.current().map(|(buffered, _)| self.direction.compare(buffered, row)) {
+                Some(std::cmp::Ordering::Less) => self.visit_current(visit)?,
+                Some(std::cmp::Ordering::Equal) => return self.visit_current(visit),
+                Some(std::cmp::Ordering::Greater) | None => return visit(row, value),
+            }
+        }
+    }
+}

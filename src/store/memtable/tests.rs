@@ -1,0 +1,157 @@
+use super::*;
+use crate::store::doubles::{SeededRng, SimDisk};
+use crate::store::gc::{GcOptions, collect};
+use crate::store::state::Generations as _;
+use crate::store::tests::{create, rows};
+use crate::store::{keys, record};
+use proptest::prelude::*;
+use raft::eraftpb::ConfState;
+use std::collections::BTreeMap;
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+const BACKGROUND: SpawnFn = |work| crate::system::spawn("index", work);
+
+fn disk() -> SimDisk {
+    SimDisk::new(1, ConfState::default(), &Batch::default())
+}
+
+/// Returns one of a few hundred rows in three partitions. Many are each other's immediate successors.
+fn random_row(random: &mut SeededRng) -> Vec<u8> {
+    let mut row = vec![2 + random.up_to(2) as u8];
+    for _ in 0..random.up_to(3) {
+        row.push(random.up_to(4) as u8);
+    }
+    row
+}
+
+/// Compares a lookup, and a scan that may stop early, with the model.
+fn check(view: &dyn View, model: &Model, random: &mut SeededRng) {
+    let row = random_row(random);
+    assert_eq!(view.get(&row).unwrap().as_ref(), model.get(&row), "{row:?}");
+
+    let (from, to, limit) = (random_row(random), random_row(random), 1 << random.up_to(9));
+    let mut expected: Vec<_> =
+        model.clone().into_iter().filter(|(row, _)| (&from..&to).contains(&row)).collect();
+    let mut found = Vec::new();
+    let visit = &mut |row: &[u8], value: &[u8]| {
+        assert_eq!(view.get(row).unwrap().as_deref(), Some(value), "a visitor must be able to read");
+        found.push((row.to_vec(), value.to_vec()));
+        if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    if random.up_to(1) == 0 {
+        view.scan(&from, &to, visit).unwrap();
+    } else {
+        view.scan_reverse(&from, &to, visit).unwrap();
+        expected.reverse();
+    }
+    expected.truncate(limit);
+    assert_eq!(found, expected, "{from:?}..{to:?}");
+}
+
+/// Writes random batches while another thread checks old and new views against the model they were taken at.
+fn check_against_model(state: Arc<dyn State>, limit: usize, spawn: SpawnFn, seed: u64) {
+    let memtable = Memtable::new(state, limit, spawn);
+    let (sender, receiver) = std::sync::mpsc::sync_channel::<(Arc<dyn View>, Model)>(4);
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let (mut random, mut views) = (SeededRng::new(!seed), Vec::new());
+            for view in receiver {
+                views.insert(0, view);
+                if views.len() > 4 {
+                    views.remove(1 + random.up_to(3));
+                }
+                views.iter().for_each(|(view, model)| check(&**view, model, &mut random));
+            }
+        });
+        let (sender, mut random, mut model) = (sender, SeededRng::new(seed), Model::new());
+        for step in 0..200u32 {
+            let mut batch = Batch::default();
+            for _ in 0..random.up_to(12) {
+                let row = random_row(&mut random);
+                if random.up_to(2) == 0 {
+                    model.remove(&row);
+                    batch.delete(row);
+                } else {
+                    model.insert(row.clone(), step.to_le_bytes().to_vec());
+                    batch.put(row, step.to_le_bytes().to_vec());
+                }
+            }
+            memtable.write(&batch).unwrap();
+            if random.up_to(99) == 0 {
+                memtable.flush().unwrap();
+            }
+            let row = random_row(&mut random);
+            assert_eq!(memtable.get(&row).unwrap().as_ref(), model.get(&row));
+            sender.send((memtable.view().unwrap(), model.clone())).unwrap();
+        }
+    });
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn views_match_a_model(seed: u64, limit in 0..3000usize, spawn in 0..3usize) {
+        let spawn = [BACKGROUND, |work| work(), drop][spawn];
+        check_against_model(disk().open().1.live(), limit, spawn, seed);
+    }
+
+    #[test]
+    fn views_of_leveldb_match_a_model_during_drains(seed: u64, limit in 0..1000usize) {
+        let dir = tempfile::tempdir().unwrap();
+        check_against_model(create(dir.path(), &Batch::default()).1.live(), limit, BACKGROUND, seed);
+    }
+}
+
+#[test]
+fn views_and_scans_do_not_drain() {
+    let disk = disk();
+    let memtable = Memtable::new(disk.open().1.live(), 1 << 20, |work| work());
+    memtable.write(&rows(&[("a", Some("1"))])).unwrap();
+    assert_eq!(memtable.view().unwrap().scan_keys(b"a", b"z", 9).unwrap(), [b"a"]);
+    assert_eq!(memtable.scan_keys(b"a", b"z", 9).unwrap(), [b"a"]);
+    assert_eq!(disk.row(b"a"), None);
+}
+
+#[test]
+fn only_open_views_pin_the_value_log() {
+    let state = disk().open().1.live();
+    let (values, row, value) = (state.value_log().clone(), keys::record(b"a"), [7; 100]);
+    let inline =
+        record::encode(&record::Meta { checksum: record::checksum(&value), ..Default::default() }, &value);
+    let mut writer = values.writer();
+    let indirect = writer.separate(&row, &inline).unwrap().into_owned();
+    writer.sync().unwrap();
+    writer.commit();
+
+    let memtable = Memtable::new(state, 1 << 20, |work| work());
+    memtable.write(&Batch { changes: vec![(row.clone(), Some(indirect.clone()))] }).unwrap();
+    let view = memtable.view().unwrap();
+    memtable.write(&Batch { changes: vec![(row.clone(), None)] }).unwrap();
+    let options = GcOptions {
+        first_segment: 0,
+        install_count: 0,
+        garbage_allowance: 0,
+        force_scan: true,
+        low_disk_space: false,
+        copy_budget: 0,
+    };
+    assert!(collect(&*memtable, options, &mut |_| Ok(()), &|| false).unwrap());
+    assert_eq!(values.gc_candidates(0, 0).unwrap().len(), 1);
+    assert_eq!(view.record_at(&row).unwrap().unwrap().value(), value);
+
+    let _renewed = memtable.view().unwrap();
+    drop(view);
+    assert!(values.gc_candidates(0, 0).unwrap().is_empty());
+}
+
+#[test]
+fn write_after_a_failed_drain_returns_the_error() {
+    let disk = disk();
+    let memtable = Memtable::new(disk.open().1.live(), 1, |work| work());
+    disk.fail_at(1);
+    memtable.write(&rows(&[("A", Some("1"))])).unwrap();
+    assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().code(), ErrorCode::StorageFailure);
+    assert_eq!(memtable.view().unwrap().get(b"A").unwrap().unwrap(), b"1");
+}

@@ -1,0 +1,135 @@
+//! HTTP/1.1 framing and connection handling, problem documents, and the `Catstore-Cluster` check.
+
+use crate::common::http_client::{connect, read_reply};
+use crate::common::{Cluster, Node, Reply, TestEnv, counter, wait_until};
+use std::io::{BufReader, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+
+const GET: &str = "GET /cluster HTTP/1.1\r\nHost: localhost\r\n\r\n";
+const PUT: &str = "PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nhappy";
+const CHUNKED: &str =
+    "PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhappy\r\n0\r\n\r\n";
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn open(node: &Node, text: &str) -> Connection {
+        let mut connection = Connection(BufReader::new(connect(node.port).unwrap()));
+        connection.send(text);
+        connection
+    }
+
+    fn send(&mut self, text: &str) {
+        self.0.get_mut().write_all(text.as_bytes()).unwrap();
+    }
+
+    fn reply(&mut self) -> Reply {
+        read_reply(&mut self.0, false).unwrap()
+    }
+
+    fn assert_closed(mut self) {
+        let mut rest = String::new();
+        self.0.read_to_string(&mut rest).unwrap();
+        assert_eq!(rest, "");
+    }
+}
+
+#[test]
+fn errors_are_problem_documents_with_specific_codes() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let long_key = format!("/get/{}", "k".repeat(4097));
+    for (path, status, code) in [
+        ("/nothing", 404, "not_found"),
+        ("/get/", 400, "key_empty"),
+        ("/put//x", 400, "key_empty"),
+        (&long_key, 400, "key_too_long"),
+        ("/get/A", 503, "no_workers"),
+        ("/kv?prefix=a", 503, "no_workers"),
+        ("/put/A/happy", 503, "no_workers"),
+        ("/clear/0", 503, "no_workers"),
+        ("/put_file/A/cat.jpg", 409, "conflict"),
+        ("/worker", 404, "not_found"),
+        ("/worker/0", 409, "conflict"),
+        ("/close/0", 409, "conflict"),
+    ] {
+        let reply = master.get(path).assert_problem(status, code);
+        assert_eq!(reply.header("x-content-type-options"), Some("nosniff"));
+    }
+    let malformed = "/get/%zz /get/a/b /kv?group=1 /put/A /put/A/b? /put/A/b?c=d /put/A/b?ttl=0 \
+        /get/A?consistency=no /delete/A? /kv/A?upload= /kv?limit=0 /kv?limit=10001 /kv?values=yes /clear/x \
+        /close/-1 /worker/99999999999 /cluster?x=1";
+    for path in malformed.split(' ') {
+        assert_eq!(master.get(path).error_code(), "bad_request", "{path}");
+    }
+    for header in [("If-Match", "7"), ("Catstore-Request-Id", "a b"), ("Catstore-Deadline", "soon")] {
+        master.request("PUT", "/kv/A", &[header], Some(b"x")).assert_problem(400, "bad_request");
+    }
+    for (method, status) in [("OPTIONS", 204), ("HEAD", 405), ("BREW", 405)] {
+        let reply = master.request(method, "/put/A/x", &[], None).assert_status(status);
+        assert_eq!(reply.header("allow"), Some("GET, PUT, POST, OPTIONS"));
+    }
+}
+
+#[test]
+fn request_for_another_cluster_is_rejected() {
+    let Cluster { worker, master, .. } = &Cluster::start();
+    let id = master.get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
+    let (own, other) = (("Catstore-Cluster", id.as_str()), ("Catstore-Cluster", "other"));
+    for node in [worker, master] {
+        for headers in [&[other][..], &[own, other]] {
+            for path in ["/put/A/x", "/kv/A", "/health"] {
+                let reply = node.request("GET", path, headers, None).assert_problem(503, "wrong_cluster");
+                assert_eq!(reply.header("catstore-cluster"), Some(id.as_str()));
+            }
+        }
+        assert!(
+            node.request("GET", "/kv/A", &[own], None).assert_status(404).header("catstore-epoch").is_some()
+        );
+        assert_eq!(node.get("/kv/A").header("catstore-cluster"), None);
+    }
+}
+
+#[test]
+fn pipelines_and_connection_options_are_handled() {
+    let Cluster { worker, .. } = &Cluster::start();
+    let mut pipeline = Connection::open(worker, &[GET, PUT, CHUNKED, GET, "cat\r\n\r\n"].concat());
+    assert_eq!([(); 5].map(|()| pipeline.reply().status), [200, 201, 200, 200, 400]);
+    pipeline.assert_closed();
+
+    let upgrade =
+        "GET /cluster HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+    for request in ["GET /cluster HTTP/1.0\r\n\r\n", upgrade] {
+        let mut connection = Connection::open(worker, request);
+        connection.reply().assert_status(200);
+        connection.assert_closed();
+    }
+    let mut half_closed = Connection::open(worker, GET);
+    half_closed.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    half_closed.reply().assert_status(200);
+    half_closed.assert_closed();
+
+    // A rejected request whose body never ends must not hold its connection.
+    for framing in ["Content-Length: 1000\r\n\r\nhap", "Transfer-Encoding: chunked\r\n\r\n5\r\nhap"] {
+        let mut connection =
+            Connection::open(worker, &format!("POST /cat HTTP/1.1\r\nHost: localhost\r\n{framing}"));
+        connection.reply().assert_status(404);
+        connection.0.get_ref().shutdown(Shutdown::Write).unwrap();
+        connection.assert_closed();
+    }
+}
+
+#[test]
+fn slow_requests_time_out_and_abandoned_ones_are_released() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let open_connections = || counter(&master.get("/metrics").text(), "catstore_open_connections");
+    let slow = ["G", "\r\n", &GET[..30], &PUT[..PUT.len() - 2]].map(|start| Connection::open(&master, start));
+    for start in ["", &GET[..10], GET, &PUT[..PUT.len() - 2]] {
+        drop(Connection::open(&master, start));
+    }
+    for mut connection in slow {
+        connection.reply().assert_status(408);
+    }
+    wait_until("only the scrape's connection is open", || (open_connections() == 1.0).then_some(()));
+}

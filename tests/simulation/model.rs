@@ -1,0 +1,350 @@
+//! The sequential specification of the keyspace: which replies a transaction may get in which state.
+//!
+//! The model does not predict versions. It learns each one when a reply first reveals it, and requires the
+//! versions of a key to increase.
+
+use crate::keys::{self, KEY_COUNT};
+use crate::system::MS;
+use catstore::codec::Blob;
+use catstore::kv::{
+    Command, Condition, Expected, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Page, Reply,
+    StringCommand, Transaction, Ttl, ValueData, checksum, parse_integer,
+};
+
+/// How early a key may expire: a percentage of its TTL for clock drift, plus milliseconds for migrations, which
+/// can advance the group's clock.
+const EXPIRY_TOLERANCE: (u64, u64) = (15, 5000);
+
+/// A reply that is not known and therefore matches any state, such as one group's share of a count.
+pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Stored {
+    value: Blob,
+    /// The earliest virtual time at which the key may expire.
+    expires: Option<u64>,
+    /// Whether [`KeyState::version`] is exact.
+    is_version_known: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct KeyState {
+    stored: Option<Stored>,
+    /// A lower bound of the key's version. If the key is absent, its next version must be higher.
+    version: u64,
+    /// A lower bound of the version that the key had when it was last deleted.
+    deleted_version: u64,
+}
+
+/// The state of all keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Model([KeyState; KEY_COUNT]);
+
+/// The result of a check: `None` if a reply is impossible in the current state.
+type Check<T = ()> = Option<T>;
+
+fn ensure(holds: bool) -> Check {
+    holds.then_some(())
+}
+
+fn earliest_expiry(invoked: u64, expiry: Expiry) -> u64 {
+    let Expiry::In(ttl) = expiry else { unreachable!("clients use only relative TTLs") };
+    let ttl = ttl.unsigned_abs();
+    invoked + ttl.saturating_sub(ttl * EXPIRY_TOLERANCE.0 / 100 + EXPIRY_TOLERANCE.1) * MS
+}
+
+impl KeyState {
+    fn exists(&self) -> bool {
+        self.stored.is_some()
+    }
+
+    fn value(&self) -> Option<&Blob> {
+        self.stored.as_ref().map(|stored| &stored.value)
+    }
+
+    fn expires(&self) -> Option<u64> {
+        self.stored.as_ref()?.expires
+    }
+
+    fn store(&mut self, value: Blob, expires: Option<u64>) {
+        self.stored = Some(Stored { value, expires, is_version_known: false });
+        self.version += 1;
+    }
+
+    fn delete(&mut self) -> bool {
+        if self.exists() {
+            self.deleted_version = self.version;
+        }
+        self.stored.take().is_some()
+    }
+
+    /// Changes the TTL of the key if it exists.
+    fn set_expiry(&mut self, expires: Option<u64>) -> bool {
+        self.value().cloned().map(|value| self.store(value, expires)).is_some()
+    }
+
+    /// A client learns a version only from an earlier reply, so a version that is not known yet cannot match.
+    fn satisfies(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::Any => true,
+            Condition::Absent => !self.exists(),
+            Condition::Exists => self.exists(),
+            Condition::Version(version) => {
+                self.stored.as_ref().is_some_and(|stored| stored.is_version_known) && self.version == version
+            }
+        }
+    }
+
+    /// Checks a reply that reveals the key's version, or that it is absent.
+    fn observe_version(&mut self, version: Option<u64>) -> Check {
+        let (Some(stored), Some(version)) = (&mut self.stored, version) else {
+            return ensure(!self.exists() && version.is_none());
+        };
+        ensure(if stored.is_version_known { version == self.version } else { version >= self.version })?;
+        (stored.is_version_known, self.version) = (true, version);
+        Some(())
+    }
+
+    /// Checks the reply to a read. A chunked value is compared by its checksum, which workers check the chunks
+    /// against.
+    fn observe(&mut self, reply: &Reply) -> Check {
+        let Reply::Value(found) = reply else { return ensure(*reply == Reply::Nil && !self.exists()) };
+        let value = self.value()?;
+        ensure(found.meta.size == value.len() as u64 && found.meta.checksum == checksum(value))?;
+        ensure(found.meta.expires.is_some() == self.expires().is_some())?;
+        if let ValueData::Inline(bytes) = &found.data {
+            ensure(bytes == value)?;
+        }
+        self.observe_version(Some(found.meta.version))
+    }
+
+    fn observe_failed_condition(&mut self, condition: Condition, current: Option<u64>) -> Check {
+        self.observe_version(current)?;
+        ensure(!self.satisfies(condition))
+    }
+
+    fn observe_watch(&mut self, reply: &Reply) -> Check {
+        match Expected::from_watch_reply(reply)? {
+            Expected::Version(version) => self.observe_version(Some(version)),
+            Expected::AbsentSince(version) => {
+                ensure(!self.exists() && self.version <= version)?;
+                self.version = version;
+                Some(())
+            }
+            Expected::Exists | Expected::Absent => None,
+        }
+    }
+
+    fn meets(&self, expected: Expected) -> bool {
+        match expected {
+            Expected::Version(version) => self.satisfies(Condition::Version(version)),
+            Expected::Exists => self.exists(),
+            Expected::Absent => !self.exists(),
+            Expected::AbsentSince(version) => !self.exists() && self.deleted_version <= version,
+        }
+    }
+}
+
+fn check_count(reply: &Reply, count: usize) -> Check {
+    ensure(*reply == Reply::Integer(count as i64) || *reply == UNKNOWN_COUNT)
+}
+
+impl Model {
+    /// Returns the keys that `transaction` accesses and that may have expired by `time`.
+    pub fn expirable_keys(&self, transaction: &Transaction, time: u64) -> Vec<usize> {
+        let is_accessed = |number: usize| {
+            let key = keys::key(number);
+            transaction.keys().next().is_none() || transaction.keys().any(|accessed| *accessed == key)
+        };
+        let is_due = |number: usize| self.0[number].expires().is_some_and(|expires| expires <= time);
+        (0..KEY_COUNT).filter(|number| is_due(*number) && is_accessed(*number)).collect()
+    }
+
+    pub fn expire(&mut self, number: usize) {
+        self.0[number].delete();
+    }
+
+    /// Describes the keys that `transaction` accesses.
+    pub fn describe(&self, transaction: &Transaction) -> String {
+        let state = |key: &Key| Some(format!("{key:?} = {:?}", self.0[keys::number(key)?]));
+        transaction.keys().filter_map(state).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Executes a transaction that was sent at `invoked`. Returns `false`, and leaves the state undefined, if it
+    /// cannot have this outcome.
+    pub fn execute(&mut self, transaction: &Transaction, outcome: &Outcome, invoked: u64) -> bool {
+        self.check_transaction(transaction, outcome, invoked).is_some()
+    }
+
+    fn key(&mut self, key: &Key) -> &mut KeyState {
+        &mut self.0[keys::number(key).expect("clients use only known keys")]
+    }
+
+    fn check_transaction(&mut self, transaction: &Transaction, outcome: &Outcome, invoked: u64) -> Check {
+        for (position, precondition) in transaction.preconditions.iter().enumerate() {
+            let state = self.key(&precondition.key);
+            if let Outcome::PreconditionFailed { index, current } = *outcome
+                && index == position
+            {
+                state.observe_version(current)?;
+                let may_fail_spuriously = matches!(precondition.expected, Expected::AbsentSince(_));
+                return ensure(may_fail_spuriously || !state.meets(precondition.expected));
+            }
+            ensure(state.meets(precondition.expected))?;
+        }
+        let Outcome::Executed(replies) = outcome else { return None };
+        ensure(replies.len() == transaction.commands.len())?;
+        transaction.commands.iter().zip(replies).try_for_each(|(command, reply)| match (command, reply) {
+            (Command::String(command), _) => self.check_string_command(command, reply, invoked),
+            (Command::Key(command), _) => self.check_key_command(command, reply, invoked),
+            (Command::Keyspace(KeyspaceCommand::List(query)), Reply::Page(page)) => {
+                self.check_page(query, page)
+            }
+            (Command::Keyspace(KeyspaceCommand::Flush { .. }), Reply::Flushed(slots)) => {
+                let flushed = (0..KEY_COUNT).filter(|number| slots.contains(keys::slot(*number)));
+                flushed.for_each(|number| self.expire(number));
+                Some(())
+            }
+            _ => None,
+        })
+    }
+
+    fn check_each(
+        &mut self,
+        keys: &[Key],
+        reply: &Reply,
+        check: fn(&mut KeyState, &Reply) -> Check,
+    ) -> Check {
+        let Reply::Array(elements) = reply else { return None };
+        ensure(elements.len() == keys.len())?;
+        keys.iter().zip(elements).try_for_each(|(key, element)| check(self.key(key), element))
+    }
+
+    fn check_string_command(&mut self, command: &StringCommand, reply: &Reply, invoked: u64) -> Check {
+        match command {
+            StringCommand::Get(key) => self.key(key).observe(reply),
+            StringCommand::GetMany(keys) => self.check_each(keys, reply, KeyState::observe),
+            StringCommand::GetDelete(key) => {
+                self.key(key).observe(reply)?;
+                self.key(key).delete();
+                Some(())
+            }
+            StringCommand::Set(set) => {
+                let state = self.key(&set.key);
+                let (version, created) = match *reply {
+                    Reply::Stored { version, created } => (version, created),
+                    Reply::ConditionFailed { current } => {
+                        return state.observe_failed_condition(set.condition, current);
+                    }
+                    _ => return None,
+                };
+                ensure(state.satisfies(set.condition) && created != state.exists())?;
+                let expires = match set.ttl {
+                    Ttl::Never => None,
+                    Ttl::Keep => state.expires(),
+                    Ttl::Until(expiry) => Some(earliest_expiry(invoked, expiry)),
+                };
+                state.store(set.value.clone(), expires);
+                state.observe_version(Some(version))
+            }
+            StringCommand::SetMany(pairs) => {
+                pairs.iter().for_each(|(key, value)| self.key(key).store(value.clone(), None));
+                ensure(*reply == Reply::Ok)
+            }
+            StringCommand::SetManyIfAbsent(pairs) => {
+                let all_absent = pairs.iter().all(|(key, _)| !self.key(key).exists());
+                if all_absent {
+                    pairs.iter().for_each(|(key, value)| self.key(key).store(value.clone(), None));
+                }
+                ensure(*reply == Reply::from_bool(all_absent))
+            }
+            StringCommand::Increment { key, by } => {
+                let state = self.key(key);
+                let current = state.value().map_or(Some(0), |value| parse_integer(value));
+                let Some(sum) = current.and_then(|current| current.checked_add(*by)) else {
+                    return ensure(matches!(reply, Reply::Error(_)));
+                };
+                state.store(sum.to_string().into(), state.expires());
+                ensure(*reply == Reply::Integer(sum))
+            }
+            StringCommand::Append { key, value } => {
+                let state = self.key(key);
+                let joined = [state.value().map_or(&[][..], |current| current), value].concat();
+                ensure(*reply == Reply::Integer(joined.len() as i64))?;
+                state.store(joined.into(), state.expires());
+                Some(())
+            }
+            other => unreachable!("{other:?} is not modeled"),
+        }
+    }
+
+    fn check_key_command(&mut self, command: &KeyCommand, reply: &Reply, invoked: u64) -> Check {
+        match command {
+            KeyCommand::Delete(keys) => {
+                check_count(reply, keys.iter().filter(|key| self.key(key).delete()).count())
+            }
+            KeyCommand::Exists(keys) => {
+                check_count(reply, keys.iter().filter(|key| self.key(key).exists()).count())
+            }
+            KeyCommand::Watch(keys) => self.check_each(keys, reply, KeyState::observe_watch),
+            KeyCommand::Stat(key) => self.key(key).observe(reply),
+            KeyCommand::DeleteIf { key, condition } => {
+                let state = self.key(key);
+                match *reply {
+                    Reply::ConditionFailed { current } => state.observe_failed_condition(*condition, current),
+                    _ => ensure(state.satisfies(*condition) && *reply == Reply::from_bool(state.delete())),
+                }
+            }
+            KeyCommand::BatchDelete(key) => {
+                self.key(key).delete();
+                ensure(*reply == Reply::Nil)
+            }
+            KeyCommand::Expire { key, expiry, .. } => {
+                let exists = self.key(key).set_expiry(Some(earliest_expiry(invoked, *expiry)));
+                ensure(*reply == Reply::from_bool(exists))
+            }
+            KeyCommand::Persist(key) => {
+                let state = self.key(key);
+                ensure(*reply == Reply::from_bool(state.expires().is_some() && state.set_expiry(None)))
+            }
+            KeyCommand::Rename { from, to, replace } | KeyCommand::Copy { from, to, replace } => {
+                let is_rename = matches!(command, KeyCommand::Rename { .. });
+                let Some(source) = self.key(from).stored.clone() else {
+                    return ensure(if is_rename {
+                        matches!(reply, Reply::Error(_))
+                    } else {
+                        *reply == Reply::Integer(0)
+                    });
+                };
+                if !replace && self.key(to).exists() {
+                    return ensure(*reply == Reply::Integer(0));
+                }
+                self.key(to).store(source.value, source.expires);
+                if is_rename {
+                    self.key(from).delete();
+                }
+                ensure(*reply == if is_rename && *replace { Reply::Ok } else { Reply::Integer(1) })
+            }
+            other => unreachable!("{other:?} is not modeled"),
+        }
+    }
+
+    /// A page must hold exactly the keys that exist in its range and its slots.
+    fn check_page(&mut self, query: &ListQuery, page: &Page) -> Check {
+        ensure(page.entries.is_sorted_by(|first, second| first.key < second.key))?;
+        (0..KEY_COUNT).try_for_each(|number| {
+            let (key, state) = (keys::key(number).into_blob(), &mut self.0[number]);
+            let entry = page.entries.iter().find(|entry| entry.key == key);
+            let is_covered = page.slots.contains(keys::slot(number))
+                && query.after.as_ref().is_none_or(|after| key > *after)
+                && page.after.as_ref().is_none_or(|last| key <= *last);
+            if !is_covered {
+                return ensure(entry.is_none());
+            }
+            ensure(
+                entry.and_then(|entry| entry.value.as_ref()).is_none_or(|value| state.value() == Some(value)),
+            )?;
+            state.observe_version(entry.map(|entry| entry.version))
+        })
+    }
+}

@@ -1,0 +1,209 @@
+//! Checks that a history of multi-key transactions is strictly serializable.
+//!
+//! The keyspace is treated as one object, which makes this a linearizability check: the search of Wing and Gong
+//! (1993) with the memoization of Lowe (2017), as in `linearizability`. Besides real time, an order must respect
+//! the order within each pipeline.
+//!
+//! The search tries transactions in the order in which the simulator saw them execute. That makes it nearly
+//! linear for a correct history, but has no influence on which orders are accepted.
+
+use crate::model::Model;
+use catstore::kv::{Outcome, Transaction};
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+
+/// Bounds the search. A correct history takes little more than one step per operation.
+const MAX_STEPS: usize = 500_000;
+
+/// A transaction that took effect atomically.
+#[derive(Debug, Clone)]
+pub struct Operation {
+    pub transaction: Transaction,
+    pub outcome: Outcome,
+    pub invoked: u64,
+    /// When the client received the outcome, or `u64::MAX` if it never did.
+    pub returned: u64,
+    /// The positions in the history of the operations that must come first because of pipeline order.
+    pub predecessors: Vec<usize>,
+    /// Operations with a lower value are tried first.
+    pub hint: u64,
+}
+
+/// An operation that can come next, and the state after it.
+type Move = (usize, Model);
+
+struct Search<'a> {
+    history: &'a [Operation],
+    /// Positions in the history, by invocation time.
+    by_invocation: Vec<usize>,
+    is_done: Vec<bool>,
+    hasher: foldhash::quality::FixedState,
+}
+
+/// A node of the search tree.
+struct Level {
+    state: Model,
+    /// The operation that led here.
+    chosen: Option<usize>,
+    /// The XOR of the hashes of all chosen operations.
+    done_hash: u64,
+    /// The operations that were invoked before any unordered one returned, by hint.
+    candidates: Vec<usize>,
+    /// The length of the prefix of [`Search::by_invocation`] that has become candidates.
+    admitted: usize,
+    /// How many of the candidates have been expanded into `moves`.
+    expanded: usize,
+    moves: Vec<Move>,
+}
+
+/// Searches for a serial order of `history` that explains every outcome.
+///
+/// # Errors
+///
+/// Describes the point at which the longest valid prefix cannot be extended.
+pub fn check(history: &[Operation]) -> Result<(), String> {
+    let mut by_invocation: Vec<usize> = (0..history.len()).collect();
+    by_invocation.sort_by_key(|position| history[*position].invoked);
+    let mut search =
+        Search { history, by_invocation, is_done: vec![false; history.len()], hasher: Default::default() };
+    let mut levels = vec![search.level(Model::default(), None, 0, Vec::new(), 0)];
+    let (mut seen, mut deepest) = (HashSet::new(), (0, String::new()));
+    for _ in 0..MAX_STEPS {
+        let depth = levels.len();
+        let Some(level) = levels.last_mut() else { break };
+        if level.candidates.is_empty() {
+            return Ok(());
+        }
+        let Some((chosen, state)) = search.next_move(level) else {
+            if depth > deepest.0 {
+                deepest = (depth, search.describe(level));
+            }
+            level.chosen.inspect(|chosen| search.is_done[*chosen] = false);
+            levels.pop();
+            continue;
+        };
+        let done_hash = level.done_hash ^ search.hasher.hash_one(chosen);
+        if seen.insert((done_hash, search.hasher.hash_one(&state))) {
+            search.is_done[chosen] = true;
+            let candidates = level.candidates.iter().copied().filter(|other| *other != chosen).collect();
+            let next = search.level(state, Some(chosen), done_hash, candidates, level.admitted);
+            levels.push(next);
+        }
+    }
+    Err(format!(
+        "no serial order explains the history; after {} transactions, none of these fits:\n{}",
+        deepest.0, deepest.1
+    ))
+}
+
+impl Search<'_> {
+    fn level(
+        &self,
+        state: Model,
+        chosen: Option<usize>,
+        done_hash: u64,
+        mut candidates: Vec<usize>,
+        mut admitted: usize,
+    ) -> Level {
+        let returns = candidates.iter().map(|position| self.history[*position].returned);
+        let mut first_return = returns.min().unwrap_or(u64::MAX);
+        while let Some(&position) = self.by_invocation.get(admitted)
+            && self.history[position].invoked <= first_return
+        {
+            first_return = first_return.min(self.history[position].returned);
+            candidates.push(position);
+            admitted += 1;
+        }
+        candidates.sort_by_key(|position| self.history[*position].hint);
+        let mut level =
+            Level { state, chosen, done_hash, candidates, admitted, expanded: 0, moves: Vec::new() };
+        // Ordering a read that changes nothing right away never rules out an order, so skip the alternatives.
+        let is_free = |position: &&usize| {
+            let Operation { transaction, outcome, invoked, .. } = &self.history[**position];
+            transaction.is_read_only() && self.is_ready(**position) && {
+                let mut state = level.state.clone();
+                state.execute(transaction, outcome, *invoked) && state == level.state
+            }
+        };
+        if let Some(&position) = level.candidates.iter().find(is_free) {
+            level.moves.push((position, level.state.clone()));
+            level.expanded = level.candidates.len();
+        }
+        level
+    }
+
+    fn is_ready(&self, position: usize) -> bool {
+        self.history[position].predecessors.iter().all(|predecessor| self.is_done[*predecessor])
+    }
+
+    fn next_move(&self, level: &mut Level) -> Option<Move> {
+        while level.moves.is_empty() {
+            let position = *level.candidates.get(level.expanded)?;
+            level.expanded += 1;
+            if !self.is_ready(position) {
+                continue;
+            }
+            // Expiry is invisible until a key is accessed, so try each subset of the keys that may have expired.
+            let Operation { transaction, outcome, invoked, returned, .. } = &self.history[position];
+            let expirable = level.state.expirable_keys(transaction, *returned);
+            for subset in (0..1usize << expirable.len()).rev() {
+                let mut state = level.state.clone();
+                let expired = expirable.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1);
+                expired.for_each(|(_, number)| state.expire(*number));
+                if state.execute(transaction, outcome, *invoked) {
+                    level.moves.push((position, state));
+                }
+            }
+        }
+        level.moves.pop()
+    }
+
+    fn describe(&self, level: &Level) -> String {
+        let describe = |position: &usize| {
+            let operation = &self.history[*position];
+            format!("{position}: {operation:?}\n    with {}\n", level.state.describe(&operation.transaction))
+        };
+        level.candidates.iter().map(describe).collect()
+    }
+}
+
+mod tests {
+    use super::*;
+    use crate::keys::key;
+    use catstore::kv::{KeyCommand, Reply, StringCommand};
+
+    fn operation(command: impl Into<catstore::kv::Command>, reply: Reply, times: (u64, u64)) -> Operation {
+        let (transaction, outcome) = (Transaction::single(command), Outcome::Executed([reply].into()));
+        Operation {
+            transaction,
+            outcome,
+            invoked: times.0,
+            returned: times.1,
+            predecessors: Vec::new(),
+            hint: 0,
+        }
+    }
+
+    fn set_both(times: (u64, u64)) -> Operation {
+        operation(StringCommand::SetMany(vec![(key(0), "1".into()), (key(1), "1".into())]), Reply::Ok, times)
+    }
+
+    fn count_both(count: i64, times: (u64, u64)) -> Operation {
+        operation(KeyCommand::Exists(vec![key(0), key(1)]), Reply::Integer(count), times)
+    }
+
+    #[test]
+    fn concurrent_read_sees_all_of_a_write_or_nothing() {
+        let verdicts = [0, 1, 2].map(|count| check(&[set_both((0, 9)), count_both(count, (1, 2))]).is_ok());
+        assert_eq!(verdicts, [true, false, true]);
+    }
+
+    #[test]
+    fn order_respects_real_time_and_pipelines() {
+        assert!(check(&[set_both((0, 1)), count_both(0, (2, 3))]).is_err());
+        assert!(check(&[set_both((0, 9)), count_both(2, (1, 2)), count_both(0, (3, 4))]).is_err());
+        assert!(
+            check(&[set_both((0, 9)), Operation { predecessors: vec![0], ..count_both(0, (0, 9)) }]).is_err()
+        );
+    }
+}
