@@ -66,6 +66,7 @@ mod put_file_secrets;
 mod quick_start;
 mod quorum_loss;
 mod readme;
+mod redis_differential;
 mod redis_keyspace;
 mod redis_limits;
 mod redis_linearizability;
