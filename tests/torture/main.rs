@@ -1,12 +1,13 @@
 //! A long-running fault-injection test on real processes. Run it with `make torture`.
 //!
-//! Sixteen clients use three masters and a group of three workers for `TORTURE_MINUTES`, while nodes are
+//! HTTP and Redis clients use three masters and a group of three workers for `TORTURE_MINUTES`, while nodes are
 //! killed, suspended and partitioned at random. Each key's history must be linearizable, no acknowledged
 //! write may be lost, no node may exit unexpectedly, and the cluster must recover when the faults stop.
 
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod redis;
 
 use common::workload::{Workload, WorkloadConfig};
 use common::{Fleet, Rng};
@@ -34,6 +35,7 @@ fn history_is_linearizable_under_random_faults() {
         max_delay_ms: 20,
     };
     let clients = Workload::start(&fleet.ports(), config);
+    let redis_clients = redis::RedisWorkload::start(&fleet.ports());
     clients.wait_for_progress(200);
     let mut injector = FaultInjector::new(Rng::from_env());
     let mut next_recovery = Instant::now() + RECOVERY_INTERVAL;
@@ -45,6 +47,7 @@ fn history_is_linearizable_under_random_faults() {
         }
     }
     recover(&mut injector, &mut fleet, &clients);
+    redis_clients.finish_and_check(fleet.ports()[0]);
     clients.finish_and_check(&fleet.ports());
     fleet.assert_running();
 }
