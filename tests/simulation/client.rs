@@ -214,7 +214,9 @@ impl Client {
     ) -> Task {
         let (in_burst, is_read_only) = (self.is_in_burst(sys), self.read_only_until > sys.now);
         let replay = self.replays.pop().or_else(|| self.replayable.take_if(|_| sys.one_in(20)));
-        if let Some((transaction, outcome)) = replay {
+        // A group that restarts with its wall clock days ahead treats that as downtime, and forgets request IDs.
+        if let Some((transaction, outcome)) = replay.filter(|_| !sys.counts.contains_key("large clock jump"))
+        {
             return Task::new(transaction, Purpose::Replay(outcome));
         }
         let (group, versions) = (sys.pick(&workers.groups()), self.versions);

@@ -363,6 +363,9 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
         ClockJump => {
             let max = if sys.one_in(2) { 2000 } else { 400 * 24 * 3_600_000 };
             node.clock.wall_offset_ms = sys.between(0, 2 * max) as i64 - max as i64;
+            if max > 2000 {
+                sys.count("large clock jump");
+            }
         }
         _ => {
             let (min, max) = if fault == Close { (0, 1500) } else { (2000, 9000) };
