@@ -25,7 +25,7 @@ pub enum Channel {
     RaftControl,
     /// Raft log entries.
     RaftAppend,
-    /// Client requests on their way to a leader.
+    /// Client requests that are forwarded to a leader.
     Forward,
     /// Snapshots, migrations and the chunks of large values.
     Bulk,

@@ -16,7 +16,7 @@ use catstore::kv::{
 };
 use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
 
-/// A client's request on its way through a worker.
+/// A client's request that a worker is handling.
 pub struct Incoming {
     caller: Caller,
     tagged: TaggedRequest,
