@@ -302,6 +302,13 @@ impl Error {
         self
     }
 
+    /// Creates the error for a write that may or may not have been applied, with a hint on how to find out.
+    pub fn unknown_outcome(detail: impl Into<String>) -> Error {
+        Error::new(ErrorCode::UnknownOutcome, detail).hint(
+            "read the key to check whether the write was applied; catstore status shows the group's state",
+        )
+    }
+
     /// Sets the underlying error, which [`std::error::Error::source`] returns.
     pub fn cause(mut self, cause: impl std::error::Error + Send + Sync + 'static) -> Error {
         self.cause = Some(Arc::new(cause));

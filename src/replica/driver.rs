@@ -327,9 +327,7 @@ where
         for (ticket, error) in self.member.abort_queued(&rejection) {
             respond(&mut self.callers, ticket, Err(error));
         }
-        let unknown =
-            Error::new(ErrorCode::UnknownOutcome, format!("{reason}; the write may have been applied"))
-                .hint("read the key to check whether the write was applied");
+        let unknown = Error::unknown_outcome(format!("{reason}; the write may have been applied"));
         self.callers.drain().for_each(|(_, caller)| drop(caller.send(Err(unknown.clone()))));
         self.readers.drain().for_each(|(_, reader)| drop(reader.send(Err(rejection.clone()))));
         let mut close = None;

@@ -488,14 +488,11 @@ fn is_fatal(error: &Error) -> bool {
 
 /// Interprets what the caller of a write received. `None` is a timeout.
 fn write_result<R>(received: Option<Result<Result<R>, RecvError>>) -> Result<R> {
-    let unknown = |reason: &str| {
-        Error::new(ErrorCode::UnknownOutcome, format!("{reason}; the write may have been applied"))
-    };
+    let unknown = |reason: &str| Error::unknown_outcome(format!("{reason}; the write may have been applied"));
     match received {
         Some(Ok(response)) => response,
         Some(Err(_)) => Err(unknown("the replica stopped before replying")),
-        None => Err(unknown("timed out waiting for the commit")
-            .hint("read the key to check whether the write was applied")),
+        None => Err(unknown("timed out waiting for the commit")),
     }
 }
 

@@ -100,8 +100,7 @@ impl Router {
                     "the write was sent to worker {leader} at {address}, but its outcome is unknown: {}",
                     cause.detail()
                 );
-                let error = Error::new(ErrorCode::UnknownOutcome, detail);
-                AttemptResult::Failed(error.hint("read the key to check whether the write was applied"))
+                AttemptResult::Failed(Error::unknown_outcome(detail))
             }
             result => result,
         }

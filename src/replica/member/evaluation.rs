@@ -180,7 +180,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if let Some(entry) = self.in_flight.take_if(|entry| entry.position.index <= installed.index) {
             let detail =
                 "this member fell behind before the write was committed; the write may have been applied";
-            self.discard(entry.responses, &Error::new(ErrorCode::UnknownOutcome, detail));
+            self.discard(entry.responses, &Error::unknown_outcome(detail));
         }
         self.resolve_in_flight(now, installed);
     }

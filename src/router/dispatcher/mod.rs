@@ -760,7 +760,7 @@ fn unknown_outcome(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Er
     let destination = describe_destination(attempt, routes);
     let detail =
         format!("the write was sent to {destination}, but its outcome is unknown: {}", cause.detail());
-    Error::new(ErrorCode::UnknownOutcome, detail).hint("read the key to check whether the write was applied")
+    Error::unknown_outcome(detail)
 }
 
 /// Rewrites the error of a write that an earlier attempt may have applied.
@@ -772,9 +772,8 @@ fn retry_failed(error: Error) -> Error {
         "the write was sent to a member that did not reply, and the retry failed: {}",
         error.detail()
     );
-    Error::new(ErrorCode::UnknownOutcome, detail).hint(
-        "retry with the same Catstore-Request-Id, or read the key to check whether the write was applied",
-    )
+    Error::new(ErrorCode::UnknownOutcome, detail)
+        .hint("check catstore status, then retry with the same Catstore-Request-Id or read the key")
 }
 
 /// Returns the error for a slot without a known owner.
