@@ -125,7 +125,7 @@ impl DataDir {
     ///
     /// If no master confirmed the previous start, its run ID and start count are reused instead of
     /// `new_run_id`. A node that has no index yet counts every start, so that only one of two copies of its
-    /// directory can pass for the one that registered.
+    /// directory is accepted as the one that registered.
     pub fn record_start(&mut self, new_run_id: u64) -> Result<u64> {
         self.start_counted = true;
         if let Some(run_id) = self.identity.pending_run.filter(|_| self.identity.index.is_some()) {
@@ -136,8 +136,8 @@ impl DataDir {
         Ok(new_run_id)
     }
 
-    /// Durably increments the start count again, for a start that a master confirmed late. Until then, a copy
-    /// of the directory could claim that start as its own.
+    /// Durably increments the start count again after a master has confirmed the current start with a delay.
+    /// Otherwise, a copy of the directory made before the confirmation could register with the same start count.
     ///
     /// Returns the new count, or `None` if no start is pending.
     pub fn bump_start_count(&mut self) -> Result<Option<u64>> {

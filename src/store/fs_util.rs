@@ -81,7 +81,7 @@ pub(super) fn free_space_with_reserve(dir: &Path, min_inodes: u64) -> Result<Fre
     Ok(FreeSpace { inodes: free.inodes + reserved, ..free })
 }
 
-/// Creates the inode reserve of the data directory `dir`, if the file system can afford it.
+/// Creates the inode reserve of the data directory `dir`, if the file system has enough free inodes.
 pub(super) fn reserve_inodes(dir: &Path) {
     let reserve = dir.join(RESERVE_DIR);
     if free_space(dir).is_ok_and(|free| free.inodes > 2 * MIN_FREE_INODES) && fs::create_dir(&reserve).is_ok()

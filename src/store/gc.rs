@@ -28,7 +28,7 @@ const MAX_BUFFERED_BYTES: usize = 8 << 20;
 const PREFETCH_DEPTH: usize = 8;
 /// Bytes to relocate before scanning the index again.
 const BYTES_PER_ROUND: u64 = 128 << 20;
-/// `COPY` makes rows share a value. From this size on, a shared value is counted and relocated once instead of
+/// `COPY` makes rows share a value. A shared value of at least this size is counted and relocated once instead of
 /// once per row.
 const MIN_SHARED_SIZE: usize = 4 << 10;
 /// Maximum number of values that a scan remembers to detect sharing. Any others are counted once per row.
@@ -102,7 +102,8 @@ pub type RelocateFn<'a> = dyn FnMut(Vec<Relocation>) -> Result<()> + 'a;
 pub struct GcOptions {
     /// The oldest segment that the Raft log still needs.
     pub first_segment: u32,
-    /// The value of [`super::value_log::ValueLog::install_count`] at a time when the state was live.
+    /// The value of [`super::value_log::ValueLog::install_count`], read while the `State` being collected was
+    /// still the current one.
     pub install_count: u64,
     /// Garbage that is tolerated regardless of the amount of live data, in bytes.
     pub garbage_allowance: u64,
@@ -222,7 +223,8 @@ fn relocate_files(
     // A corrupt value is skipped, which keeps its file alive until the value is repaired.
     let (values, mut copied) = (state.value_log(), false);
     let (mut writer, mut from) = (values.writer(), Vec::new());
-    // Old and new pointers. The live bytes of `files`, about `BYTES_PER_ROUND`, bound its size.
+    // Maps old pointers to new ones. Its size is bounded because `files` hold only about `BYTES_PER_ROUND` of
+    // live data.
     let mut relocated = BTreeMap::new();
     loop {
         let (mut found, mut buffered, mut next, _pin) = (Vec::new(), 0, None, values.pin());

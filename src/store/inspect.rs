@@ -1,6 +1,7 @@
 //! Offline verification of a data directory, as used by `catstore verify --data`.
 //!
-//! Inspection never modifies the directory: it does not count a start or open any file for writing. LevelDB
+//! Inspection never modifies the directory: it does not increment the start count or open any
+//! file for writing. LevelDB
 //! writes to any directory that it opens, but never changes an existing table. It is therefore opened on a
 //! temporary directory that holds symlinks to the tables and copies of the small metadata files.
 
@@ -9,7 +10,7 @@ use super::generation::generation_path;
 use super::identity::{self, Identity};
 use super::leveldb::{LevelDbContext, LevelDbState};
 use super::log::{SEGMENT_SIZE, SegmentLog};
-use super::record::Record;
+use super::record::{CollectionMeta, Record};
 use super::state::{State, try_scan};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use super::{data_dir, fs_util, keys};
@@ -133,7 +134,7 @@ fn verify_stores(
         let (from, to) = keys::ALL;
         let visit = |row: &[u8], value: &[u8]| {
             if let Some(key) = keys::record_key(row) {
-                verify_value(key, &mut read, &stats)?;
+                verify_value(key, &mut read, &|from, to, limit| state.scan_keys(from, to, limit), &stats)?;
             }
             bytes_read += (row.len() + value.len()) as u64;
             on_progress(bytes_read + stats.lock().bytes);
@@ -164,7 +165,11 @@ fn link_or_copy_files(live: &Path, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the value of `key`, including all of its chunks, through `read` and records the outcome in `stats`.
+/// Lists rows like [`State::scan_keys`].
+pub(crate) type ListFn<'a> = dyn Fn(&[u8], &[u8], usize) -> Result<Vec<Vec<u8>>> + 'a;
+
+/// Reads the value of `key`, including all of its chunks or members, through `read` and records the outcome in
+/// `stats`.
 ///
 /// # Errors
 ///
@@ -172,6 +177,7 @@ fn link_or_copy_files(live: &Path, scratch: &Path) -> Result<()> {
 pub(crate) fn verify_value(
     key: &[u8],
     read: &mut dyn FnMut(&[u8]) -> Result<Option<Record>>,
+    list: &ListFn<'_>,
     stats: &Mutex<VerificationStats>,
 ) -> Result<()> {
     let record_failure = |error: Error| match error.code() {
@@ -189,6 +195,9 @@ pub(crate) fn verify_value(
         Err(error) => return record_failure(error),
     };
     stats.lock().record_checked(key.len() as u64 + if meta.chunks.is_some() { 0 } else { meta.size });
+    if let Some(collection) = meta.collection {
+        return verify_members(slot(key), collection, read, list).or_else(record_failure);
+    }
     let Some(layout) = meta.chunks else { return Ok(()) };
     for number in 0..meta.size.div_ceil(layout.chunk_size.into()) {
         let error = match read(&keys::chunk(slot(key), layout.upload, number as u32)) {
@@ -202,6 +211,29 @@ pub(crate) fn verify_value(
         // The value may have been overwritten concurrently, in which case its chunks are expected to be gone.
         let unchanged = read(&row)?.is_some_and(|current| current.meta.chunks == Some(layout));
         return if unchanged { record_failure(error) } else { Ok(()) };
+    }
+    Ok(())
+}
+
+/// Reads the rows of a collection. Those of the index space have no checksum of their own, but listing them
+/// verifies the LevelDB blocks that hold them.
+fn verify_members(
+    slot: u16,
+    collection: CollectionMeta,
+    read: &mut dyn FnMut(&[u8]) -> Result<Option<Record>>,
+    list: &ListFn<'_>,
+) -> Result<()> {
+    const PAGE_ROWS: usize = 256;
+    for space in keys::Space::ALL.into_iter().filter(|space| collection.rows[*space as usize] > 0) {
+        let [mut from, to] = [collection.id, collection.id + 1].map(|id| keys::member(space, slot, id, &[]));
+        loop {
+            let rows = list(&from, &to, PAGE_ROWS)?;
+            if space == keys::Space::Values {
+                rows.iter().try_for_each(|row| read(row).map(drop))?;
+            }
+            let Some(last) = rows.get(PAGE_ROWS - 1) else { break };
+            from = [&last[..], &[0]].concat();
+        }
     }
     Ok(())
 }

@@ -12,15 +12,19 @@
 //! | owned slots | `01 73` ("s") | slot ranges |
 //! | upload count | `01 75` ("u"), tenant u64 | number of unfinished uploads, u64 little-endian |
 //! | migrations | `01 76` ("v") | the group's active and most recent migrations |
-//! | sweep cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
+//! | cleanup cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
 //! | record | `02`, user key | a [record](super::record) |
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
 //! | upload | `04`, slot u16, 16-byte name | an upload in progress |
-//! | garbage | `05`, slot u16, upload u64 | marks the upload's chunks for deletion |
+//! | garbage | `05`, slot u16, upload u64 | marks an upload's chunks, or a collection's rows, for deletion |
 //! | session | `07`, 16-byte ID | the session's last request |
 //! | expiry | `08`, milliseconds u64, user key | empty |
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
+//! | member | `0c`, slot u16, collection u64, subkey | a record that holds an element of a collection |
+//! | member index | `0d`, slot u16, collection u64, subkey | a small value that the data type defines |
+//!
+//! An empty subkey marks the start of a large collection.
 //!
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
 //! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
@@ -38,10 +42,12 @@ const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
+const MEMBER: u8 = 12;
+const MEMBER_INDEX: u8 = 13;
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
 const UPLOAD_COUNT: u8 = b'u';
-const SWEEP_CURSOR: u8 = b'w';
+const CLEANUP_CURSOR: u8 = b'w';
 
 /// The row that holds the state machine's counters.
 pub const COUNTERS_ROW: [u8; 2] = [META, b'c'];
@@ -67,7 +73,9 @@ pub const KEY_COUNTS: RowRange = (&[META, KEY_COUNT], &[META, KEY_COUNT + 1]);
 pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
 /// Uploads in progress.
 pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
-/// Markers for chunks that no longer belong to a value.
+/// The range of the session rows.
+pub const SESSIONS: RowRange = (&[SESSION], &[SESSION + 1]);
+/// Markers for chunks and collection rows that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
 
 /// Where the slot of a row is found.
@@ -107,7 +115,7 @@ pub struct RowKind {
 }
 
 impl RowKind {
-    /// A replicated row of the group as a whole.
+    /// A replicated row that belongs to the group as a whole.
     const fn group(name: &'static str, range: RowRange) -> RowKind {
         RowKind {
             name,
@@ -145,7 +153,7 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests, `clear` and backups select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 17] = [
+pub static ROW_KINDS: [RowKind; 19] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
@@ -154,7 +162,7 @@ pub static ROW_KINDS: [RowKind; 17] = [
     RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
     RowKind::group("upload count", prefixed!(META, UPLOAD_COUNT)),
     RowKind::group("migrations", prefixed!(META, MIGRATIONS_ROW[1])),
-    RowKind::group("sweep cursor", prefixed!(META, SWEEP_CURSOR)),
+    RowKind::group("cleanup cursor", prefixed!(META, CLEANUP_CURSOR)),
     RowKind::data("record", RECORDS, SlotSource::UserKey),
     RowKind::data("chunk", prefixed!(CHUNK), SlotSource::RowKey),
     RowKind::slotted("upload", UPLOADS, SlotSource::RowKey),
@@ -167,6 +175,11 @@ pub static ROW_KINDS: [RowKind; 17] = [
     RowKind { slot: SlotSource::UserKey, ..RowKind::group("expiry", prefixed!(EXPIRY)) },
     RowKind { kept_on_clear: true, ..RowKind::group("session age", prefixed!(SESSION_AGE)) },
     RowKind::group("outbox", prefixed!(OUTBOX)),
+    RowKind::data("member", prefixed!(MEMBER), SlotSource::RowKey),
+    RowKind {
+        holds_value: false,
+        ..RowKind::data("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey)
+    },
 ];
 
 /// Selects kinds of rows, for example `|kind| kind.migrates`.
@@ -213,7 +226,7 @@ pub fn is_local(row: &[u8]) -> bool {
     kind_of(row).is_some_and(|kind| kind.local)
 }
 
-/// Decodes the (index, term) of the last applied entry: the two little-endian u64 at the start of the value
+/// Decodes the (index, term) of the last applied entry: the two little-endian `u64`s at the start of the value
 /// of [`COUNTERS_ROW`]. The remaining bytes belong to the state machine.
 ///
 /// # Errors
@@ -254,6 +267,44 @@ pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
+/// The two kinds of rows that make up a collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Space {
+    /// Rows in the record format, whose values have a checksum and may be in the value log.
+    Values = 0,
+    /// Rows with a small, plain value.
+    Index = 1,
+}
+
+impl Space {
+    /// Both spaces, in key order.
+    pub const ALL: [Space; 2] = [Space::Values, Space::Index];
+
+    fn prefix(self) -> u8 {
+        match self {
+            Space::Values => MEMBER,
+            Space::Index => MEMBER_INDEX,
+        }
+    }
+}
+
+/// The number of bytes that precede the subkey in a collection's row.
+pub const MEMBER_PREFIX_LEN: usize = 1 + 2 + 8;
+
+/// A row of the collection `id`.
+pub fn member(space: Space, slot: u16, id: u64, subkey: &[u8]) -> Vec<u8> {
+    with_prefix(space.prefix(), &[&slot.to_be_bytes(), &id.to_be_bytes(), subkey])
+}
+
+/// Decodes a collection's row into (space, slot, collection ID, subkey).
+pub fn decode_member(row: &[u8]) -> Option<(Space, u16, u64, &[u8])> {
+    let (prefix, rest) = row.split_first()?;
+    let space = Space::ALL.into_iter().find(|space| space.prefix() == *prefix)?;
+    let (slot, rest) = rest.split_first_chunk::<2>()?;
+    let (id, subkey) = rest.split_first_chunk::<8>()?;
+    Some((space, u16::from_be_bytes(*slot), u64::from_be_bytes(*id), subkey))
+}
+
 /// The row of an upload in progress. The client chooses `name`.
 pub fn upload(slot: u16, name: &[u8; 16]) -> Vec<u8> {
     with_prefix(UPLOAD, &[&slot.to_be_bytes(), name])
@@ -274,9 +325,9 @@ pub fn session_count(tenant: u64) -> Vec<u8> {
     with_prefix(META, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
 }
 
-/// The row that stores where the next sweep of `rows` resumes.
-pub fn sweep_cursor(rows: RowRange) -> Vec<u8> {
-    with_prefix(META, &[&[SWEEP_CURSOR], rows.0])
+/// The row that stores where the next cleanup of `rows` resumes.
+pub fn cleanup_cursor(rows: RowRange) -> Vec<u8> {
+    with_prefix(META, &[&[CLEANUP_CURSOR], rows.0])
 }
 
 /// Whether `row` is an upload row.
@@ -433,9 +484,11 @@ mod tests {
         assert_eq!(session_age(258, &session_id), b"\x0a\0\0\0\0\0\0\x01\x020123456789abcdef");
         assert_eq!(session_ages_until(u64::MAX), (vec![0x0a], vec![0x0b]));
         assert_eq!(outbox(258), [0x0b, 0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(member(Space::Values, 259, 258, b"a"), [0x0c, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0x61]);
+        assert_eq!(member(Space::Index, 259, 258, b""), [0x0d, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(session_count(258), [0x01, 0x72, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(sweep_cursor(UPLOADS), [0x01, 0x77, 0x04]);
+        assert_eq!(cleanup_cursor(UPLOADS), [0x01, 0x77, 0x04]);
         assert_eq!(decode_applied(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
         assert!(decode_applied(&[0; 15]).is_err());
         for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7)] {
@@ -457,7 +510,7 @@ mod tests {
             SLOTS_ROW.to_vec(),
             upload_count(1),
             MIGRATIONS_ROW.to_vec(),
-            sweep_cursor(UPLOADS),
+            cleanup_cursor(UPLOADS),
             record(b"k"),
             chunk(259, 1, 2),
             upload(259, &id),
@@ -466,6 +519,8 @@ mod tests {
             expiry(1, b"k"),
             session_age(1, &id),
             outbox(1),
+            member(Space::Values, 259, 1, b"a"),
+            member(Space::Index, 259, 1, b"a"),
         ];
         assert_eq!(rows.len(), ROW_KINDS.len());
         for (row, kind) in rows.iter().zip(&ROW_KINDS) {
@@ -477,8 +532,8 @@ mod tests {
             };
             assert_eq!(slot_of(row), slot, "{}", kind.name);
         }
-        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8])]);
-        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..])]);
+        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[12], &[14])]);
+        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[12], &[14])]);
     }
 
     #[test]

@@ -54,7 +54,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a blocking thread retries when the process is out of file descriptors.
 const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The next full memtable forces a flush anyway, so this expires only if LevelDB cannot create files.
+/// How long to wait for a flush. The next full memtable forces one anyway, so this expires only if LevelDB cannot
+/// create files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum size of a [`BloomFilter`] layer in bytes, enough for 30 million rows. Scaled down on small
@@ -231,7 +232,7 @@ impl LevelDbState {
     /// when there is nothing more to do.
     fn load_filter_batch(&self, next: &mut Vec<u8>) -> bool {
         let iterator = self.database.iter(read_options(None));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), owner: &iterator };
+        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..FILTER_LOAD_BATCH {
             // The filter stays incomplete, and therefore unused. A read error is reported by whichever
@@ -357,9 +358,15 @@ impl LevelDbState {
         snapshot: &Snapshot<'_, Row>,
         visit: &mut Visitor<'_>,
     ) -> Result<()> {
-        let (started, mut next) = (Instant::now(), from.to_vec());
+        let mut next = from.to_vec();
+        self.retry_scan(|| self.resume_scan(&mut next, to, snapshot, visit))
+    }
+
+    /// Calls `resume` until the scan is complete or fails permanently.
+    fn retry_scan(&self, mut resume: impl FnMut() -> std::result::Result<(), String>) -> Result<()> {
+        let started = Instant::now();
         loop {
-            match self.resume_scan(&mut next, to, snapshot, visit) {
+            match resume() {
                 Ok(()) => return Ok(()),
                 Err(message) if wait_before_retry(&message, started) => {}
                 Err(message) => return Err(self.handle_error("read", &message, false)),
@@ -378,7 +385,7 @@ impl LevelDbState {
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
         let iterator = self.database.iter(read_options(Some(snapshot)));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), owner: &iterator };
+        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
         // ends the scan early. So check its status before trusting each row, and at the end.
@@ -412,14 +419,8 @@ impl LevelDbState {
         snapshot: &Snapshot<'_, Row>,
         visit: &mut Visitor<'_>,
     ) -> Result<()> {
-        let (started, mut end) = (Instant::now(), to.to_vec());
-        loop {
-            match self.resume_reverse_scan(from, &mut end, snapshot, visit) {
-                Ok(()) => return Ok(()),
-                Err(message) if wait_before_retry(&message, started) => {}
-                Err(message) => return Err(self.handle_error("read", &message, false)),
-            }
-        }
+        let mut end = to.to_vec();
+        self.retry_scan(|| self.resume_reverse_scan(from, &mut end, snapshot, visit))
     }
 
     /// Like [`LevelDbState::resume_scan`], but descends from just below `end` and lowers it to each visited row.
@@ -432,13 +433,14 @@ impl LevelDbState {
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
         let iterator = self.database.iter(read_options(Some(snapshot)));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), owner: &iterator };
-        // If the bound names the last row, seek to that row rather than over the tombstones that follow it.
+        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
+        // If the bound is the immediate successor of a row, seek directly to that row to avoid stepping over the
+        // tombstones that follow it.
         cursor.seek(end.strip_suffix(&[0]).unwrap_or(end));
         if let Some(message) = cursor.error() {
             return Err(message);
         }
-        // The first step includes the seek, which ended here.
+        // The first timed step includes the seek, so the range to compact extends to the row that the seek reached.
         let mut step_end = Some(cursor.row().map_or(keys::END, |(row, _)| row).to_vec());
         match cursor.row() {
             Some((row, _)) if row < &end[..] => {}
@@ -576,7 +578,7 @@ impl State for LevelDbState {
             self.put(&marker, true)?;
             // The flush may also have been skipped: LevelDB requests it with an empty write, which is lost if
             // it gets grouped with another thread's write. The log is deleted only once its contents are in
-            // tables, so its absence is the proof.
+            // tables, so its absence proves that the flush happened.
             if log.as_ref().is_none_or(|log| matches!(log.try_exists(), Ok(false))) {
                 return Ok(());
             }
@@ -787,17 +789,16 @@ fn past_last_row() -> Row {
 /// A LevelDB iterator that avoids the copies made by the bindings. It borrows the iterator's owner.
 struct Cursor<'a, T> {
     iterator: *mut sys::leveldb_iterator_t,
-    owner: &'a T,
+    _owner: &'a T,
 }
 
 impl<T> Cursor<'_, T> {
     fn seek(&mut self, row: &[u8]) {
-        // SAFETY: `owner` keeps the iterator alive, and LevelDB reads `row.len()` bytes during the call only.
+        // SAFETY: `_owner` keeps the iterator alive, and LevelDB reads `row.len()` bytes during the call only.
         unsafe { sys::leveldb_iter_seek(self.iterator, row.as_ptr().cast::<c_char>(), row.len()) }
     }
 
     fn next(&mut self) {
-        let _ = self.owner;
         // SAFETY: as above; `next` is only called after `row` returned a row, so the iterator is valid.
         unsafe { sys::leveldb_iter_next(self.iterator) }
     }
@@ -808,13 +809,13 @@ impl<T> Cursor<'_, T> {
     }
 
     fn seek_to_last(&mut self) {
-        // SAFETY: `owner` keeps the iterator alive.
+        // SAFETY: `_owner` keeps the iterator alive.
         unsafe { sys::leveldb_iter_seek_to_last(self.iterator) }
     }
 
     /// The current key and value. They are valid until the cursor moves.
     fn row(&self) -> Option<(&[u8], &[u8])> {
-        // SAFETY: `owner` keeps the iterator alive.
+        // SAFETY: `_owner` keeps the iterator alive.
         if unsafe { sys::leveldb_iter_valid(self.iterator) } == 0 {
             return None;
         }
@@ -832,7 +833,7 @@ impl<T> Cursor<'_, T> {
     /// The iterator's error, if it has encountered one.
     fn error(&self) -> Option<String> {
         let mut text: *mut c_char = std::ptr::null_mut();
-        // SAFETY: `owner` keeps the iterator alive. LevelDB either leaves `text` null or stores a newly
+        // SAFETY: `_owner` keeps the iterator alive. LevelDB either leaves `text` null or stores a newly
         // allocated C string in it, which is copied and then freed exactly once.
         unsafe {
             sys::leveldb_iter_get_error(self.iterator, (&raw mut text).cast::<*const c_char>());
@@ -938,7 +939,8 @@ mod tests {
             match read {
                 Ok(value) => assert_eq!(value, Some(vec![1; 5000]), "bit {bit}"),
                 Err(error) => {
-                    assert_eq!((error.code(), rejected += 1), (ErrorCode::Corrupt, ()), "bit {bit}: {error}")
+                    assert_eq!(error.code(), ErrorCode::Corrupt, "bit {bit}: {error}");
+                    rejected += 1;
                 }
             }
         }

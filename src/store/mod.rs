@@ -52,7 +52,7 @@
 //! - After a write error, the affected log or state is never written again.
 //! - A scan never mistakes an iterator error for the end of the data, and never returns a stale row that such
 //!   an error has exposed.
-//! - A directory that was found corrupt is found corrupt again on the next start.
+//! - Once corruption is detected in a directory, it is detected again on the next start.
 //!
 //! # Crash recovery
 //!

@@ -19,6 +19,8 @@
 //!    row.
 //! 3. **Indirect**: the value length, file number and offset (u32 each) in the [value log](super::value_log).
 //!    Pointers are local to a replica, so this format appears only in its index.
+//! 4. **Collection**: the size and the [`CollectionMeta`] in postcard encoding, then the state of the data type,
+//!    which the checksum covers. The state is never moved to the value log.
 
 use super::keys;
 use super::value_log::{ValueLog, ValuePointer};
@@ -29,6 +31,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT_INLINE: u8 = 1;
 const FORMAT_CHUNKED: u8 = 2;
 const FORMAT_INDIRECT: u8 = 3;
+const FORMAT_COLLECTION: u8 = 4;
 /// Encoded size of a value's length, file number and offset.
 const POINTER_SIZE: usize = 12;
 /// Encoded size of a value's size, upload number and chunk size.
@@ -46,18 +49,43 @@ pub enum ValueType {
     /// A byte string. Chunks have this type too.
     #[default]
     String = 0,
+    /// A map from fields to values.
+    Hash = 1,
+    /// A sequence of elements.
+    List = 2,
+    /// An unordered set of members.
+    Set = 3,
+    /// A set of members that is ordered by their scores.
+    SortedSet = 4,
+    /// An append-only log with consumer groups.
+    Stream = 5,
+    /// A byte string that is stored as a collection of small blocks, so that it can be modified in place.
+    BlockString = 6,
 }
 
 impl ValueType {
     /// The name that the Redis `TYPE` command reports.
     pub fn as_str(self) -> &'static str {
         match self {
-            ValueType::String => "string",
+            ValueType::String | ValueType::BlockString => "string",
+            ValueType::Hash => "hash",
+            ValueType::List => "list",
+            ValueType::Set => "set",
+            ValueType::SortedSet => "zset",
+            ValueType::Stream => "stream",
         }
     }
 
+    /// Whether clients see the value as a string.
+    pub fn is_string(self) -> bool {
+        matches!(self, ValueType::String | ValueType::BlockString)
+    }
+
     fn from_tag(tag: u8) -> Option<ValueType> {
-        [ValueType::String].into_iter().find(|value_type| *value_type as u8 == tag)
+        use ValueType::{BlockString, Hash, List, Set, SortedSet, Stream, String};
+        [String, Hash, List, Set, SortedSet, Stream, BlockString]
+            .into_iter()
+            .find(|value_type| *value_type as u8 == tag)
     }
 }
 
@@ -68,6 +96,21 @@ pub struct ChunkLayout {
     pub upload: u64,
     /// The size of each chunk in bytes, at least 1. The last chunk may be shorter.
     pub chunk_size: u32,
+}
+
+/// Identifies and counts the rows of a collection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CollectionMeta {
+    /// The ID in the keys of its rows. Unique within a slot, or 0 if it has never had any rows.
+    pub id: u64,
+    /// The number of elements.
+    pub length: u64,
+    /// The number of rows in each [`keys::Space`].
+    pub rows: [u64; 2],
+    /// The total size of their subkeys and values.
+    pub bytes: u64,
+    /// The number of rows that have ever been inserted.
+    pub inserted: u64,
 }
 
 /// The metadata of a record.
@@ -85,12 +128,14 @@ pub struct Meta {
     pub checksum: u32,
     /// The content type supplied by the client, or empty. An optional second line holds the content encoding.
     pub content_type: String,
-    /// Length of the value in bytes.
+    /// Length of the value in bytes. For a collection, the approximate size of its contents.
     pub size: u64,
     /// The chunk layout, if the value is chunked.
     pub chunks: Option<ChunkLayout>,
     /// Whether the record holds a pointer into the value log instead of the value.
     pub indirect: bool,
+    /// Set if the record is the header of a collection.
+    pub collection: Option<CollectionMeta>,
 }
 
 /// A decoded record. It owns the encoded bytes, so the value can be accessed without copying.
@@ -103,6 +148,14 @@ pub struct Record {
 }
 
 impl Meta {
+    /// The bytes that the value occupies. Unlike `size`, this omits the blocks of zeros in a block string.
+    pub fn stored_size(&self) -> u64 {
+        match self.collection {
+            Some(blocks) if self.value_type == ValueType::BlockString => blocks.bytes,
+            _ => self.size,
+        }
+    }
+
     /// Splits `content_type` into the content type and the optional content encoding.
     pub fn content_type_and_encoding(&self) -> (&str, Option<&str>) {
         match self.content_type.split_once('\n') {
@@ -117,14 +170,15 @@ pub fn checksum(value: &[u8]) -> u32 {
     crc32fast::hash(value)
 }
 
-/// Encodes a record. For a chunked record `value` is ignored; otherwise `meta.size` is. `meta.content_type`
-/// must be at most 65535 bytes long.
+/// Encodes a record. `value` is ignored for a chunked record, and `meta.size` is ignored for an inline one.
+/// `meta.content_type` must be at most 65535 bytes long.
 pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     let content_type = &meta.content_type.as_bytes()[..meta.content_type.len().min(usize::from(u16::MAX))];
     let mut row = Vec::with_capacity(HEADER_SIZE + content_type.len() + 4 + value.len());
     row.push(match meta {
         Meta { indirect: true, .. } => FORMAT_INDIRECT,
         Meta { chunks: Some(_), .. } => FORMAT_CHUNKED,
+        Meta { collection: Some(_), .. } => FORMAT_COLLECTION,
         _ => FORMAT_INLINE,
     });
     row.push(meta.value_type as u8);
@@ -134,6 +188,10 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     row.extend_from_slice(&meta.checksum.to_le_bytes());
     row.extend_from_slice(&(content_type.len() as u16).to_le_bytes());
     row.extend_from_slice(content_type);
+    if let Some(collection) = &meta.collection {
+        // Appending integers to a vector cannot fail.
+        let _ = postcard::to_io(&(meta.size, collection), &mut row);
+    }
     match meta.chunks {
         None => row.extend_from_slice(value),
         Some(ChunkLayout { upload, chunk_size }) => {
@@ -233,8 +291,13 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let (version, modified, expires) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
     let (checksum, length) = (header.get_u32_le(), header.get_u16_le());
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
-    let offset = row.len() - value.len();
+    let (mut offset, mut collection) = (row.len() - value.len(), None);
     let (size, chunks) = match format {
+        FORMAT_COLLECTION => {
+            let ((size, meta), state) = postcard::take_from_bytes::<(u64, CollectionMeta)>(value).ok()?;
+            (offset, collection) = (row.len() - state.len(), Some(meta));
+            (size, None)
+        }
         FORMAT_INLINE => (value.len() as u64, None),
         FORMAT_INDIRECT => (decode_pointer(row).filter(|_| value.len() == POINTER_SIZE)?.2 as u64, None),
         FORMAT_CHUNKED if value.len() == CHUNK_LAYOUT_SIZE => {
@@ -253,12 +316,13 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
         size,
         chunks,
         indirect: format == FORMAT_INDIRECT,
+        collection,
     };
     Some((meta, offset))
 }
 
-/// Verifies the checksum of an inline value; other formats always pass. `meta` and `offset` come from
-/// [`decode_meta`].
+/// Verifies the checksum of an inline value or a collection's state; other formats always pass. `meta` and
+/// `offset` come from [`decode_meta`].
 ///
 /// # Errors
 ///
@@ -272,7 +336,7 @@ pub fn verify_checksum(row: &[u8], meta: &Meta, offset: usize) -> Result<()> {
 }
 
 impl Record {
-    /// Decodes a record and, if the value is inline, verifies its checksum.
+    /// Decodes a record and verifies its checksum with [`Record::verify_checksum`].
     ///
     /// # Errors
     ///
@@ -302,7 +366,7 @@ impl Record {
         Record::decode_unverified(values.resolve(&keys::record(key), &self.row)?.into_owned())
     }
 
-    /// Verifies the checksum of an inline value; other formats always pass.
+    /// Verifies the checksum of an inline value or a collection's state; other formats always pass.
     ///
     /// # Errors
     ///
@@ -348,6 +412,7 @@ mod tests {
             size: value.len() as u64,
             chunks: None,
             indirect: false,
+            collection: None,
         }
     }
 
@@ -402,6 +467,7 @@ mod tests {
                 size: value.len() as u64,
                 chunks: None,
                 indirect: false,
+                collection: None,
             };
             let record = Record::decode(encode(&meta, &value)).unwrap();
             prop_assert_eq!(record.value(), &value[..]);

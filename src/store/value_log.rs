@@ -61,7 +61,7 @@ struct Files {
     open: HashMap<u32, Arc<dyn DiskFile>>,
     /// The number of the next value file.
     next: u32,
-    /// Files of a [`ValueLogWriter`] that has not committed yet. GC must not delete them.
+    /// Files that a [`ValueLogWriter`] has not committed yet. GC must not delete them.
     uncommitted: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,

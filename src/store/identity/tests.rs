@@ -24,7 +24,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 3,
+  "format": 4,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "log_secret": 9,
@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 3f872b0a
+crc32 1e3a2ad0
 "#;
 
 #[test]
@@ -72,7 +72,7 @@ fn bit_flips_and_truncations_are_reported_with_the_file_name() {
 #[test]
 fn newer_format_is_rejected_even_if_its_fields_differ() {
     let dir = tempfile::tempdir().unwrap();
-    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 4, \"unknown\": []}\n").unwrap();
+    fs_util::write_checksummed(dir.path(), FILE_NAME, "{\"format\": 1000, \"unknown\": []}\n").unwrap();
     let error = read(dir.path()).unwrap_err();
     assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("use a newer catstore"), "{error}");

@@ -13,7 +13,8 @@ pub(super) use segments::{recycle_or_remove, remove_recycled, segment_file_name}
 
 use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
-use raft::eraftpb::{ConfState, Entry, HardState};
+use bytes::Bytes;
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
 /// Everything that one Raft `Ready` needs to persist. It is written atomically and synced.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,7 +29,39 @@ pub struct LogWrite {
     pub generation: Option<u32>,
 }
 
-/// Checks that `log` can continue from a state whose last applied entry is (`index`, `term`).
+/// A read of consecutive entries that does not borrow the log.
+pub enum LogRead {
+    /// The entries were in memory.
+    Ready(Vec<Entry>),
+    /// Reads the entries from disk.
+    Deferred(Box<dyn FnOnce() -> Result<Vec<Entry>> + Send>),
+}
+
+impl LogRead {
+    /// Whether the entries are in memory, and have at most `bytes` of data.
+    pub fn is_within(&self, bytes: usize) -> bool {
+        matches!(self, LogRead::Ready(all) if all.iter().map(|entry| entry.data.len()).sum::<usize>() <= bytes)
+    }
+
+    /// Returns the index and the payload of each entry. A membership change has an empty payload. May block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entries are corrupt, or have been discarded since the read was started.
+    pub fn finish(self) -> Result<Vec<(u64, Bytes)>> {
+        let entries = match self {
+            LogRead::Ready(entries) => entries,
+            LogRead::Deferred(read) => read()?,
+        };
+        let payload = |entry: Entry| match entry.get_entry_type() {
+            EntryType::EntryNormal => (entry.index, entry.data),
+            _ => (entry.index, Bytes::new()),
+        };
+        Ok(entries.into_iter().map(payload).collect())
+    }
+}
+
+/// Checks that `log` is consistent with a state whose last applied entry is (`index`, `term`).
 ///
 /// # Errors
 ///
@@ -62,6 +95,14 @@ pub trait RaftLog: Send {
     /// Returns the entries with `low <= index < high`, limited to about `max_bytes`. At least one is returned
     /// if any exists.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>>;
+
+    /// Like [`RaftLog::entries`], but may leave the disk access to another thread. The entries must be committed.
+    fn read_detached(&self, low: u64, high: u64, max_bytes: u64) -> LogRead {
+        match self.entries(low, high, max_bytes) {
+            Ok(entries) => LogRead::Ready(entries),
+            Err(error) => LogRead::Deferred(Box::new(|| Err(error))),
+        }
+    }
 
     /// The term of the entry at `index`, for `truncated().0 <= index <= last_index()`; `None` outside.
     fn term(&self, index: u64) -> Result<Option<u64>>;

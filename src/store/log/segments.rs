@@ -17,8 +17,10 @@
 //! frame is then rewritten in place and synced, because a failed fsync can leave pages that are readable from
 //! the page cache but not on disk.
 
+mod detached;
+
 use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, salt};
-use super::{LogWrite, RaftLog};
+use super::{LogRead, LogWrite, RaftLog};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::disk::{Disk, DiskFile, disk_error};
 use crate::store::fs_util::corruption_error;
@@ -112,7 +114,7 @@ pub(in crate::store) fn recycle_or_remove(disk: &dyn Disk, name: &str, min_size:
     }
 }
 
-/// Deletes the files kept for recycling. Failures are ignored, since a file may be absent or just reused.
+/// Deletes the files kept for recycling. Failures are ignored, since a file may be absent or already reused.
 pub(in crate::store) fn remove_recycled(disk: &dyn Disk) {
     for spare in spare_names() {
         if let Err(error) = disk.remove(&spare) {
@@ -651,6 +653,10 @@ impl RaftLog for SegmentLog {
             Some(entries) => Ok(entries),
             None => self.read(low, high, max_bytes),
         }
+    }
+
+    fn read_detached(&self, low: u64, high: u64, max_bytes: u64) -> LogRead {
+        self.detach(low, high, max_bytes)
     }
 
     fn term(&self, index: u64) -> Result<Option<u64>> {

@@ -35,7 +35,7 @@ pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
 /// A [`State`] that buffers recent writes in memory. It must be the only writer of the state that it wraps.
 pub struct Memtable {
     state: Arc<dyn State>,
-    /// Writers hold the read lock, which excludes a rotation.
+    /// Writers hold the read lock, which prevents a concurrent rotation.
     layers: RwLock<Arc<Layers>>,
     /// The current [`Layers::rotations`], readable without a lock.
     rotations: AtomicU64,
@@ -207,7 +207,7 @@ struct MemtableView {
 }
 
 impl MemtableView {
-    /// Whether the view's active table is still the memtable's. Until it is rotated, the underlying state
+    /// Whether the view's active table is still the current one. Until it is rotated, the underlying state
     /// differs from the view's base only in rows of the view's immutable table.
     fn is_recent(&self) -> bool {
         self.memtable.rotations.load(SeqCst) == self.layers.rotations

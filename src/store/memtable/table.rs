@@ -14,9 +14,9 @@ use std::ops::Bound;
 /// The number of batches written to a table. A reader at sequence number `n` sees the first `n`.
 pub(super) type Sequence = u32;
 
-/// The most rows that a scan processes per lock acquisition.
+/// Maximum number of rows that a scan processes per lock acquisition.
 const MAX_ROWS_PER_LOCK: usize = 128;
-/// The rows in a cursor's first page. Most scans stop early; the pages of longer ones double in size.
+/// Number of rows in a cursor's first page. Most scans stop early; for longer ones, the page size keeps doubling.
 const FIRST_PAGE_ROWS: usize = 4;
 
 /// The order in which a scan visits rows.
@@ -69,7 +69,7 @@ struct Version {
 struct Rows {
     latest: HashMap<InlineKey, Version>,
     superseded: Vec<Version>,
-    /// The keys by their first byte, in insertion order.
+    /// The keys, grouped by their first byte, in insertion order.
     keys: Vec<Vec<Span>>,
     /// All keys and values. One buffer saves thousands of small allocations that another thread would free.
     buffer: Vec<u8>,
@@ -155,7 +155,8 @@ impl Table {
         self.rows.read().get(row, sequence).map(|value| value.map(<[u8]>::to_vec))
     }
 
-    /// Returns the latest version of every row, in key order. Blocks writers, so the table should have none.
+    /// Returns the latest version of every row, in key order. This blocks writers, so call it only on a table
+    /// that is no longer being written.
     pub(super) fn to_batch(&self) -> Batch {
         let rows = self.rows.read();
         let mut sorted: Vec<_> = rows.latest.iter().map(|(row, version)| (&row[..], version.value)).collect();
