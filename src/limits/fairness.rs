@@ -11,8 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limit on a resource, with a guaranteed share for each tenant.
 ///
-/// Any tenant may use the resource up to the limit. Once that is reached, only tenants below their guaranteed share get more. The
-/// share shrinks as more tenants are active, so the excess over the limit grows only logarithmically with their number.
+/// Any tenant may use the resource up to the limit. Once that is reached, only tenants below their guaranteed share
+/// get more. The share shrinks as more tenants become active, so the excess over the limit grows only
+/// logarithmically with the number of tenants.
 pub struct Quota {
     limit: usize,
     usage: Mutex<Usage>,
@@ -43,7 +44,7 @@ impl Quota {
         self.limit
     }
 
-    /// The amount that all tenants hold.
+    /// The total amount held by all tenants.
     pub fn held(&self) -> usize {
         self.usage.lock().total
     }
@@ -99,14 +100,14 @@ impl TenantWindows {
     }
 }
 
-/// A semaphore of which a tenant other than the admin holds or waits for at most half of the permits.
+/// A semaphore that limits each non-admin tenant to holding or waiting for at most half of the permits.
 pub struct FairSemaphore {
     shared: Arc<Semaphore>,
     tenants: TenantWindows,
 }
 
-/// A permit of a [`FairSemaphore`], released when the last clone is dropped. Blocking work must own a clone, because it keeps
-/// running when its client disconnects.
+/// A permit from a [`FairSemaphore`], released when the last clone is dropped. Blocking work must own a clone,
+/// because it keeps running when its client disconnects.
 #[derive(Clone)]
 pub struct FairPermit {
     _permits: Arc<[Option<OwnedSemaphorePermit>; 2]>,
@@ -134,7 +135,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     #[test]
-    fn no_number_of_tenants_exhausts_a_quota_for_the_next() {
+    fn new_tenant_gets_a_share_of_an_exhausted_quota() {
         let quota = Quota::new(10_000);
         let mut shares = Vec::new();
         for tenant in (1..200).map(Tenant).chain([Tenant::ADMIN]) {

@@ -10,16 +10,17 @@ use std::time::{Duration, Instant};
 
 /// Size of a budget on a machine with plenty of memory.
 const FULL_SIZE: usize = 256 << 20;
-/// A read or write token may hold this many bytes for each one that is still free: two thirds of the budget if
-/// it is alone. Some memory is therefore left for others, however many tokens are greedy. This is the dynamic
-/// threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
+/// A read or write token may hold this many bytes for each one that is still free: two thirds of the budget if it
+/// is alone. Some memory is therefore left for others, however many tokens use their full share. This is the
+/// dynamic threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
+/// 1998.
 const TOKEN_RATIO: usize = 2;
 /// How long [`Reservation::grow_when_available`] waits, and how often it checks.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A limit on the total size of the buffers of one kind, such as request bodies or unsent replies.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct MemoryBudget {
     /// Bytes held through this budget and all of its per-token views.
     total: Arc<AtomicUsize>,
@@ -71,6 +72,11 @@ impl MemoryBudget {
         free.is_some_and(|free| self.own.load(Ordering::Relaxed) + more <= ratio * free)
     }
 
+    /// Whether a token could take `bytes` more now. An idle budget admits any amount, even beyond its limit.
+    pub fn admits(self: &Arc<MemoryBudget>, token_id: Option<u64>, bytes: usize) -> bool {
+        self.is_idle() || self.for_token(token_id).reserve().grow(bytes).is_ok()
+    }
+
     /// Creates an empty reservation.
     pub fn reserve(self: &Arc<MemoryBudget>) -> Reservation {
         Reservation { budget: Arc::clone(self), bytes: 0 }
@@ -93,7 +99,8 @@ impl Reservation {
         self.bytes
     }
 
-    /// Reserves `more` bytes once that leaves half of the budget for requests that cannot wait.
+    /// Waits until reserving `more` bytes would leave half of the budget for requests that cannot wait, then
+    /// reserves them.
     ///
     /// # Errors
     ///
@@ -121,7 +128,7 @@ impl Reservation {
     ///
     /// Returns [`ErrorCode::Overloaded`], and reserves nothing, if that exceeds the budget or the token's share.
     pub fn grow(&mut self, more: usize) -> Result<()> {
-        // Taken first and checked afterwards, so that two threads cannot both get the last bytes.
+        // Reserve first and check afterwards, so that two threads cannot both get the last bytes.
         self.grow_unchecked(more);
         let detail = if self.budget.held() > self.budget.limit() {
             "this node has too much request and reply data in flight"

@@ -13,12 +13,12 @@ const QUIET_SAMPLES: u32 = 3;
 const QUIET_BYTES: u64 = 64 << 10;
 /// The disk is tight when less than this is free above the reserve.
 const TIGHT_BYTES: u64 = 256 << 20;
-/// A shorter log is not trimmed early. The first limit applies while writes are rejected.
+/// The minimum log size for an early trim. The first limit applies while writes are rejected.
 const MIN_TRIM_BYTES_WHEN_FULL: u64 = 2 << 20;
 const MIN_TRIM_BYTES: u64 = 16 << 20;
 /// The number of samples to wait after a trim.
 const TRIM_BACKOFF_SAMPLES: u32 = 2;
-/// Fewer changes than this never cause the index to be examined.
+/// The minimum volume of changes, in bytes, before the index is examined.
 const MIN_CHURN_BYTES: u64 = 1 << 20;
 
 /// The volume of applied changes, in bytes.
@@ -120,8 +120,8 @@ impl Monitor {
         self.quiet_samples >= QUIET_SAMPLES
     }
 
-    /// Whether to trim the log now. Normally only further writes cut it, so it would keep its deleted values
-    /// indefinitely once writes stop or are rejected.
+    /// Whether to trim the log now. Normally it is truncated only as a result of further writes, so it would retain
+    /// deleted values indefinitely once writes stop or are rejected.
     pub(super) fn take_trim(&mut self) -> bool {
         let shrunk = self.peak_data_bytes - self.data_bytes;
         // A member that is down needs a snapshot after a trim, so the gain must be large relative to the
@@ -139,8 +139,8 @@ impl Monitor {
         is_due
     }
 
-    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so
-    /// the changes that trigger it are proportional to its size, unless writes are being rejected.
+    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so the
+    /// volume of changes needed to trigger it is proportional to the index size, unless writes are being rejected.
     pub(super) fn take_compaction(&mut self) -> Option<Tolerance> {
         let threshold = MIN_CHURN_BYTES.max(self.index_bytes / 8);
         let reaches = |bytes: Option<u64>, threshold| bytes.is_none_or(|bytes| bytes >= threshold);

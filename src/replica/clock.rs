@@ -6,9 +6,9 @@
 
 /// The clock runs at most a tenth faster or slower while it approaches the wall clock.
 const SLEW_DIVISOR: i64 = 10;
-/// A longer apparent downtime of the whole group is attributed to a wrong wall clock.
+/// If the whole group appears to have been down for longer than this, the wall clock is assumed to be wrong.
 const MAX_DOWNTIME: i64 = 30 * 24 * 3600 * 1000;
-/// A larger jump of the wall clock is logged.
+/// Wall clock jumps larger than this are logged.
 const JUMP_WARNING: i64 = 1000;
 
 /// One member's view of the group clock.
@@ -40,6 +40,14 @@ impl GroupClock {
         (self.offset, self.slewed_at, self.synchronized) = (clock as i64 - now as i64, now as i64, true);
     }
 
+    /// Caps the clock of a newly started candidate at the clock of a member that voted for it. Otherwise a single
+    /// wall clock that is ahead would be mistaken for downtime, and keys would expire early.
+    pub fn limit(&mut self, now: u64, voter_clock: u64) {
+        if !self.synchronized {
+            self.offset = self.offset.min((voter_clock as i64).saturating_sub(now as i64));
+        }
+    }
+
     /// Estimates the clock on a member that may not have applied all entries.
     pub fn estimate(&self, now: u64, applied: u64) -> u64 {
         now.saturating_add_signed(self.offset).max(applied)
@@ -51,10 +59,12 @@ impl GroupClock {
         let [now, wall_clock, applied] = [now, wall_clock, applied].map(|time| time as i64);
         let jump = wall_clock - now - self.wall_offset.replace(wall_clock - now).unwrap_or(wall_clock - now);
         if jump.abs() > JUMP_WARNING {
-            log::warn!(
-                "the wall clock jumped by {} s; TTLs follow the group's clock and are not affected",
-                jump / 1000
-            );
+            let effect = if may_jump {
+                "the group's clock follows, because nothing depends on it yet"
+            } else {
+                "TTLs follow the group's clock and are not affected"
+            };
+            log::warn!("the wall clock jumped by {} s; {effect}", jump / 1000);
         }
         if may_jump {
             (self.offset, self.slewed_at, self.synchronized) = (wall_clock - now, now, true);
@@ -122,6 +132,14 @@ mod tests {
             EPOCH + 90,
             "the clock never goes back"
         );
+    }
+
+    #[test]
+    fn restarted_candidate_takes_the_earliest_clock_of_its_voters() {
+        let mut clock = GroupClock::new(7, EPOCH + 20 * DAY);
+        clock.limit(7, EPOCH + 900);
+        clock.limit(7, EPOCH + DAY);
+        assert_eq!(clock.read(7, EPOCH + 20 * DAY, EPOCH, false), EPOCH + 900);
     }
 
     #[test]

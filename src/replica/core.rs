@@ -23,6 +23,9 @@ use std::collections::BTreeMap;
 pub const TICK_MS: u64 = 100;
 /// The minimum election timeout, in ticks. The actual timeout is random and up to twice as long.
 pub const ELECTION_TICKS: usize = 10;
+/// The range of a follower's random election timeout, in ticks. It is narrow so that a failover ends before Redis
+/// commands time out. If that election fails, the candidates retry with the full range.
+const FOLLOWER_JITTER_TICKS: usize = ELECTION_TICKS / 2;
 /// The heartbeat interval, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
 /// How long a member keeps its promise not to vote.
@@ -95,7 +98,7 @@ pub struct Ready {
     inner: raft::Ready,
 }
 
-/// What follows a write: send `messages`, apply `committed`, call [`Core::applied`].
+/// The work to do after a write, in order: send `messages`, apply `committed`, call [`Core::applied`].
 #[derive(Debug, Default)]
 pub struct Written {
     /// Messages that had to wait for the disk.
@@ -155,7 +158,7 @@ impl<L: RaftLog> Core<L> {
             stored_state,
             applied: (applied, 0),
             membership,
-            // It may have made a promise just before it restarted.
+            // This member may have promised not to vote just before it restarted.
             promise: now + PROMISE_MS,
             lease: Lease::default(),
             last_contact: BTreeMap::new(),
@@ -340,7 +343,7 @@ impl<L: RaftLog> Core<L> {
         Ok(Written { messages, committed })
     }
 
-    /// Tells Raft that the machine has applied up to the entry at (`index`, `term`).
+    /// Notifies Raft that the state machine has applied up to the entry at (`index`, `term`).
     pub fn applied(&mut self, now: u64, index: u64, term: u64) {
         let first = self.applied.1 < term;
         self.applied = (index, term);
@@ -546,7 +549,7 @@ impl<L: RaftLog> Core<L> {
         &mut self.node.mut_store().log
     }
 
-    /// Returns the log.
+    /// Consumes the core and returns its log.
     pub fn into_log(self) -> L {
         self.node.raft.r.raft_log.store.log
     }
@@ -605,8 +608,8 @@ impl<L: RaftLog> Core<L> {
         })
     }
 
-    /// Votes for a leadership transfer ignore the promise and can be delayed, so the lease is lost for the
-    /// whole term.
+    /// Gives up the lease for the rest of the term if `messages` start a leadership transfer. Votes in a transfer
+    /// bypass the promise and can be delayed arbitrarily.
     fn forfeit_lease_on_transfer(&mut self, messages: &[Message]) {
         if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
             self.lease.forfeit(self.node.raft.term);
@@ -623,6 +626,7 @@ impl<L: RaftLog> Core<L> {
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         mixed ^= mixed >> 31;
-        raft.set_randomized_election_timeout(ELECTION_TICKS + (mixed % ELECTION_TICKS as u64) as usize);
+        let jitter = if raft.state == StateRole::Follower { FOLLOWER_JITTER_TICKS } else { ELECTION_TICKS };
+        raft.set_randomized_election_timeout(ELECTION_TICKS + (mixed % jitter as u64) as usize);
     }
 }

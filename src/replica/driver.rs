@@ -2,7 +2,7 @@
 //!
 //! Requests accumulate while an entry is in flight and form the next one (group commit). Two orderings
 //! matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
-//! revoked before any message that lets another member lead is sent.
+//! revoked before any message that lets another member become the leader is sent.
 
 mod background;
 
@@ -123,7 +123,7 @@ struct DriverHost<'a, M: StateMachine> {
     environment: &'a Environment,
     callers: &'a Callers<M::Response>,
     started_at: Instant,
-    /// The commit index for outgoing envelopes. It covers every acknowledged write, or a stale follower would
+    /// The commit index for outgoing envelopes. It must cover every acknowledged write, or a stale follower would
     /// consider itself fresh.
     commit: u64,
 }
@@ -212,8 +212,8 @@ where
     /// received a response is likely to write again. A single writer never waits.
     fn linger(&mut self) -> Result<Option<Sender<(L, G)>>> {
         let core = self.member.core();
-        // Without replication, half of them are enough: their sync then overlaps with the network handling of
-        // the other half.
+        // Without replication, waiting for half of the writers is enough: their sync then overlaps with the network
+        // handling of the other half.
         let writers = if core.is_only_member() { self.writers / 2 } else { self.writers };
         let (target, until) = (writers.min(LINGER_MAX_REQUESTS), Instant::now() + LINGER);
         let can_evaluate = core.has_applied_entire_log();
@@ -249,8 +249,8 @@ where
         Ok(close)
     }
 
-    /// Whether requests are waiting that the member can handle now. If it is ready but there are none, the
-    /// next one wakes the thread.
+    /// Whether requests are waiting that the member can handle now. If the member is ready but no request is
+    /// waiting, the next submission wakes the thread.
     fn poll_submissions(&self) -> bool {
         let is_ready = self.member.accepts_requests();
         let mut submissions = self.inbox.shared.submissions.lock();
@@ -322,6 +322,7 @@ where
     /// outcome, explained by `reason`. Returns a close request that was still queued.
     fn abort_pending(&mut self, reason: &str) -> Option<Sender<(L, G)>> {
         self.inbox.shared.submissions.lock().closed = true;
+        self.inbox.shared.submissions.lock().log_readers.clear();
         self.queue_submissions();
         let rejection = self.inbox.shared.closed_error();
         for (ticket, error) in self.member.abort_queued(&rejection) {
@@ -364,12 +365,25 @@ where
             let arrived = shared.submissions.lock().requests.len();
             self.writers = outputs.responses.len() + self.member.queued() + arrived;
         }
-        // Before the applied index, so that the statistics never pair it with an older configuration.
+        // Updated before the applied index, so that the statistics never pair it with an older configuration.
         if outputs.entries > 0 {
             self.publish_membership();
         }
         self.publish(&outputs)?;
         self.dispatch(outputs);
+        self.serve_log_readers()
+    }
+
+    /// Responds to the readers whose entry has been applied, or whose wait is over.
+    fn serve_log_readers(&mut self) -> Result<()> {
+        let applied = self.member.machine().position().index;
+        let due: Vec<_> = (self.inbox.shared.submissions.lock().log_readers)
+            .extract_if(.., |reader| reader.from <= applied || reader.deadline <= Instant::now())
+            .collect();
+        for reader in due {
+            // The reader may have timed out.
+            let _ = reader.responder.send((self.member.snapshot()?, self.member.read_log(reader.from)));
+        }
         Ok(())
     }
 
@@ -471,7 +485,7 @@ where
         if let Some(task) = outputs.flush {
             self.start_flush(task);
         }
-        if outputs.frees {
+        if outputs.needs_compaction {
             self.request_compaction();
         }
         if let Some(done) = self.leaving.take_if(|_| self.member.has_left(now_ms())) {

@@ -4,7 +4,8 @@ use super::core::Status;
 use super::digest::Digest;
 use super::driver::{self, Environment};
 use super::envelope::{self, Gate, MASTERS, Sender};
-use super::inbox::{Inbox, Job};
+use super::history::HistoryLimits;
+use super::inbox::{Inbox, Job, LogReader};
 use super::machine::{Snapshot, StateMachine};
 use super::member::{Member, MemberConfig};
 use super::queue::overloaded;
@@ -18,7 +19,7 @@ use crate::store::clock::now_ms;
 use crate::store::data_dir::{DataDir, Stores, available_space};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::identity::Role;
-use crate::store::log::SegmentLog;
+use crate::store::log::{LogRead, SegmentLog};
 use crate::store::record::Record;
 use crate::system::random_u64;
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ pub struct Options {
     pub quorum_reads: bool,
     /// Writes are rejected when fewer bytes are free on the disk (`--reserve`).
     pub reserve: u64,
+    /// How much of the log is retained for watchers.
+    pub history: HistoryLimits,
 }
 
 /// The leader of a group, as known to one member.
@@ -105,6 +108,7 @@ impl<M: StateMachine> Replica<M> {
         let member_config = MemberConfig {
             wall_clock: data_dir.bounded_wall_clock_ms(),
             quorum_reads: options.quorum_reads,
+            history: options.history,
             ..MemberConfig::new(sender.id, sender.incarnation, random_u64()?, now_ms())
         };
         let member =
@@ -129,8 +133,8 @@ impl<M: StateMachine> Replica<M> {
         }))
     }
 
-    /// Blocks until the log is replayed and, if this member is the only voter, until it serves. Other members
-    /// depend on peers, whose messages arrive only after this call has returned.
+    /// Blocks until the log is replayed and, if this member is the only voter, until it serves. With several
+    /// voters, serving depends on messages from peers, which arrive only after this call has returned.
     ///
     /// # Errors
     ///
@@ -230,6 +234,18 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the latest snapshot, without any guarantee of freshness.
     pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
         self.shared.snapshot()
+    }
+
+    /// Starts to read applied entries from index `from` on, waiting up to `wait` for the first. Returns a snapshot
+    /// that includes those entries, and the entries themselves, or `None` if entry `from` has been discarded.
+    ///
+    /// # Errors
+    ///
+    /// `Overloaded` if too many reads are waiting.
+    pub async fn read_log(&self, from: u64, wait: Duration) -> Result<(Arc<Snapshot<M>>, Option<LogRead>)> {
+        let (responder, receiver) = tokio::sync::oneshot::channel();
+        self.inbox.read_log(LogReader { from, deadline: Instant::now() + wait, responder })?;
+        receiver.await.map_err(|_| self.shared.closed_error())
     }
 
     /// Handles an error from reading `snapshot`, and returns the error to report to the client. Corruption
@@ -341,13 +357,16 @@ impl<M: StateMachine> Replica<M> {
             .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
     }
 
-    /// Holds the rows of `snapshot`, of about `bytes`, for [`Replica::snapshot_chunk`]. The hold expires
-    /// after a minute without reads, or when this member is not the leader.
+    /// Holds the rows of `snapshot`, whose approximate size is `bytes`, for [`Replica::snapshot_chunk`]. The hold
+    /// expires after a minute without reads, or when this member is not the leader.
     ///
     /// # Errors
     ///
     /// `Overloaded` if too many backups are held.
-    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()> {
+    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()>
+    where
+        M::Published: Clone,
+    {
         let mut offers = self.shared.offers.lock();
         // Checked under the lock: a hold that was added after closing would never be released.
         self.shared.check_open()?;
@@ -356,10 +375,32 @@ impl<M: StateMachine> Replica<M> {
                 .hint("retry later; an abandoned backup expires after one minute"));
         }
         let name = SnapshotName { id, index: 0, term: 0 };
-        offers.insert(id, Offer { name, view: snapshot.view.clone(), state: snapshot.state.clone(), bytes });
+        let (view, state) = (snapshot.view.clone(), snapshot.state.clone());
+        offers.insert(
+            id,
+            Offer { name, view, state, bytes, published: Some(Arc::new(snapshot.published.clone())) },
+        );
         drop(offers);
         self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
         Ok(())
+    }
+
+    /// Returns the snapshot of backup `id`, and renews its hold.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the backup has expired.
+    pub fn backup_snapshot(&self, id: u64) -> Result<Snapshot<M>>
+    where
+        M::Published: Clone,
+    {
+        self.shared.check_open()?;
+        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        let offer = self.shared.offers.lock().get(&id).cloned();
+        let snapshot = offer.and_then(|Offer { view, state, published, .. }| {
+            Some(Snapshot { view, state, published: published?.downcast_ref::<M::Published>()?.clone() })
+        });
+        snapshot.ok_or_else(|| Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired")))
     }
 
     /// Releases the rows of backup `id`. May block while files are deleted.
@@ -368,7 +409,7 @@ impl<M: StateMachine> Replica<M> {
         drop(released);
     }
 
-    /// The digest for the [`super::DigestOrder`] with this id, once it has been computed.
+    /// The digest for the [`super::DigestInstruction`] with this id, once it has been computed.
     pub fn digest(&self, id: u64) -> Option<Digest> {
         let digests = self.shared.digests.lock();
         digests.iter().find(|(order, _)| *order == id).map(|(_, digest)| digest.clone())
@@ -486,7 +527,7 @@ fn is_fatal(error: &Error) -> bool {
     matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal)
 }
 
-/// Interprets what the caller of a write received. `None` is a timeout.
+/// Converts the value received on a write's response channel into a result. `None` means a timeout.
 fn write_result<R>(received: Option<Result<Result<R>, RecvError>>) -> Result<R> {
     let unknown = |reason: &str| Error::unknown_outcome(format!("{reason}; the write may have been applied"));
     match received {

@@ -1,12 +1,13 @@
 //! The input of the replica thread: requests and reads from callers, messages from peers, and the results of
 //! background tasks. All queues are bounded. Callers get `Overloaded`, and peers resend.
 
-use super::machine::StateMachine;
+use super::machine::{Snapshot, StateMachine};
 use super::queue::{QueueLimits, overloaded};
 use super::shared::Shared;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::gc::Relocation;
+use crate::store::log::LogRead;
 use crate::store::state::State;
 use crate::system::scale_to_memory;
 use raft::eraftpb::Message;
@@ -27,10 +28,19 @@ pub(super) struct Submitted<M: StateMachine> {
     pub(super) responder: oneshot::Sender<Result<M::Response>>,
 }
 
+/// A request for applied entries. See [`super::Replica::read_log`].
+pub(super) struct LogReader<M: StateMachine> {
+    pub(super) from: u64,
+    /// When to respond even if the entry has not been applied.
+    pub(super) deadline: Instant,
+    pub(super) responder: oneshot::Sender<(Arc<Snapshot<M>>, Option<LogRead>)>,
+}
+
 /// Requests that the thread has not moved to the member's queue yet. They bypass the job channel so that they
 /// do not wake the thread while an entry is in flight.
 pub(super) struct Submissions<M: StateMachine> {
     pub(super) requests: Vec<Submitted<M>>,
+    pub(super) log_readers: Vec<LogReader<M>>,
     /// Counted separately, so that large requests cannot crowd out small ones.
     small_bytes: usize,
     large_bytes: usize,
@@ -45,6 +55,7 @@ impl<M: StateMachine> Submissions<M> {
     pub(super) fn new(limits: QueueLimits) -> Submissions<M> {
         Submissions {
             requests: Vec::new(),
+            log_readers: Vec::new(),
             small_bytes: 0,
             large_bytes: 0,
             limits,
@@ -147,7 +158,27 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         Ok(receiver)
     }
 
-    /// Queues messages of `bytes` in total that member `from` sent at commit index `commit`.
+    /// Queues a read of the log.
+    pub(super) fn read_log(&self, reader: LogReader<M>) -> Result<()> {
+        self.shared.check_open()?;
+        let (from, is_due) = (reader.from, reader.deadline <= Instant::now());
+        let mut submissions = self.shared.submissions.lock();
+        if submissions.closed {
+            return Err(self.shared.closed_error());
+        }
+        if submissions.log_readers.len() >= MAX_PENDING_READS {
+            return Err(overloaded("reads of the log are waiting"));
+        }
+        submissions.log_readers.push(reader);
+        drop(submissions);
+        // The thread looks for readers after it has published a new applied index.
+        if is_due || from <= self.shared.stats.lock().applied {
+            self.post(Job::Wake);
+        }
+        Ok(())
+    }
+
+    /// Queues messages that member `from` sent at commit index `commit`. `bytes` is their total size.
     pub(super) fn receive(&self, from: u64, commit: u64, messages: Vec<Message>, bytes: usize) -> Result<()> {
         self.shared.check_open()?;
         let (bytes, limit) = (bytes as u64, scale_to_memory(MAX_MESSAGE_BYTES));

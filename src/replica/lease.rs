@@ -4,7 +4,7 @@
 use super::core::LEASE_MS;
 use std::collections::VecDeque;
 
-/// Older rounds would yield a lease that has already expired.
+/// The maximum number of rounds tracked. Older rounds would yield a lease that has already expired.
 const MAX_ROUNDS: usize = 64;
 
 /// The rounds in flight and the current lease.

@@ -16,6 +16,9 @@ use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
 use std::sync::Arc;
 
+/// Identifies a waiting caller. Chosen by the host.
+pub type Ticket = u64;
+
 /// The position of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
@@ -55,14 +58,14 @@ pub struct Applied {
     /// The row changes. They must include the new position, so that both change atomically.
     pub effect: Effect,
     /// A digest to compute over the rows as of this entry.
-    pub digest: Option<DigestOrder>,
+    pub digest: Option<DigestInstruction>,
     /// Whether many rows were deleted, so that their space should be reclaimed soon.
-    pub frees: bool,
+    pub needs_compaction: bool,
 }
 
 /// Instructs members to compute a digest of their rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DigestOrder {
+pub struct DigestInstruction {
     /// The id under which the result can be retrieved.
     pub id: u64,
     /// The Raft ids of the members that compute it.
@@ -78,6 +81,9 @@ pub struct RequestClass {
     pub bytes: usize,
     /// Whether the request needs a batch of its own.
     pub exclusive: bool,
+    /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their
+    /// flow.
+    pub runs_code: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,
 }
@@ -117,11 +123,46 @@ pub struct Proposal {
     pub must_log: bool,
 }
 
+/// The callers that a batch can respond to: those of its own requests, and those of parked ones.
+pub struct Callers<'a, R> {
+    /// The monotonic clock in milliseconds.
+    pub now: u64,
+    /// Whether a caller has stopped waiting. It must still get a response, but its request must have no effect.
+    pub is_cancelled: &'a dyn Fn(Ticket) -> bool,
+    /// The responses, which are released when the batch commits.
+    pub responses: Vec<(Ticket, R)>,
+}
+
+impl<R> Callers<'_, R> {
+    /// Adds a response. Background work has no ticket, and its response is dropped.
+    pub fn respond(&mut self, ticket: Option<Ticket>, response: R) {
+        self.responses.extend(ticket.map(|ticket| (ticket, response)));
+    }
+}
+
 /// Evaluates the requests of one batch, each seeing the effects of those before it.
 pub trait Evaluator<M: StateMachine> {
     /// Evaluates a request. Returns `None`, and changes nothing, if it is too expensive for
     /// [`Effort::Light`]. Must return a response for [`Effort::Full`].
     fn evaluate(&mut self, request: &M::Request, effort: Effort) -> Option<M::Response>;
+
+    /// Like [`Evaluator::evaluate`], but may *park* the request, which leaves its response to a later call, and
+    /// may respond to requests that were parked before. Returns `false` where `evaluate` would return `None`.
+    fn evaluate_or_park(
+        &mut self,
+        ticket: Option<Ticket>,
+        request: &M::Request,
+        effort: Effort,
+        callers: &mut Callers<'_, M::Response>,
+    ) -> bool {
+        self.evaluate(request, effort).map(|response| callers.respond(ticket, response)).is_some()
+    }
+
+    /// Continues the parked requests that are due, after the last request of the batch. Returns whether there
+    /// were any.
+    fn resume_parked(&mut self, _callers: &mut Callers<'_, M::Response>) -> bool {
+        false
+    }
 
     /// Whether the batch is large or old enough to be closed. Checked after every call to
     /// [`Evaluator::evaluate`].
@@ -182,9 +223,21 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Any error stops the member, because the in-memory state may be ahead of the rows.
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied>;
 
-    /// Returns the background work that is due at `clock`, if any. The leader asks at most once per tick.
+    /// Returns the background work that is due at `clock`, if any. Called on the leader at most once per tick.
     fn due(&self, _clock: u64) -> Option<Self::Request> {
         None
+    }
+
+    /// The time, on the clock of [`Callers::now`], at which parked requests need a batch even if nothing is
+    /// queued. 0 means immediately, and `None` that no request is parked.
+    fn parked_due(&self) -> Option<u64> {
+        None
+    }
+
+    /// Forgets all parked requests and returns their tickets. Called when the member can no longer act as the
+    /// leader, or when a batch that they may have seen is lost.
+    fn release_parked(&mut self) -> Vec<Ticket> {
+        Vec::new()
     }
 
     /// The membership that this state machine prescribes for its own group, if it does so.

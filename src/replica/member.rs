@@ -8,6 +8,7 @@
 //! After any error the member must not be used again, and the outcome of its entry in flight is unknown.
 
 mod evaluation;
+mod history;
 mod install;
 
 use self::evaluation::InFlight;
@@ -15,7 +16,8 @@ use super::change::decode_change;
 use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
-use super::machine::{DigestOrder, DiskAdmission, Effect, Payload, Position, Snapshot, StateMachine};
+use super::history::History;
+use super::machine::{DigestInstruction, DiskAdmission, Effect, Payload, Position, Snapshot, StateMachine};
 pub use super::outputs::{DigestTask, FlushTask, Host, MemberConfig, Outputs};
 use super::queue::FairQueue;
 pub use super::queue::{QueueLimits, Ticket};
@@ -31,7 +33,8 @@ use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::sync::{Arc, Weak};
 
-/// A log with more entries is not retained for other members, because each entry takes some memory.
+/// The maximum number of log entries retained for other members. There is a limit because each entry takes some
+/// memory.
 const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
 /// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`].
 const REPLAY_COST_PER_ROW: u64 = 512;
@@ -68,7 +71,7 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     space: DiskAdmission,
     reads: PendingReads,
     desired: Option<DesiredMembership>,
-    /// Set when the node begins to shut down, to whether it was the leader at that time.
+    /// `Some` once the node begins to shut down. The value is whether it was the leader at that time.
     leaving: Option<bool>,
     offers: Offers,
     last_offer: u64,
@@ -82,6 +85,9 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     flushed: u64,
     /// The log may be truncated up to this index after the next flush. See [`Member::trim_log`].
     trim_index: u64,
+    /// The entries up to this index are needed only as history.
+    replicated: u64,
+    history: History,
     churn: Churn,
     clock: GroupClock,
 }
@@ -139,6 +145,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             flushing: false,
             flushed: 0,
             trim_index: 0,
+            replicated: 0,
+            history: History::new(config.history),
             churn: Churn::default(),
             clock: GroupClock::new(config.now, config.wall_clock),
         })
@@ -147,6 +155,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Advances Raft's logical clock. Call it every [`super::core::TICK_MS`].
     pub fn tick(&mut self, now: u64) {
         self.core.tick(now);
+        self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
         self.snapshot = None;
         (self.background_check_due, self.expiry_check_due) = (true, true);
@@ -158,11 +167,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Handles a message from another member.
     pub fn step(&mut self, now: u64, message: Message) {
+        if is_granted_vote(&message)
+            && !self.core.is_leader()
+            && let Ok(clock) = message.context[..].try_into()
+        {
+            self.clock.limit(now, u64::from_be_bytes(clock));
+        }
         if message.get_msg_type() != MessageType::MsgSnapshot {
             self.core.step(now, message);
             return;
         }
-        // Raft receives the message after the rows have arrived. Until then it counts as a heartbeat.
+        // The message is passed to Raft only after the rows have arrived. Until then, it is treated as a heartbeat.
         let mut heartbeat = Message::default();
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         (heartbeat.from, heartbeat.to, heartbeat.term) = (message.from, message.to, message.term);
@@ -195,8 +210,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.reconcile_membership(now);
     }
 
-    /// Whether this member can stop without disrupting its group. A leader can if it has no possible
-    /// successor. A former leader must know the new one and the fate of its own entry. A joint configuration
+    /// Whether this member can stop without disrupting its group. A leader can stop if it has no possible
+    /// successor. A former leader must know the new one and the outcome of its own entry. A joint configuration
     /// must be left first, because that may need every voter.
     pub fn has_left(&self, now: u64) -> bool {
         let leader = self.core.status().leader;
@@ -291,7 +306,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             index.min(self.flushed.max(self.trim_index)).min(self.core.lowest_needed(now).saturating_sub(1))
         };
         self.flushed = index;
-        self.core.truncate_log(kept)
+        self.release_log(kept)
     }
 
     /// Adjusts log retention to the `free` disk space, and returns the size of the log. Schedules a flush if
@@ -301,6 +316,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn check_log_size(&mut self, free: Option<u64>, reserve: u64) -> Result<u64> {
+        self.expire_history(free, reserve)?;
         let bytes = self.core.log().size_bytes();
         self.config.retained_log_bytes = retained_log_bytes(free, reserve);
         if should_truncate_for_space(free, reserve, bytes) {
@@ -347,7 +363,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(())
     }
 
-    /// Prefers the corruption that another thread found in the state to the errors that follow from it.
+    /// Returns the corruption error that another thread has recorded for the state, if any, and otherwise `error`.
     fn root_cause(&self, error: Error) -> Error {
         self.state.failure().filter(|failure| failure.code() == ErrorCode::Corrupt).unwrap_or(error)
     }
@@ -444,8 +460,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(())
     }
 
-    fn send(&mut self, now: u64, messages: Vec<Message>, host: &mut dyn Host) {
-        for message in &messages {
+    fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn Host) {
+        for message in &mut messages {
+            if is_granted_vote(message) {
+                message.context =
+                    self.clock.estimate(now, self.machine.clock()).to_be_bytes().to_vec().into();
+            }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.offers.sent(message.to, now);
             }
@@ -478,6 +498,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn apply(&mut self, now: u64, entry: &Entry) -> Result<()> {
         self.snapshot = None;
         let at = Position { index: entry.index, term: entry.term };
+        let clock_before = self.machine.clock();
         let applied = match entry.get_entry_type() {
             EntryType::EntryNormal => {
                 let payload =
@@ -505,16 +526,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.unflushed = 0;
             }
         }
-        if let Some(DigestOrder { id, members }) = applied.digest
+        if let Some(DigestInstruction { id, members }) = applied.digest
             && members.contains(&self.core.id())
         {
             let (view, state) = (self.state.view()?, self.state.clone());
             self.outputs.digests.push(DigestTask { id, index: at.index, view, state });
         }
-        if ![0, self.core.id()].contains(&self.published.leader) {
+        // A new leader must not undo a correction that its predecessor made.
+        if ![0, self.core.id()].contains(&self.published.leader) || self.machine.clock() < clock_before {
             self.clock.follow(now, self.machine.clock());
         }
-        self.outputs.frees |= applied.frees;
+        self.outputs.needs_compaction |= applied.needs_compaction;
         self.outputs.entries += 1;
         self.resolve_in_flight(now, at);
         Ok(())
@@ -535,6 +557,11 @@ fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
         next += log.entries(next, end, VALIDATION_BYTES)?.len() as u64;
     }
     Ok(())
+}
+
+/// Whether `message` grants a vote. Its context, which Raft does not use, carries the voter's group clock.
+fn is_granted_vote(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@
 //! Transfers and digests run at a low thread priority, and the store paces its table writes, so that they
 //! have little effect on client latency.
 //!
-//! The initial rows of a group are not in any entry. The log is therefore treated as truncated after its
-//! first entry, and an empty member always starts with a snapshot.
+//! The initial rows of a group are not in any entry. The log is therefore treated as compacted up to and
+//! including its first entry, and an empty member always starts with a snapshot.
 //!
 //! # Log retention
 //!
@@ -39,10 +39,13 @@
 //! during its snapshot transfer, and it must be bounded because the whole log is read at startup. A long log
 //! is truncated early when the disk is full.
 //!
+//! Every member also retains recent entries for watchers, within its [`HistoryLimits`]. That allowance shrinks
+//! to nothing as the disk fills up, well before writes are rejected.
+//!
 //! # Digests
 //!
-//! After a new clone has caught up, it asks the leader for an entry with a [`DigestOrder`]. Both hash their
-//! rows as of that entry, which makes the results comparable while writes continue. A clone that differs
+//! After a new clone has caught up, it requests that the leader append an entry with a [`DigestInstruction`]. Both hash
+//! their rows as of that entry, which makes the results comparable while writes continue. A clone that differs
 //! exits instead of becoming ready.
 //!
 //! # Membership changes
@@ -76,6 +79,7 @@ mod driver;
 pub mod envelope;
 mod fetch;
 mod handle;
+mod history;
 mod inbox;
 mod lease;
 pub mod machine;
@@ -95,9 +99,10 @@ mod watchdog;
 pub use self::core::RaftRole;
 pub use digest::Digest;
 pub use handle::{Leader, Options, Replica};
+pub use history::HistoryLimits;
 pub use machine::{
-    Applied, BatchContext, DigestOrder, DiskAdmission, Effect, Effort, Evaluator, Payload, Position,
-    Proposal, RequestClass, Snapshot, StateMachine, begin_payload, open_payload,
+    Applied, BatchContext, Callers, DigestInstruction, DiskAdmission, Effect, Effort, Evaluator, Payload,
+    Position, Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, open_payload,
 };
 pub use shared::ReplicaStats;
 pub use transport::PeerTransport;
@@ -106,4 +111,5 @@ pub use crate::store::clock::wall_clock_ms;
 pub use crate::store::data_dir::DataDir;
 pub use crate::store::identity::{Identity, Role};
 pub use crate::store::inspect;
+pub use crate::store::log::LogRead;
 pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};

@@ -2,6 +2,7 @@
 //! simulator.
 
 use super::core::Status;
+use super::history::HistoryLimits;
 use super::queue::{QueueLimits, Ticket};
 use super::snapshot::{Fetch, Offer};
 use crate::error::Result;
@@ -30,8 +31,11 @@ pub struct MemberConfig {
     pub wall_clock: u64,
     /// The estimated replay cost, in bytes, at which the state is flushed and the log is truncated.
     pub flush_bytes: u64,
-    /// A larger log is truncated even if a live member still needs it. That member then receives a snapshot.
+    /// The log is truncated beyond this size even if a live member still needs it. That member then receives a
+    /// snapshot.
     pub retained_log_bytes: u64,
+    /// How much of the log is retained for watchers.
+    pub history: HistoryLimits,
     /// The size at which the memtable is drained.
     pub memtable_bytes: usize,
     /// Runs the task that drains the memtable.
@@ -43,7 +47,7 @@ pub struct MemberConfig {
 }
 
 impl MemberConfig {
-    /// Returns the production settings.
+    /// Returns the production settings, without history.
     pub fn new(id: u64, incarnation: u64, seed: u64, now: u64) -> MemberConfig {
         MemberConfig {
             id,
@@ -53,6 +57,7 @@ impl MemberConfig {
             wall_clock: 0,
             flush_bytes: 32 << 20,
             retained_log_bytes: 512 << 20,
+            history: HistoryLimits::NONE,
             memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
             spawn: |work| spawn("index", work),
             quorum_reads: false,
@@ -89,7 +94,7 @@ pub trait Host {
     }
 }
 
-/// Asks the host to run [`State::flush`] in the background and then call [`super::member::Member::flushed`].
+/// Instructs the host to run [`State::flush`] in the background and then call [`super::member::Member::flushed`].
 pub struct FlushTask {
     /// The generation to flush.
     pub state: Arc<dyn State>,
@@ -97,9 +102,9 @@ pub struct FlushTask {
     pub index: u64,
 }
 
-/// Asks the host to compute a digest in the background.
+/// Instructs the host to compute a digest in the background.
 pub struct DigestTask {
-    /// The id of the [`super::DigestOrder`].
+    /// The id of the [`super::DigestInstruction`].
     pub id: u64,
     /// The last entry that `view` reflects.
     pub index: u64,
@@ -133,7 +138,7 @@ pub struct Outputs<R, B> {
     /// Whether a Raft snapshot replaced the state.
     pub installed: bool,
     /// Whether many rows were deleted, so that their space should be reclaimed soon.
-    pub frees: bool,
+    pub needs_compaction: bool,
 }
 
 impl<R, B> Default for Outputs<R, B> {
@@ -149,7 +154,7 @@ impl<R, B> Default for Outputs<R, B> {
             entries: 0,
             commands: 0,
             installed: false,
-            frees: false,
+            needs_compaction: false,
         }
     }
 }

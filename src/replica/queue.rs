@@ -1,19 +1,20 @@
 //! The fair queue of requests that wait for evaluation. No I/O.
 //!
-//! Requests wait in one of three *lanes*, and each lane serves its flows round robin. A small request starts
-//! in the light lane, where it is evaluated with [`Effort::Light`]. If that is not enough, or if the request
-//! is large, it waits in the heavy lane. A batch drains the lanes in priority order, except that a lane which
-//! got nothing into the previous batch goes first. Expensive requests therefore delay a cheap one by about
-//! two entries, however many of them are queued.
+//! Requests wait in one of three *lanes*, and each lane gives its flows equal shares of evaluation time (Goyal et
+//! al., "Start-time fair queueing", 1996). A small request starts in the light lane, where it is evaluated with
+//! [`Effort::Light`]. If that is not enough, or if the request is large, it waits in the heavy lane. A batch drains
+//! the lanes in priority order, except that a lane that contributed no request to the previous batch goes first.
+//! Expensive requests therefore delay a cheap one by about two entries, however many of them are queued.
+//!
+//! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *rest*, during
+//! which the heavy lane serves neither its flow nor any client code.
 
-use super::machine::{Effort, Evaluator, RequestClass, StateMachine};
+pub use super::machine::Ticket;
+use super::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-
-/// Identifies a waiting caller. Chosen by the host.
-pub type Ticket = u64;
 
 /// The capacity of the queue. A flow other than 0 may use half of each lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +48,16 @@ const INTERNAL: usize = 0;
 const LIGHT: usize = 1;
 const HEAVY: usize = 2;
 
+/// A heavy request that takes this many milliseconds is followed by a rest of half its duration.
+const SLOW_REQUEST_MS: u64 = 100;
+
+/// [`RequestClass::flow`] and [`RequestClass::runs_code`].
+type FlowId = (u64, bool);
+
+fn flow_id(class: &RequestClass) -> FlowId {
+    (class.flow, class.runs_code)
+}
+
 /// A request that waits for evaluation. Times are in milliseconds of the monotonic clock.
 pub(super) struct Queued<R> {
     /// `None` for background work, which has no caller.
@@ -77,13 +88,18 @@ impl Cutoff<'_> {
 struct Flow<R> {
     requests: VecDeque<Queued<R>>,
     bytes: usize,
+    /// The virtual time at which its next request starts.
+    start: u64,
 }
 
 struct Lane<R> {
     /// Holds no empty flows.
-    flows: BTreeMap<u64, Flow<R>>,
-    /// The round-robin cursor: the first flow with at least this id is served next.
-    cursor: u64,
+    flows: BTreeMap<FlowId, Flow<R>>,
+    /// The start of the last request that was served, in microseconds of evaluation. New flows start here.
+    virtual_time: u64,
+    /// The flows that caused the current rest. Empty if there is none.
+    resting: Vec<FlowId>,
+    rest_until: u64,
     len: usize,
     bytes: usize,
     max_bytes: usize,
@@ -93,47 +109,75 @@ struct Lane<R> {
 
 impl<R> Lane<R> {
     fn new(max_bytes: usize) -> Lane<R> {
-        Lane { flows: BTreeMap::new(), cursor: 0, len: 0, bytes: 0, max_bytes, skipped: 0 }
+        Lane {
+            flows: BTreeMap::new(),
+            virtual_time: 0,
+            resting: Vec::new(),
+            rest_until: 0,
+            len: 0,
+            bytes: 0,
+            max_bytes,
+            skipped: 0,
+        }
     }
 
-    /// A request that is alone may exceed the size limit.
+    /// Whether a request fits. The first request of an empty lane or flow may exceed its size limit.
     fn has_capacity(&self, class: &RequestClass, max_requests: usize) -> bool {
         let fits = |len: usize, bytes: usize, divisor: usize| {
             len == 0 || len < max_requests / divisor && bytes + class.bytes <= self.max_bytes / divisor
         };
-        let flow = self.flows.get(&class.flow).filter(|_| class.flow != 0);
-        fits(self.len, self.bytes, 1) && flow.is_none_or(|flow| fits(flow.requests.len(), flow.bytes, 2))
+        let flows = self.flows.range((class.flow, false)..=(class.flow, true));
+        let (len, bytes) =
+            flows.fold((0, 0), |(len, bytes), (_, flow)| (len + flow.requests.len(), bytes + flow.bytes));
+        fits(self.len, self.bytes, 1) && (class.flow == 0 || fits(len, bytes, 2))
     }
 
     fn push(&mut self, queued: Queued<R>) {
-        let empty = || Flow { requests: VecDeque::new(), bytes: 0 };
-        let flow = self.flows.entry(queued.class.flow).or_insert_with(empty);
+        let empty = || Flow { requests: VecDeque::new(), bytes: 0, start: self.virtual_time };
+        let flow = self.flows.entry(flow_id(&queued.class)).or_insert_with(empty);
         self.len += 1;
         self.bytes += queued.class.bytes;
         flow.bytes += queued.class.bytes;
         flow.requests.push_back(queued);
     }
 
+    /// The flows that may be served now.
+    fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
+        let is_ready = |id @ (_, runs_code): &FlowId| {
+            self.resting.is_empty() || !runs_code && !self.resting.contains(id)
+        };
+        self.flows.iter().filter(move |(id, _)| is_ready(id))
+    }
+
     /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
     fn pop(&mut self, allow_exclusive: bool) -> Option<Queued<R>> {
-        let id = *self.flows.range(self.cursor..).next().or_else(|| self.flows.first_key_value())?.0;
+        let id = *self.ready_flows().min_by_key(|(_, flow)| flow.start)?.0;
         let flow = self.flows.get_mut(&id)?;
         if flow.requests.front()?.class.exclusive && !allow_exclusive {
             return None;
         }
         let queued = flow.requests.pop_front()?;
         flow.bytes -= queued.class.bytes;
+        self.virtual_time = self.virtual_time.max(flow.start);
         if flow.requests.is_empty() {
             self.flows.remove(&id);
         }
-        self.cursor = id.wrapping_add(1);
         self.len -= 1;
         self.bytes -= queued.class.bytes;
         Some(queued)
     }
 
+    /// Charges a flow for the request that was removed last.
+    fn charge(&mut self, id: FlowId, duration_us: u64) {
+        match self.flows.get_mut(&id) {
+            Some(flow) => flow.start = self.virtual_time + duration_us.max(1),
+            // Virtual time must advance, or flows that keep returning with one request would always be first.
+            None => self.virtual_time += duration_us.max(1),
+        }
+    }
+
     fn retain(&mut self, keep: &mut impl FnMut(&Queued<R>) -> bool) {
-        self.flows.retain(|_, Flow { requests, bytes }| {
+        self.flows.retain(|_, Flow { requests, bytes, .. }| {
             requests.retain(|queued| {
                 let is_kept = keep(queued);
                 if !is_kept {
@@ -164,6 +208,18 @@ impl<M: StateMachine> FairQueue<M> {
 
     pub(super) fn len(&self) -> usize {
         self.lanes.iter().map(|lane| lane.len).sum()
+    }
+
+    /// Whether [`FairQueue::fill`] would find a request.
+    pub(super) fn is_ready(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())
+    }
+
+    /// Ends the rest of the heavy lane if its time is up.
+    pub(super) fn end_rest_if_due(&mut self, now: u64) {
+        if now >= self.lanes[HEAVY].rest_until {
+            self.lanes[HEAVY].resting.clear();
+        }
     }
 
     /// Whether background work is already queued.
@@ -210,17 +266,20 @@ impl<M: StateMachine> FairQueue<M> {
     }
 
     /// Evaluates requests until `batch` is full or the queue is empty. Returns their responses, or `None` if
-    /// nothing was evaluated.
+    /// nothing was evaluated. `elapsed_us` returns the microseconds since `cutoff.now`.
     pub(super) fn fill(
         &mut self,
         batch: &mut impl Evaluator<M>,
         cutoff: &Cutoff<'_>,
+        elapsed_us: &dyn Fn() -> u64,
         rejected: &mut Responses<M>,
     ) -> Option<Vec<(Ticket, M::Response)>> {
         let mut order = [INTERNAL, LIGHT, HEAVY];
         order.sort_by_key(|lane| Reverse(self.lanes[*lane].skipped));
-        let mut responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
+        let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
+        let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
         let (mut attempts, mut is_empty, mut is_closed) = (0, true, false);
+        let mut finished_us = elapsed_us();
         for lane in order {
             let effort = if lane == LIGHT { Effort::Light } else { Effort::Full };
             let attempts_before = attempts;
@@ -231,13 +290,19 @@ impl<M: StateMachine> FairQueue<M> {
                 }
                 attempts += 1;
                 is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
-                match batch.evaluate(&queued.request, effort) {
-                    Some(response) => {
-                        is_empty = false;
-                        responses.extend(queued.ticket.map(|ticket| (ticket, response)));
-                    }
-                    None if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
-                    None => {
+                let is_evaluated =
+                    batch.evaluate_or_park(queued.ticket, &queued.request, effort, &mut callers);
+                let started_us = std::mem::replace(&mut finished_us, elapsed_us());
+                let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
+                self.lanes[lane].charge(id, duration_us);
+                if lane == HEAVY && duration_us / 1000 >= SLOW_REQUEST_MS {
+                    self.lanes[HEAVY].resting.push(id);
+                    self.lanes[HEAVY].rest_until = cutoff.now + (finished_us + duration_us / 2) / 1000;
+                }
+                match is_evaluated {
+                    true => is_empty = false,
+                    false if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
+                    false => {
                         let error = Error::new(ErrorCode::Internal, "the request was not evaluated");
                         reject(rejected, queued.ticket, error);
                     }
@@ -247,7 +312,7 @@ impl<M: StateMachine> FairQueue<M> {
             let lane = &mut self.lanes[lane];
             lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
         }
-        (!is_empty).then_some(responses)
+        (batch.resume_parked(&mut callers) || !is_empty).then_some(callers.responses)
     }
 }
 
@@ -306,7 +371,7 @@ mod tests {
     fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
         // The margin exceeds every timeout, which must not reject fresh requests.
         let cutoff = Cutoff { now: 0, margin: 5000, is_cancelled: &|_| false };
-        let responses = queue.fill(&mut Budget(capacity), &cutoff, &mut Vec::new());
+        let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
         responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
     }
 
@@ -322,6 +387,40 @@ mod tests {
         }
         assert_eq!(next_batch(&mut queue, 2), [10, 20]);
         assert_eq!(next_batch(&mut queue, 9), [30, 11, 21, 12, 13]);
+    }
+
+    /// Evaluates one request, which takes `duration_us`.
+    fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
+        let (cutoff, elapsed) =
+            (Cutoff { now, margin: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
+        queue.end_rest_if_due(now);
+        let responses =
+            queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
+        responses.map(|responses| responses[0].0)
+    }
+
+    #[test]
+    fn flows_get_equal_time_rather_than_equal_turns() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 20, 21, 22, 23] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        let order = [1000, 400, 400, 400, 1, 1].map(|duration_us| next_request(&mut queue, 0, duration_us));
+        assert_eq!(order, [10, 20, 21, 22, 11, 23].map(Some));
+    }
+
+    #[test]
+    fn client_code_is_paused_after_a_slow_request() {
+        let mut queue = Queue::new(QueueLimits::default());
+        let heavy = |id, runs_code| RequestClass { bytes: 1 << 20, runs_code, ..flow(id) };
+        for ticket in [10, 11, 20] {
+            push(&mut queue, ticket, put("A"), heavy(ticket / 10, true));
+        }
+        assert_eq!(next_request(&mut queue, 0, 500_000), Some(10));
+        assert!(!queue.is_ready());
+        push(&mut queue, 12, put("A"), heavy(1, false));
+        let order = [500, 749, 750, 750].map(|now| next_request(&mut queue, now, 1));
+        assert_eq!(order, [Some(12), None, Some(20), Some(11)]);
     }
 
     #[test]

@@ -81,7 +81,7 @@ pub(super) struct Shared<M: StateMachine> {
     pub(super) queued_reads: AtomicU64,
     /// The size of the peer messages in the job channel.
     pub(super) message_bytes: AtomicU64,
-    /// When this member last had everything that its leader had committed, or 0 if it never had.
+    /// The last time at which this member was caught up with its leader's commit index, or 0 if it never was.
     pub(super) fresh_at: AtomicU64,
     /// The group clock minus [`now_ms`].
     pub(super) clock_offset: AtomicI64,
@@ -91,7 +91,7 @@ pub(super) struct Shared<M: StateMachine> {
     pub(super) offers: Mutex<HashMap<u64, Offer>>,
     /// The current or most recent incoming snapshot transfer.
     pub(super) transfer: Mutex<Option<SnapshotProgress>>,
-    /// The most recent digests, with the ids of their orders.
+    /// The most recent digests, with the IDs of the instructions that requested them.
     pub(super) digests: Mutex<VecDeque<(u64, Digest)>>,
     pub(super) watchdog: Watchdog,
 }

@@ -12,6 +12,7 @@ use crate::store::record;
 use crate::store::state::{Batch, State, View, try_scan};
 use raft::eraftpb::Message;
 use serde_bytes::ByteBuf;
+use std::any::Any;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,7 +23,8 @@ pub const CHUNK_BYTES: usize = 6 << 20;
 const VERSION: u8 = 2;
 /// A transfer has failed if the peer sends no request for this long.
 const PEER_IDLE_MS: u64 = 15_000;
-/// An unused view is released after this time. It is longer because a backup may be written slowly.
+/// An unused view is released after this time. This is longer than `PEER_IDLE_MS` because a backup may be written
+/// slowly.
 const OFFER_IDLE_MS: u64 = 60_000;
 
 /// Identifies a snapshot. Raft's message carries this instead of the rows.
@@ -66,9 +68,11 @@ pub struct Offer {
     pub state: Arc<dyn State>,
     /// The approximate size of its keys and values.
     pub bytes: u64,
+    /// For a backup, the state machine's in-memory state that corresponds to `view`.
+    pub published: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// Asks the host to fetch a snapshot and then call [`super::member::Member::fetched`].
+/// Instructs the host to fetch a snapshot and then call [`super::member::Member::fetched`].
 pub struct Fetch<B> {
     /// The Raft id of the leader that has it.
     pub from: u64,
@@ -221,7 +225,7 @@ mod tests {
         let (_, generations) = SimDisk::new(1, ConfState::default(), rows).open();
         let state = generations.live();
         let name = SnapshotName { id: 1, index: 2, term: 3 };
-        Offer { name, view: state.view().unwrap(), state, bytes: 9 }
+        Offer { name, view: state.view().unwrap(), state, bytes: 9, published: None }
     }
 
     fn record_row(key: &str, value: &[u8], sum: u32) -> (Vec<u8>, Vec<u8>) {

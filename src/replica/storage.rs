@@ -1,7 +1,7 @@
 //! Adapts a [`RaftLog`] to the `Storage` trait of raft-rs.
 //!
 //! The initial rows of a group are not in any entry, so an empty member cannot be built from the log. The log
-//! is therefore reported as truncated after its first entry, which forces a snapshot.
+//! is therefore reported as compacted up to and including its first entry, which forces a snapshot.
 
 use crate::error::Error;
 use crate::store::log::RaftLog;
@@ -90,8 +90,8 @@ impl<L: RaftLog> Storage for LogStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// The offered snapshot is suitable if it includes `request_index`, connects to the log, and lists member
-    /// `to`.
+    /// The offered snapshot is suitable if it includes `request_index`, is contiguous with the log, and lists
+    /// member `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |snapshot: &&Snapshot| {
             let meta = snapshot.get_metadata();

@@ -130,7 +130,7 @@ impl StateMachine for TestMachine {
         self.position = at;
         self.save(&mut rows);
         let effect = if clear { Effect::Replace(rows) } else { Effect::Write(rows) };
-        Ok(Applied { effect, digest: None, frees: false })
+        Ok(Applied { effect, digest: None, needs_compaction: false })
     }
 
     fn due(&self, _clock: u64) -> Option<Request> {

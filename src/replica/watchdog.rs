@@ -17,10 +17,10 @@ const DISK_TIMEOUT_MS: u64 = 5000;
 /// No probe is outstanding.
 const NEVER: u64 = u64::MAX;
 
-/// Timestamps of a replica's progress, in the milliseconds of [`now_ms`].
+/// Timestamps of a replica's progress, in milliseconds as returned by [`now_ms`].
 pub(super) struct Watchdog {
     last_step: AtomicU64,
-    /// When the oldest probe started that neither a successful probe nor a log sync has followed.
+    /// The start time of the oldest outstanding probe. Cleared by a successful probe or a log sync.
     probing_since: AtomicU64,
     /// The number of log syncs at the last step, and at the last probe.
     syncs: AtomicU64,

@@ -28,8 +28,8 @@ const PAUSE_RATIO: u32 = 9;
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
 /// A quiet replica with less data than this does not keep spare log segments.
 const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
-/// With less free space than this, GC does not copy values while the index is being compacted: each budgets
-/// for the free space as if it were alone.
+/// With less free space than this, GC does not copy values while the index is being compacted: each task assumes
+/// that all of the free space is available to it.
 const MIN_FREE_FOR_BOTH: u64 = 512 << 20;
 
 /// Unrecoverable values become eligible for another repair attempt at this interval.
@@ -45,7 +45,7 @@ pub(super) struct Reclaimer {
     seen: Option<GcConditions>,
     /// The largest size of the data since GC last scanned all rows.
     peak_bytes: u64,
-    /// Whether the log has been asked to release segments that GC has not seen yet.
+    /// Whether a log trim has been requested and GC has not yet seen the segments that it releases.
     trimmed: bool,
     /// Whether the last pass of GC freed space.
     freed: bool,
@@ -68,7 +68,7 @@ struct GcConditions {
 /// Work that runs on its own thread, one pass at a time.
 struct Task<T> {
     running: Option<Receiver<(T, Duration)>>,
-    /// When the last pass was found finished, and how long it took.
+    /// When the completion of the last pass was observed, and how long it took.
     last: Option<(Instant, Duration)>,
 }
 
@@ -200,14 +200,14 @@ where
         }
     }
 
-    /// Starts whatever is due to reclaim disk space in the log, the value log and the index. Called once a
+    /// Starts any space reclamation that is due for the log, the value log or the index. Called once a
     /// second.
     pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64, is_disk_exhausted: bool) {
         let (churn, data_bytes) = (self.member.take_churn(), self.member.machine().size_of_state());
         let monitor = &mut self.reclaimer.monitor;
         monitor.observe(Sample { churn, free, reserve: self.environment.reserve, log_bytes, data_bytes });
         // A trim flushes the index, which needs the same free space as deletions do.
-        if !is_disk_exhausted && monitor.take_trim() {
+        if !is_disk_exhausted && !self.member.holds_history() && monitor.take_trim() {
             self.member.trim_log();
             self.reclaimer.trimmed = true;
         }
@@ -227,17 +227,18 @@ where
         let tight = pressure >= Pressure::Tight;
         let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
         let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
-        // The last pass may have spent its copy budget, or retired a segment to a spare after spares were
+        // The last pass may have spent its copy budget, or turned a segment into a spare after the spares were
         // removed.
         let resumes = *freed && (tight || monitor.is_quiet());
         let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
         if !has_paused || (*seen == Some(now) && !resumes) {
             return;
         }
-        // Scanning all rows is expensive unless there are few, so it needs a reason to expect garbage.
+        // Scanning all rows is expensive unless there are few, so it is done only when garbage is likely.
         let before = seen.replace(now);
         let released = before.is_some_and(|before| before.first_segment != first_segment);
-        let removed = (released && std::mem::take(trimmed))
+        // History is released in several steps.
+        let removed = (released && std::mem::replace(trimmed, *trimmed && self.member.holds_history()))
             || resumes
             || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
             || pressure == Pressure::Full
@@ -292,7 +293,8 @@ where
         let pressure = monitor.pressure();
         let urgent = !*lacks_space
             && (pressure == Pressure::Full || pressure == Pressure::Tight && monitor.is_quiet());
-        let ratio = if urgent { 1 } else { PAUSE_RATIO };
+        // Without writes there is little to disturb, and the last pass may have been slow only because of them.
+        let ratio = if urgent || (monitor.is_quiet() && !*lacks_space) { 1 } else { PAUSE_RATIO };
         if !may_start || !index.has_paused(ratio) {
             return;
         }

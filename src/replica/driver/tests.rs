@@ -121,7 +121,7 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
         member.machine().clock()
     };
     assert_eq!(clock_after_write(19_000 * DAY), 19_000 * DAY);
-    // Nothing is flushed yet, so only the log knows the group clock.
+    // Nothing is flushed yet, so the group clock is stored only in the log.
     disk.crash(3);
     assert_eq!(clock_after_write(19_043 * DAY), 19_000 * DAY);
 }

@@ -26,7 +26,8 @@ impl PeerTransport for RowSource {
 
 /// Opens the sole voter of a group with these learners.
 fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -> Arc<Replica<TestMachine>> {
-    let options = Options { cache: 0, transport, quorum_reads: false, reserve: 0 };
+    let options =
+        Options { cache: 0, transport, quorum_reads: false, reserve: 0, history: HistoryLimits::NONE };
     let mut data_dir = DataDir::open(path, Role::Worker).unwrap();
     if data_dir.identity().index.is_none() {
         let (cluster, index, group) = (Some("c".into()), Some(0), Some(0));

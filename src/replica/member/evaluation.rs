@@ -17,7 +17,7 @@ use crate::store::state::Generations;
 /// with an unknown outcome.
 const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
-/// An entry that this member has proposed, and whose fate is not known yet.
+/// An entry that this member has proposed, and whose outcome is not known yet.
 pub(super) struct InFlight<R> {
     position: Position,
     proposed_at: u64,
@@ -51,7 +51,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Whether [`Member::evaluate`] has anything to do.
     pub fn has_work(&self) -> bool {
-        (self.queue.len() > 0 || self.background_check_due) && self.accepts_requests()
+        // Ticks take care of the parked requests that are due later.
+        let is_deposed = || !self.core.is_leader() || self.core.is_transferring();
+        let has_parked_work = self.machine.parked_due().is_some_and(|due| due == 0 || is_deposed());
+        (self.queue.is_ready() || self.background_check_due || has_parked_work) && self.accepts_requests()
     }
 
     /// Returns the group clock, given the monotonic clock and the wall clock. All are in milliseconds.
@@ -80,18 +83,20 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
+        self.queue.end_rest_if_due(now);
         if !self.has_work() {
             return Ok(());
         }
         let check_background = std::mem::take(&mut self.background_check_due);
         if let Err(error) = self.core.check_may_propose() {
             self.queue.reject_all(&error, &mut self.outputs.responses);
+            self.reject_parked(&error);
             return Ok(());
         }
         if check_background {
             self.queue_background_work(now, clock);
         }
-        if self.queue.len() == 0 {
+        if !self.queue.is_ready() && self.machine.parked_due().is_none_or(|due| due > now) {
             return Ok(());
         }
         let (snapshot, start, cpu_start) = (self.snapshot()?, host.now_us(), host.cpu_time_us());
@@ -102,10 +107,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let context =
             BatchContext { term: self.core.term(), clock, wall_clock, space: self.space, elapsed_us };
         let mut batch = self.machine.begin_batch(&*snapshot.view, context);
-        let responses = self.queue.fill(&mut batch, &cutoff, &mut self.outputs.responses);
+        let wall_us = &|| host.now_us().saturating_sub(start);
+        let responses = self.queue.fill(&mut batch, &cutoff, wall_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
         if let Some(responses) = responses {
             self.propose(now, proposal, responses);
+            // Exclude the evaluation time from the commit latency.
+            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at += wall_us() / 1000);
         }
         Ok(())
     }
@@ -157,6 +165,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, _)| (ticket, Err(error.clone()))));
+        let detail = "the leader lost a batch that the waiting request depended on; nothing was written";
+        self.reject_parked(&Error::new(ErrorCode::NotLeader, detail));
+    }
+
+    fn reject_parked(&mut self, error: &Error) {
+        let tickets = self.machine.release_parked().into_iter();
+        self.outputs.responses.extend(tickets.map(|ticket| (ticket, Err(error.clone()))));
     }
 
     /// Resolves the entry in flight, if possible, now that the entry at `applied` is committed.
@@ -189,6 +204,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// rejections.
     pub(in crate::replica) fn abort_queued(&mut self, error: &Error) -> Vec<(Ticket, Error)> {
         self.queue.reject_all(error, &mut self.outputs.responses);
+        self.reject_parked(error);
         let responses = std::mem::take(&mut self.outputs.responses).into_iter();
         responses.filter_map(|(ticket, response)| Some((ticket, response.err()?))).collect()
     }

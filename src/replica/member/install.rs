@@ -32,7 +32,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.offers.hold(name.id, now);
         self.core.node.mut_store().offered = Some(snapshot);
         let (view, state, bytes) = (self.state.view()?, self.state.clone(), self.machine.size_of_state());
-        self.outputs.offers.push(Offer { name, view, state, bytes });
+        self.outputs.offers.push(Offer { name, view, state, bytes, published: None });
         Ok(())
     }
 
@@ -62,8 +62,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    /// Passes a completed snapshot to Raft as if the current leader had sent it. It holds only committed
-    /// entries.
+    /// Passes a completed snapshot to Raft as if the current leader had sent it. This is safe because a snapshot
+    /// holds only committed entries.
     pub(super) fn deliver_snapshot(&mut self, now: u64) {
         let status = self.core.status();
         let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.built.is_some()) else {

@@ -194,7 +194,7 @@ fn clones_join_and_the_number_of_voters_stays_odd() {
 }
 
 #[test]
-fn new_leader_is_elected_only_after_the_promise() {
+fn new_leader_is_elected_only_after_the_promise_expires() {
     let mut group = Group::converged(3);
     let died = group.now;
     group.isolated.insert(1);
@@ -259,7 +259,7 @@ fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
 }
 
 #[test]
-fn a_round_confirms_every_read_that_waits() {
+fn one_round_confirms_all_pending_reads() {
     let mut group = Group::converged(3);
     for ticket in 1..=3 {
         group.members.get_mut(&1).unwrap().read_index(ticket);
@@ -316,7 +316,7 @@ fn shutdown_transfers_leadership_even_to_a_learner() {
 }
 
 #[test]
-fn deposed_leader_rejects_its_queue_and_learns_the_fate_of_its_entry() {
+fn deposed_leader_rejects_its_queue_and_learns_the_outcome_of_its_entry() {
     let mut group = Group::converged(3);
     let last = group.members[&1].core().last_index();
     group.isolated.insert(1);
