@@ -1,8 +1,12 @@
 //! Commands that apply to keys of any type.
 
+use super::blocks::visible_meta;
+use super::number::{MAX_INTEGER_LEN, parse_integer};
+use super::set::SetReader;
 use crate::kv::entry::Change;
+use crate::kv::export::PageQuery;
 use crate::kv::{
-    Command, CommandError, Condition, Expiry, Failure, Gather, Key, Keys, Reply, Txn, ValueData,
+    Command, CommandError, Condition, Expiry, Failure, Gather, Key, Keys, Reply, Txn, ValueData, ValueType,
 };
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -22,20 +26,26 @@ pub enum KeyCommand {
         /// Its required state.
         condition: Condition,
     },
-    /// A delete in an HTTP batch. Replies nil. It takes one version even if the key does not exist, so that
-    /// the versions of a whole batch follow from the first.
+    /// A delete in an HTTP batch. Replies nil. It consumes a version even if the key does not exist, so that the
+    /// operations in a batch have consecutive versions.
     BatchDelete(Key),
     /// `EXISTS` and `TOUCH`. Replies with the number of keys that exist.
     Exists(Vec<Key>),
     /// HTTP `HEAD`. Replies with a [`Reply::Value`] that omits the data, or nil.
     Stat(Key),
+    /// HTTP `GET` of a collection. Replies with a page in JSON, or nil if the key is absent or a string.
+    Page(Box<PageQuery>),
     /// `WATCH`. Replies with an array for [`crate::kv::Expected::from_watch_reply`].
     Watch(Vec<Key>),
     /// `TYPE`. Replies with a status.
     Type(Key),
     /// `MEMORY USAGE`. Replies with an integer or nil.
     MemoryUsage(Key),
-    /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 without a TTL and -2 without a key.
+    /// `OBJECT ENCODING`. Replies with the name that Redis would probably report, or nil.
+    Encoding(Key),
+    /// `OBJECT REFCOUNT`. Replies 1 or nil.
+    ReferenceCount(Key),
+    /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 if the key has no TTL, and -2 if it does not exist.
     Ttl {
         /// The key.
         key: Key,
@@ -64,6 +74,13 @@ pub enum KeyCommand {
         /// Whether an existing destination is overwritten (`RENAME`).
         replace: bool,
     },
+    /// `MOVE`. Does nothing if the destination exists. Replies 1 or 0.
+    Move {
+        /// The source.
+        from: Key,
+        /// The same name in another database.
+        to: Key,
+    },
     /// `COPY`. Replies 1 or 0.
     Copy {
         /// The source.
@@ -75,7 +92,7 @@ pub enum KeyCommand {
     },
 }
 
-/// The options of `EXPIRE`. A key without a TTL counts as expiring infinitely late.
+/// The options of `EXPIRE`. A key without a TTL is treated as having an infinite TTL.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpireFlags {
     /// Only if the key has no TTL.
@@ -105,11 +122,16 @@ impl KeyCommand {
             | Self::Stat(key)
             | Self::Type(key)
             | Self::MemoryUsage(key)
+            | Self::Encoding(key)
+            | Self::ReferenceCount(key)
             | Self::Ttl { key, .. }
             | Self::Expire { key, .. }
             | Self::Persist(key) => smallvec![key],
+            Self::Page(query) => smallvec![&query.key],
             Self::Delete(keys) | Self::Exists(keys) | Self::Watch(keys) => keys.iter().collect(),
-            Self::Rename { from, to, .. } | Self::Copy { from, to, .. } => smallvec![from, to],
+            Self::Rename { from, to, .. } | Self::Move { from, to } | Self::Copy { from, to, .. } => {
+                smallvec![from, to]
+            }
         }
     }
 
@@ -118,9 +140,12 @@ impl KeyCommand {
             self,
             Self::Exists(_)
                 | Self::Stat(_)
+                | Self::Page(_)
                 | Self::Watch(_)
                 | Self::Type(_)
                 | Self::MemoryUsage(_)
+                | Self::Encoding(_)
+                | Self::ReferenceCount(_)
                 | Self::Ttl { .. }
         )
     }
@@ -150,15 +175,21 @@ impl KeyCommand {
             Self::BatchDelete(key) => batch_delete(txn, key),
             Self::Exists(keys) => count(keys, |key| Ok(txn.lookup(key)?.exists())),
             Self::Stat(key) => stat(txn, key),
+            Self::Page(query) => query.execute(txn),
             Self::Watch(keys) => {
                 keys.iter().map(|key| watch(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
             }
             Self::Type(key) => value_type(txn, key),
             Self::MemoryUsage(key) => memory_usage(txn, key),
+            Self::Encoding(key) => encoding(txn, key),
+            Self::ReferenceCount(key) => {
+                Ok(txn.lookup(key)?.meta().map_or(Reply::Nil, |_| Reply::Integer(1)))
+            }
             Self::Ttl { key, absolute, milliseconds } => ttl(txn, key, *absolute, *milliseconds),
             Self::Expire { key, expiry, flags } => expire(txn, key, *expiry, *flags).map(Reply::from_bool),
             Self::Persist(key) => persist(txn, key).map(Reply::from_bool),
             Self::Rename { from, to, replace } => rename(txn, from, to, *replace),
+            Self::Move { from, to } => move_key(txn, from, to).map(Reply::from_bool),
             Self::Copy { from, to, replace } => copy(txn, from, to, *replace).map(Reply::from_bool),
         }
     }
@@ -194,7 +225,7 @@ fn batch_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
 
 fn stat(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
-    Ok(entry.meta().map_or(Reply::Nil, |meta| txn.describe(meta.clone(), ValueData::Omitted)))
+    Ok(visible_meta(&entry)?.map_or(Reply::Nil, |meta| txn.describe(meta, ValueData::Omitted)))
 }
 
 /// Replies with the key's version or, if it is absent, with the group's version negated.
@@ -209,6 +240,33 @@ fn value_type(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
 
 fn memory_usage(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     Ok(txn.lookup(key)?.meta().map_or(Reply::Nil, |meta| Reply::Integer(meta.size as i64 + KEY_OVERHEAD)))
+}
+
+fn encoding(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    // The default limits of the compact encodings in Redis.
+    const MAX_EMBSTR_LEN: u64 = 44;
+    const MAX_LISTPACK_ENTRIES: u64 = 128;
+    const MAX_LISTPACK_VALUE: u64 = 64;
+    let entry = txn.lookup(key)?;
+    let Some(meta) = entry.meta() else { return Ok(Reply::Nil) };
+    let length = meta.collection.map_or(0, |collection| collection.length);
+    let is_listpack = length <= MAX_LISTPACK_ENTRIES && meta.size <= length * 2 * MAX_LISTPACK_VALUE;
+    let name = match meta.value_type {
+        ValueType::String
+            if meta.size <= MAX_INTEGER_LEN as u64 && parse_integer(&txn.read_value(&entry)?).is_some() =>
+        {
+            "int"
+        }
+        ValueType::String if meta.size <= MAX_EMBSTR_LEN => "embstr",
+        ValueType::String | ValueType::BlockString => "raw",
+        ValueType::Hash | ValueType::SortedSet if is_listpack => "listpack",
+        ValueType::Set if SetReader::from_entry(txn, entry.clone())?.is_integer_set(txn)? => "intset",
+        ValueType::Hash | ValueType::Set => "hashtable",
+        ValueType::SortedSet => "skiplist",
+        ValueType::List => "quicklist",
+        ValueType::Stream => "stream",
+    };
+    Ok(Reply::Bytes(name.into()))
 }
 
 fn ttl(txn: &mut Txn<'_>, key: &Key, absolute: bool, milliseconds: bool) -> Result<Reply, Failure> {
@@ -253,6 +311,14 @@ fn rename(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<Repl
         txn.rename(&source, &destination)?;
     }
     Ok(if replace { Reply::Ok } else { Reply::Integer(1) })
+}
+
+fn move_key(txn: &mut Txn<'_>, from: &Key, to: &Key) -> Result<bool, Failure> {
+    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    if !source.exists() || destination.exists() {
+        return Ok(false);
+    }
+    txn.rename(&source, &destination).map(|()| true)
 }
 
 fn copy(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<bool, Failure> {

@@ -7,8 +7,9 @@ use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{DATABASE_MARKER, slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
+use crate::kv::migration::Migrations;
 use crate::kv::records::is_expired;
-use crate::kv::{DatabaseCounts, Failure, Reply, Txn, ValueType};
+use crate::kv::{CHUNK_SIZE, DatabaseCounts, Failure, Key, Reply, Txn, ValueType, changes, sessions};
 use crate::store::keys;
 use crate::store::record;
 use serde::{Deserialize, Serialize};
@@ -19,10 +20,10 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
 const MAX_SCANNED_ROWS: usize = 100_000;
 const MAX_SCANNED_BYTES: usize = 16 << 20;
-/// Applying a clear copies two rows per session, so a flush avoids it above this number of sessions.
+/// A flush does not use a clear if there are more sessions than this, because a clear copies two rows per session.
 const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
 
-/// A command that is addressed to a group. All but `List` require a token without a prefix.
+/// A command that is addressed to a group. All but `List` and `Head` require a token without a prefix.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum KeyspaceCommand {
     /// Replies with [`Reply::Page`].
@@ -36,6 +37,8 @@ pub enum KeyspaceCommand {
     },
     /// Removes every key. Replies with their number.
     Clear,
+    /// Replies with [`Reply::Head`], where a watch can start.
+    Head,
 }
 
 /// The arguments of a listing. Keys are in their stored form.
@@ -81,7 +84,7 @@ pub struct ListEntry {
     pub modified: u64,
     /// The content type, without the content encoding.
     pub content_type: String,
-    /// The value, if it was requested and is not chunked.
+    /// The value, if it was requested and is a string of at most [`CHUNK_SIZE`] bytes that is not chunked.
     pub value: Option<Blob>,
 }
 
@@ -109,17 +112,20 @@ pub struct GroupCounts {
 
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Self::List(_) | Self::Count)
+        matches!(self, Self::List(_) | Self::Count | Self::Head)
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        txn.caller().check_key(if let Self::List(query) = self { &query.prefix } else { &[] })?;
+        if *self != Self::Head {
+            txn.caller().check_key(if let Self::List(query) = self { &query.prefix } else { &[] })?;
+        }
         match self {
+            Self::Head => Ok(Reply::Head(Box::new(changes::head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
             Self::Count => Ok(Reply::Counts(Box::new(GroupCounts {
                 databases: txn.database_counts(),
                 slots: txn.slots().assigned_slots(),
-                migrated_to: migrated_to(txn),
+                migrated_to: migrated_to(txn.migrations()),
             }))),
             Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
@@ -127,9 +133,9 @@ impl KeyspaceCommand {
     }
 }
 
-fn migrated_to(txn: &Txn<'_>) -> Option<u32> {
-    let outgoing = txn.migrations().outgoing.as_ref()?;
-    txn.migrations().given_to(outgoing.slots.spans().first()?.first)
+pub(in crate::kv) fn migrated_to(migrations: &Migrations) -> Option<u32> {
+    let outgoing = migrations.outgoing.as_ref()?;
+    migrations.given_to(outgoing.slots.spans().first()?.first)
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
@@ -150,8 +156,11 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
         let clip = |(start, end): (Vec<u8>, Vec<u8>)| (start.max(from.clone()), end.min(to.clone()));
         keys::database_ranges(0).into_iter().map(clip).collect()
     };
-    let mut page =
-        Page { slots: txn.slots().assigned_slots(), migrated_to: migrated_to(txn), ..Page::default() };
+    let mut page = Page {
+        slots: txn.slots().assigned_slots(),
+        migrated_to: migrated_to(txn.migrations()),
+        ..Page::default()
+    };
     let (mut weight, mut scanned_rows, mut scanned_bytes) = (0, 0, 0);
     for (from, to) in ranges {
         if page.after.is_some() {
@@ -194,15 +203,20 @@ fn list_entry(
     if is_expired(&meta, txn.logged_clock()) || txn.slots().owner(slot(key)).is_none() {
         return Ok(None);
     }
-    let with_value = with_value && meta.chunks.is_none();
+    let value = match meta.value_type {
+        _ if !with_value || meta.chunks.is_some() || meta.size > CHUNK_SIZE as u64 => None,
+        ValueType::String => Some(txn.load_row_value(row)?),
+        ValueType::BlockString => Some(txn.read_listed(&Key::from_stored(key.to_vec().into())?)?),
+        _ => None,
+    };
     Ok(Some(ListEntry {
         key: key.to_vec().into(),
-        value_type: meta.value_type,
+        value_type: if meta.value_type.is_string() { ValueType::String } else { meta.value_type },
         version: meta.version,
         size: meta.size,
         modified: meta.modified,
         content_type: meta.content_type_and_encoding().0.to_owned(),
-        value: with_value.then(|| txn.load_row_value(row)).transpose()?,
+        value,
     }))
 }
 
@@ -212,8 +226,11 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     let to_remove =
         database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
     let can_clear = to_remove == total
-        && txn.migrations().touches().is_none()
-        && txn.counters().requests <= MAX_SESSIONS_FOR_CLEAR;
+        && txn.migrations().active_id().is_none()
+        && txn.counters().requests <= MAX_SESSIONS_FOR_CLEAR
+        // An upload does not record its database, so a clear would also discard uploads to other databases.
+        && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty())
+        && sessions::survive_clear(txn)?;
     if can_clear {
         txn.clear();
     }
@@ -223,7 +240,7 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
 }
 
 fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-    if let Some(id) = txn.migrations().touches() {
+    if let Some(id) = txn.migrations().active_id() {
         let detail = format!("migration {id} is in progress in this group; nothing was removed");
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
         return Err(Error::new(ErrorCode::Migrating, detail).hint(hint).into());

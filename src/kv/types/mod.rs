@@ -1,10 +1,17 @@
 //! The commands, with one file per data type. Each variant documents its reply.
 
+pub mod bitmap;
+pub mod blocks;
+mod dictionary;
+pub mod hash;
 pub mod internal;
 pub mod key;
 pub mod keyspace;
-pub mod lock;
+pub mod list;
 pub mod number;
+pub mod set;
+pub mod sorted_set;
+pub mod stream;
 pub mod string;
 pub mod ttl;
 pub mod upload;

@@ -1,12 +1,12 @@
 //! Commands on strings.
 
+use super::blocks::{self, Editor};
 use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::codec::Blob;
 use crate::kv::entry::Change;
 use crate::kv::records::Entry;
 use crate::kv::{
-    CHUNK_SIZE, Command, CommandError, Condition, Failure, Gather, Key, Keys, Meta, Reply, Ttl, Txn,
-    check_value_size, checksum,
+    Command, CommandError, Condition, Failure, Gather, Key, Keys, Meta, Reply, Ttl, Txn, checksum,
 };
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -25,14 +25,23 @@ pub enum StringCommand {
     GetExpire {
         /// The key.
         key: Key,
-        /// The new TTL.
-        ttl: Ttl,
+        /// The new TTL. As in Redis, an invalid one is reported only if the key holds a string.
+        ttl: Result<Ttl, CommandError>,
     },
     /// `GETRANGE`. Replies with bytes. Negative offsets count from the end.
     GetRange {
         /// The key.
         key: Key,
         /// The offset of the first byte.
+        start: i64,
+        /// The offset of the last byte.
+        end: i64,
+    },
+    /// HTTP `GET` with a range. Replies like `Get`, but with only these bytes of a string that is stored as blocks.
+    GetPart {
+        /// The key.
+        key: Key,
+        /// The offset of the first byte, as in `GetRange`.
         start: i64,
         /// The offset of the last byte.
         end: i64,
@@ -128,6 +137,7 @@ impl StringCommand {
             | Self::GetDelete(key)
             | Self::GetExpire { key, .. }
             | Self::GetRange { key, .. }
+            | Self::GetPart { key, .. }
             | Self::Length(key)
             | Self::Set(Set { key, .. })
             | Self::DeleteIfEqual { key, .. }
@@ -146,8 +156,9 @@ impl StringCommand {
             Self::Get(_)
                 | Self::GetMany(_)
                 | Self::GetRange { .. }
+                | Self::GetPart { .. }
                 | Self::Length(_)
-                | Self::GetExpire { ttl: Ttl::Keep, .. }
+                | Self::GetExpire { ttl: Ok(Ttl::Keep) | Err(_), .. }
         )
     }
 
@@ -183,12 +194,13 @@ impl StringCommand {
         match self {
             Self::Get(key) => get(txn, key),
             Self::GetMany(keys) => {
-                keys.iter().map(|key| get(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
+                keys.iter().map(|key| get_if_string(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
             }
             Self::GetDelete(key) => get_delete(txn, key),
-            Self::GetExpire { key, ttl } => get_expire(txn, key, *ttl),
+            Self::GetExpire { key, ttl } => get_expire(txn, key, ttl),
             Self::GetRange { key, start, end } => get_range(txn, key, *start, *end),
-            Self::Length(key) => Ok(Reply::Integer(txn.lookup(key)?.size() as i64)),
+            Self::GetPart { key, start, end } => get_part(txn, key, *start, *end),
+            Self::Length(key) => Ok(Reply::Integer(txn.lookup_string(key)?.size() as i64)),
             Self::Set(arguments) => set(txn, arguments),
             Self::SetMany(pairs) => set_many(txn, pairs).map(|()| Reply::Ok),
             Self::SetManyIfAbsent(pairs) => set_many_if_absent(txn, pairs).map(Reply::from_bool),
@@ -202,19 +214,28 @@ impl StringCommand {
 }
 
 fn get(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     txn.value_reply(entry)
 }
 
-fn get_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+fn get_if_string(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
+    if entry.is_other_than_string() { Ok(Reply::Nil) } else { txn.value_reply(entry) }
+}
+
+fn get_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let entry = txn.lookup_string(key)?;
     let reply = txn.value_reply(entry.clone())?;
     txn.delete(&entry, Change::Delete)?;
     Ok(reply)
 }
 
-fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: Ttl) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: &Result<Ttl, CommandError>) -> Result<Reply, Failure> {
+    let entry = txn.lookup_string(key)?;
+    if !entry.exists() {
+        return Ok(Reply::Nil);
+    }
+    let ttl = ttl.clone()?;
     let reply = txn.value_reply(entry.clone())?;
     match ttl {
         Ttl::Until(expiry) => txn.set_expiry(&entry, Some(expiry.resolve(txn)))?,
@@ -225,10 +246,18 @@ fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: Ttl) -> Result<Reply, Failure> 
 }
 
 fn get_range(txn: &mut Txn<'_>, key: &Key, start: i64, end: i64) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     let range = byte_range(start, end, entry.size());
     txn.charge_reply(range.end - range.start)?;
     txn.read_range(&entry, range).map(Reply::Bytes)
+}
+
+fn get_part(txn: &mut Txn<'_>, key: &Key, start: i64, end: i64) -> Result<Reply, Failure> {
+    let entry = txn.lookup_string(key)?;
+    if blocks::is_block_string(&entry) {
+        return blocks::value_reply(txn, &entry, byte_range(start, end, entry.size()));
+    }
+    txn.value_reply(entry)
 }
 
 /// Converts the inclusive offsets of `GETRANGE` to a range within a value of `length` bytes.
@@ -243,7 +272,8 @@ fn byte_range(start: i64, end: i64, length: u64) -> Range<u64> {
 }
 
 fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
-    let entry = txn.lookup(&set.key)?;
+    let reads_value = set.get || set.if_value.is_some();
+    let entry = if reads_value { txn.lookup_string(&set.key)? } else { txn.lookup(&set.key)? };
     let previous = set.get.then(|| txn.value_reply(entry.clone())).transpose()?;
     let allowed = entry.satisfies(set.condition)
         && set.if_value.as_ref().map_or(Ok(true), |value| txn.value_equals(&entry, value))?;
@@ -287,7 +317,7 @@ fn set_many_if_absent(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<bool, 
 }
 
 pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Result<bool, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     Ok(txn.value_equals(&entry, value)? && txn.delete(&entry, Change::Delete)?)
 }
 
@@ -307,7 +337,7 @@ fn read_number(
 }
 
 fn increment(txn: &mut Txn<'_>, key: &Key, by: i64) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     let text = read_number(txn, &entry, MAX_INTEGER_LEN, CommandError::NOT_AN_INTEGER)?;
     let current = parse_integer(&text).ok_or(CommandError::NOT_AN_INTEGER)?;
     let sum =
@@ -317,7 +347,7 @@ fn increment(txn: &mut Txn<'_>, key: &Key, by: i64) -> Result<Reply, Failure> {
 }
 
 fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     let text = read_number(txn, &entry, MAX_FLOAT_LEN, CommandError::NOT_A_FLOAT)?;
     let sum = Blob::from(add_decimals(&text, by)?);
     store_plain(txn, &entry, sum.clone(), entry.expires())?;
@@ -325,38 +355,25 @@ fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Fai
 }
 
 fn append(txn: &mut Txn<'_>, key: &Key, bytes: &[u8]) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
-    write_at(txn, &entry, entry.size(), bytes)
+    let entry = txn.lookup_string(key)?;
+    let offset = entry.size();
+    write_at(txn, entry, offset, bytes)
 }
 
 fn set_range(txn: &mut Txn<'_>, key: &Key, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
-    let entry = txn.lookup(key)?;
+    let entry = txn.lookup_string(key)?;
     if bytes.is_empty() {
         return Ok(Reply::Integer(entry.size() as i64));
     }
-    write_at(txn, &entry, offset, bytes)
+    write_at(txn, entry, offset, bytes)
 }
 
-/// Overwrites part of a value and replies with its new length. This rewrites the whole value, so the result
-/// is limited to one chunk.
-fn write_at(txn: &mut Txn<'_>, entry: &Entry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
-    const TOO_LONG: CommandError =
-        CommandError::new("ERR string exceeds maximum allowed size (proto-max-bulk-len): the limit is 1 MiB");
-    let end = offset.saturating_add(bytes.len() as u64);
-    let length = end.max(entry.size());
-    if offset < CHUNK_SIZE as u64 {
-        check_value_size(length, txn.config().max_value)?;
-    }
-    if length > CHUNK_SIZE as u64 {
-        return Err(TOO_LONG.into());
-    }
-    txn.check_work(entry.size() + length)?;
-    let mut value = Vec::with_capacity(length as usize);
-    value.extend_from_slice(&txn.read_value(entry)?);
-    value.resize(length as usize, 0);
-    value[offset as usize..end as usize].copy_from_slice(bytes);
-    store_plain(txn, entry, value.into(), entry.expires())?;
-    Ok(Reply::Integer(length as i64))
+/// Overwrites part of a value and replies with its new length.
+fn write_at(txn: &mut Txn<'_>, entry: Entry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
+    let length = offset.saturating_add(bytes.len() as u64).max(entry.size());
+    let mut editor = Editor::open(txn, entry, length)?;
+    editor.write(txn, offset, bytes)?;
+    editor.save(txn).map(|()| Reply::Integer(length as i64))
 }
 
 #[cfg(test)]

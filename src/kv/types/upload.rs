@@ -39,7 +39,7 @@ impl UploadId {
 }
 
 /// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
-/// [`ErrorCode::NotFound`]. A step that does not fit the earlier ones fails with [`ErrorCode::Conflict`].
+/// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum UploadCommand {
     /// Stores a chunk, and starts the upload if necessary. Replies `OK`.
@@ -173,7 +173,7 @@ fn put_chunk(
     }
     txn.require_disk_space();
     txn.put_value(&row, &Meta { checksum: chunk.checksum, ..Meta::default() }, value.clone())?;
-    txn.counters_mut().loose_bytes += u64::from(chunk.size);
+    txn.counters_mut().unreferenced_bytes += u64::from(chunk.size);
     upload.expires = txn.now().saturating_add(UPLOAD_TTL_MS);
     upload.add(chunk);
     txn.put(&keys::upload(slot, &id.0), upload.encode()?)
@@ -186,7 +186,7 @@ fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
         let hint = "complete or delete some of them; an idle upload expires after an hour";
         return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
     }
-    txn.counters_mut().loose += 1;
+    txn.counters_mut().unreferenced += 1;
     Ok(Upload::new(txn.next_version()))
 }
 
@@ -221,17 +221,17 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
     Ok(Reply::Stored { version, created: !entry.exists() })
 }
 
-/// Removes an upload and leaves its chunks to the cleanup.
+/// Removes an upload and schedules its chunks for background deletion.
 pub(crate) fn discard(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
     remove(txn, slot, id, upload)?;
-    // The chunks were never a value, so no reader can have seen them.
+    // The chunks were never part of a stored value, so no reader can have seen them.
     let end = upload.next.saturating_add(MAX_CHUNKS_AHEAD);
-    Garbage { unreferenced_since: 0, next: 0, end, bytes: upload.bytes() }.create(txn, slot, upload.number)
+    Garbage { end, bytes: upload.bytes(), ..Garbage::default() }.create(txn, slot, upload.number)
 }
 
 fn remove(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
     counters::adjust_quota(txn, Quota::Uploads, id.tenant(), -1)?;
-    txn.counters_mut().remove_loose(1, upload.bytes());
+    txn.counters_mut().remove_unreferenced(1, upload.bytes());
     txn.delete_row(&keys::upload(slot, &id.0))
 }
 

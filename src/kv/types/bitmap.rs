@@ -1,0 +1,320 @@
+//! Commands on the bits of a string. Bit 0 is the most significant bit of the first byte.
+
+use super::blocks::{BLOCK_SIZE, Editor, Reader, check_rewrite, count_ones};
+use crate::kv::entry::Change;
+use crate::kv::{CommandError, Failure, Key, Keys, Reply, Txn};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+
+/// A command on the bits of a string.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum BitmapCommand {
+    /// `GETBIT` and `SETBIT`. Replies with an integer.
+    Bit(Key, FieldOperation),
+    /// `BITFIELD` and `BITFIELD_RO`. Replies with an array of integers, with nil for each failed operation.
+    Fields(Key, Vec<FieldOperation>),
+    /// `BITCOUNT`. Replies with an integer. As in Redis, an invalid range is an error only if the key exists.
+    Count(Key, Result<BitRange, CommandError>),
+    /// `BITPOS`, with the bit to find. Replies with its position or -1. The range is treated as in `Count`.
+    Position(Key, bool, Result<BitRange, CommandError>),
+    /// `BITOP`. Replies with the length of the result.
+    Combine {
+        /// The operator.
+        operator: BitOperator,
+        /// The key to store the result in.
+        destination: Key,
+        /// The operands.
+        sources: Vec<Key>,
+    },
+}
+
+/// A range of a string. Negative positions count from the end.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BitRange {
+    /// The first position.
+    pub start: i64,
+    /// The last position.
+    pub end: Option<i64>,
+    /// Whether the positions are bits rather than bytes.
+    pub in_bits: bool,
+}
+
+/// An operator of `BITOP`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BitOperator {
+    /// `AND`
+    And,
+    /// `OR`
+    Or,
+    /// `XOR`
+    Xor,
+    /// `NOT`, which has one operand.
+    Not,
+}
+
+/// An access to an integer within a string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldOperation {
+    /// The position of the most significant bit.
+    pub offset: u32,
+    /// The number of bits: 1 to 64 if signed, and 1 to 63 otherwise.
+    pub width: u8,
+    /// Whether the integer is in two's complement.
+    pub signed: bool,
+    /// What to do.
+    pub action: FieldAction,
+}
+
+/// What to do with an integer within a string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FieldAction {
+    /// Replies with the value.
+    Get,
+    /// Stores a value and replies with the previous one.
+    Set(i64, Overflow),
+    /// Adds to the value and replies with the sum.
+    Increment(i64, Overflow),
+}
+
+/// How to store a value that does not fit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Overflow {
+    /// Keeps the low bits.
+    Wrap,
+    /// Stores the nearest value that fits.
+    Saturate,
+    /// Stores nothing and replies nil.
+    Fail,
+}
+
+impl BitmapCommand {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Bit(key, _) | Self::Fields(key, _) | Self::Count(key, _) | Self::Position(key, ..) => {
+                smallvec![key]
+            }
+            Self::Combine { destination, sources, .. } => [destination].into_iter().chain(sources).collect(),
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Bit(_, operation) => operation.is_read(),
+            Self::Fields(_, operations) => operations.iter().all(FieldOperation::is_read),
+            Self::Count(..) | Self::Position(..) => true,
+            Self::Combine { .. } => false,
+        }
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Bit(key, operation) => {
+                Ok(access_fields(txn, key, &[*operation])?.pop().unwrap_or(Reply::Nil))
+            }
+            Self::Fields(key, operations) => access_fields(txn, key, operations).map(Reply::Array),
+            Self::Count(key, range) => count(txn, key, range).map(|count| Reply::Integer(count as i64)),
+            Self::Position(key, bit, range) => position(txn, key, *bit, range)
+                .map(|found| Reply::Integer(found.map_or(-1, |bit| bit as i64))),
+            Self::Combine { operator, destination, sources } => combine(txn, *operator, destination, sources),
+        }
+    }
+}
+
+/// The bytes that hold a field, followed by zeros.
+type Window = [u8; 16];
+
+impl FieldOperation {
+    /// Whether the operation never writes.
+    pub fn is_read(&self) -> bool {
+        self.action == FieldAction::Get
+    }
+
+    fn first_byte(&self) -> u64 {
+        u64::from(self.offset / 8)
+    }
+
+    fn byte_count(&self) -> usize {
+        (self.offset as usize % 8 + usize::from(self.width)).div_ceil(8)
+    }
+
+    /// Applies the operation to the bytes from [`FieldOperation::first_byte`] on, and returns its reply.
+    fn apply(&self, window: &mut Window) -> Reply {
+        let (shift, modulus) = (128 - self.offset % 8 - u32::from(self.width), 1_i128 << self.width);
+        let min = if self.signed { -modulus / 2 } else { 0 };
+        let wrap = |value: i128| ((value - min) & (modulus - 1)) + min;
+        let bits = u128::from_be_bytes(*window);
+        let old = wrap((bits >> shift) as u64 as i128);
+        let (wanted, overflow) = match self.action {
+            FieldAction::Get => return Reply::Integer(old as i64),
+            FieldAction::Set(value, overflow) if self.signed => (value.into(), overflow),
+            // Redis reinterprets a negative value as a large unsigned one.
+            FieldAction::Set(value, overflow) => ((value as u64).into(), overflow),
+            FieldAction::Increment(by, overflow) => (old + i128::from(by), overflow),
+        };
+        let new = match overflow {
+            Overflow::Saturate => wanted.clamp(min, min + modulus - 1),
+            Overflow::Fail if wrap(wanted) != wanted => return Reply::Nil,
+            Overflow::Wrap | Overflow::Fail => wrap(wanted),
+        };
+        *window = (bits ^ ((((old ^ new) & (modulus - 1)) as u128) << shift)).to_be_bytes();
+        Reply::Integer(if let FieldAction::Set(..) = self.action { old } else { new } as i64)
+    }
+}
+
+fn access_fields(txn: &mut Txn<'_>, key: &Key, operations: &[FieldOperation]) -> Result<Vec<Reply>, Failure> {
+    let entry = txn.lookup_string(key)?;
+    txn.charge_rows(operations.len() as u64)?;
+    txn.charge_reply((operations.len() * size_of::<Reply>()) as u64)?;
+    let writes = operations.iter().filter(|operation| !operation.is_read());
+    let Some(min_len) = writes.map(|write| write.first_byte() + write.byte_count() as u64).max() else {
+        let reader = Reader::open(txn, &entry)?;
+        let get = |operation: &FieldOperation| {
+            let mut window = Window::default();
+            reader.read(txn, operation.first_byte(), &mut window[..operation.byte_count()])?;
+            Ok(operation.apply(&mut window))
+        };
+        return operations.iter().map(get).collect();
+    };
+    let (mut editor, mut replies) = (Editor::open(txn, entry, min_len)?, Vec::new());
+    for operation in operations {
+        let mut window = Window::default();
+        editor.read(txn, operation.first_byte(), &mut window[..operation.byte_count()])?;
+        let before = window;
+        replies.push(operation.apply(&mut window));
+        if window != before {
+            editor.write(txn, operation.first_byte(), &window[..operation.byte_count()])?;
+        }
+    }
+    editor.save_if_changed(txn).map(|()| replies)
+}
+
+impl BitRange {
+    /// The positions of the selected bits in a string of `length` bytes.
+    fn resolve(&self, length: u64) -> Range<u64> {
+        let (count, scale) = if self.in_bits { (length * 8, 1) } else { (length, 8) };
+        let absolute = |at: i64| u64::try_from(at).unwrap_or_else(|_| count.saturating_add_signed(at));
+        let (start, end) = (absolute(self.start), count.min(absolute(self.end.unwrap_or(-1)) + 1));
+        if start < end { start * scale..end * scale } else { 0..0 }
+    }
+}
+
+/// Like [`Reader::scan`], but trims each block to the bytes that contain `bits`.
+fn scan_bits(
+    txn: &Txn<'_>,
+    reader: &Reader<'_>,
+    bits: &Range<u64>,
+    mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    let bytes = bits.start / 8..bits.end.div_ceil(8);
+    reader.scan(txn, bytes.clone(), |offset, block| {
+        let within = |at: u64| at.saturating_sub(offset).min(block.len() as u64) as usize;
+        visit(offset.max(bytes.start), &block[within(bytes.start)..within(bytes.end)])
+    })
+}
+
+/// The bits of the byte at `offset` that lie within `bits`.
+fn mask(offset: u64, bits: &Range<u64>) -> u8 {
+    let from = |bit: u64| (0xff_u16 >> bit.saturating_sub(offset * 8).min(8)) as u8;
+    from(bits.start) & !from(bits.end)
+}
+
+fn count(txn: &mut Txn<'_>, key: &Key, range: &Result<BitRange, CommandError>) -> Result<u64, Failure> {
+    let entry = txn.lookup_string(key)?;
+    let range = if entry.exists() { range.clone()? } else { return Ok(0) };
+    if range.start < 0 && range.end.is_some_and(|end| end < range.start) {
+        return Ok(0);
+    }
+    let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
+    if let Some(ones) = reader.ones().filter(|_| bits == (0..entry.size() * 8)) {
+        return Ok(ones);
+    }
+    let mut ones = 0;
+    scan_bits(txn, &reader, &bits, |offset, piece| {
+        let masked = |index: usize| piece[index] & mask(offset + index as u64, &bits);
+        ones += match piece.len() {
+            0 => 0,
+            1 => count_ones(&[masked(0)]),
+            length => count_ones(&[masked(0), masked(length - 1)]) + count_ones(&piece[1..length - 1]),
+        };
+        ControlFlow::Continue(())
+    })?;
+    Ok(ones)
+}
+
+fn position(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    bit: bool,
+    range: &Result<BitRange, CommandError>,
+) -> Result<Option<u64>, Failure> {
+    let entry = txn.lookup_string(key)?;
+    let range = if entry.exists() { range.clone()? } else { return Ok((!bit).then_some(0)) };
+    let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
+    let other = if bit { 0 } else { 0xff };
+    // `next` is the first bit that has not been examined. Bits that the scan skips are zeros.
+    let (mut found, mut next) = (None, bits.start);
+    scan_bits(txn, &reader, &bits, |offset, piece| {
+        if !bit && offset * 8 > next {
+            return ControlFlow::Break(());
+        }
+        found = (offset..).zip(piece).filter(|(_, byte)| **byte != other).find_map(|(offset, byte)| {
+            let matches = (byte ^ other) & mask(offset, &bits);
+            (matches != 0).then(|| offset * 8 + u64::from(matches.leading_zeros()))
+        });
+        next = next.max((offset + piece.len() as u64) * 8);
+        if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    // Without an end, the string counts as padded with zeros.
+    let has_zero = next < bits.end || (range.end.is_none() && !bits.is_empty());
+    Ok(found.or((!bit && has_zero).then_some(next)))
+}
+
+/// Combines only the blocks that the operands have, so that sparse bitmaps are cheap whatever their length.
+fn combine(
+    txn: &mut Txn<'_>,
+    operator: BitOperator,
+    destination: &Key,
+    sources: &[Key],
+) -> Result<Reply, Failure> {
+    let (mut result, mut length) = (BTreeMap::<u64, Vec<u8>>::new(), 0);
+    let check_size =
+        |txn: &Txn<'_>, bytes| check_rewrite(txn, bytes, "the result of BITOP", "split the bitmaps");
+    for (index, key) in sources.iter().enumerate() {
+        let entry = txn.lookup_string(key)?;
+        let reader = Reader::open(txn, &entry)?;
+        length = length.max(reader.len());
+        if operator == BitOperator::Not {
+            check_size(txn, length)?;
+            let ones = |offset: u64| (offset, vec![0xff; BLOCK_SIZE.min(length - offset) as usize]);
+            result = (0..length).step_by(BLOCK_SIZE as usize).map(ones).collect();
+        }
+        let mut previous = (operator == BitOperator::And && index > 0).then(|| std::mem::take(&mut result));
+        reader.scan(txn, 0..reader.len(), |offset, block| {
+            if let Some(previous) = &mut previous {
+                let intersect =
+                    |old: Vec<u8>| (offset, old.iter().zip(block).map(|(old, new)| old & new).collect());
+                result.extend(previous.remove(&offset).map(intersect));
+                return ControlFlow::Continue(());
+            }
+            let target = result.entry(offset).or_default();
+            target.resize(target.len().max(block.len()), 0);
+            let pairs = target.iter_mut().zip(block);
+            match operator {
+                BitOperator::And | BitOperator::Or => pairs.for_each(|(target, byte)| *target |= byte),
+                BitOperator::Xor | BitOperator::Not => pairs.for_each(|(target, byte)| *target ^= byte),
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    let entry = txn.lookup(destination)?;
+    if length == 0 {
+        return txn.delete(&entry, Change::Delete).map(|_| Reply::Integer(0));
+    }
+    result.retain(|_, block| block.iter().any(|byte| *byte != 0));
+    check_size(txn, result.values().map(|block| block.len() as u64).sum())?;
+    let mut editor = Editor::replacing(txn, entry, length)?;
+    result.iter().try_for_each(|(offset, block)| editor.write(txn, *offset, block))?;
+    editor.save(txn).map(|()| Reply::Integer(length as i64))
+}

@@ -1,0 +1,241 @@
+//! The storage of hashes and sets: a map from names to values. The values of a set are empty.
+//!
+//! A small dictionary is *packed*: its fields are kept in the header, in insertion order, so that any command reads
+//! and writes a single row. Once it outgrows that, each field moves to a [`Hashed`] row, and stays there.
+
+use crate::codec::Blob;
+use crate::kv::collection::{Collection, Row, Space, State, check_element, check_member};
+use crate::kv::hashed::{Hashed, pick};
+use crate::kv::records::Entry;
+use crate::kv::{Failure, Key, Reply, ScanOptions, Txn, ValueType};
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+
+/// A packed dictionary is also limited by [`crate::kv::Config::max_packed_bytes`].
+const MAX_PACKED_FIELDS: usize = 128;
+
+/// The header state. It is empty if the fields are stored in rows.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Packed<const IS_SET: bool>(Vec<(Blob, Blob)>);
+
+impl<const IS_SET: bool> State for Packed<IS_SET> {
+    const TYPE: ValueType = if IS_SET { ValueType::Set } else { ValueType::Hash };
+}
+
+/// A name and its value, which is read on demand.
+#[derive(Debug, Clone)]
+pub(super) struct Field {
+    pub(super) name: Blob,
+    location: Location,
+}
+
+#[derive(Debug, Clone)]
+enum Location {
+    Packed(Blob),
+    Row(Row),
+}
+
+impl Field {
+    fn packed((name, value): &(Blob, Blob)) -> Field {
+        Field { name: name.clone(), location: Location::Packed(value.clone()) }
+    }
+
+    /// The size of the value in bytes.
+    pub(super) fn size(&self) -> u64 {
+        match &self.location {
+            Location::Packed(value) => value.len() as u64,
+            Location::Row(row) => row.size(),
+        }
+    }
+
+    pub(super) fn value(&self, txn: &Txn<'_>) -> Result<Blob, Failure> {
+        match &self.location {
+            Location::Packed(value) => Ok(value.clone()),
+            Location::Row(row) => row.value(txn),
+        }
+    }
+
+    pub(super) fn name_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
+        txn.bulk(self.name.clone())
+    }
+
+    pub(super) fn value_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
+        match &self.location {
+            Location::Packed(value) => txn.bulk(value.clone()),
+            Location::Row(row) => row.reply(txn),
+        }
+    }
+}
+
+/// An open hash or set. It is empty if the key does not exist.
+#[derive(Debug)]
+pub(super) struct Dictionary<'k, const IS_SET: bool>(Collection<'k, Packed<IS_SET>>);
+
+impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
+    const TABLE: Hashed = Hashed { space: if IS_SET { Space::Index } else { Space::Values }, tag: b"" };
+
+    pub(super) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
+        Collection::open_or_new(txn, key).map(Dictionary)
+    }
+
+    pub(super) fn from_entry(entry: Entry<'k>) -> Result<Self, Failure> {
+        Collection::from_entry(entry).map(Dictionary)
+    }
+
+    /// Returns an empty dictionary that replaces the key's value when it is saved.
+    pub(super) fn replace(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
+        Collection::replace(txn, key).map(Dictionary)
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.0.len
+    }
+
+    pub(super) fn is_packed(&self) -> bool {
+        self.0.rows(Self::TABLE.space) == 0
+    }
+
+    /// The bytes that the decoded header occupies.
+    pub(super) fn packed_memory(&self) -> u64 {
+        let bytes: usize = self.packed().iter().map(|(name, value)| name.len() + value.len()).sum();
+        (size_of_val(self.packed()) + bytes) as u64
+    }
+
+    fn packed(&self) -> &[(Blob, Blob)] {
+        &self.0.state.0
+    }
+
+    fn packed_index(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<usize>, Failure> {
+        txn.charge_rows(1)?;
+        Ok(self.packed().iter().position(|(packed, _)| **packed == *name))
+    }
+
+    fn field(row: Row) -> Field {
+        Field { name: Self::TABLE.member(&row), location: Location::Row(row) }
+    }
+
+    fn subkey(txn: &Txn<'_>, name: &[u8]) -> Result<Vec<u8>, Failure> {
+        txn.budget.charge_work(name.len() as u64).map(|()| Self::TABLE.subkey(name))
+    }
+
+    pub(super) fn get(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Field>, Failure> {
+        if self.is_packed() {
+            return Ok(self.packed_index(txn, name)?.map(|index| Field::packed(&self.packed()[index])));
+        }
+        Ok(self.0.get(txn, Self::TABLE.space, &Self::subkey(txn, name)?)?.map(Self::field))
+    }
+
+    pub(super) fn contains(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        Ok(self.get(txn, name)?.is_some())
+    }
+
+    /// Sets a field, and returns whether it is new.
+    pub(super) fn insert(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
+        check_member(name)?;
+        let is_new = if self.is_packed() {
+            self.insert_packed(txn, name, value)?
+        } else if !IS_SET {
+            let subkey = Self::subkey(txn, name)?;
+            self.0.put(txn, Self::TABLE.space, &subkey, value)?
+        } else {
+            let subkey = Self::subkey(txn, name)?;
+            let is_new = self.0.get(txn, Self::TABLE.space, &subkey)?.is_none();
+            if is_new {
+                self.0.insert(txn, Self::TABLE.space, &subkey, value)?;
+            }
+            is_new
+        };
+        self.0.len += u64::from(is_new);
+        Ok(is_new)
+    }
+
+    fn insert_packed(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
+        check_element(txn, &value)?;
+        txn.require_disk_space();
+        let index = self.packed_index(txn, name)?;
+        let fields = &mut self.0.state.0;
+        match index {
+            Some(index) => fields[index].1 = value,
+            None => fields.push((name.clone(), value)),
+        }
+        let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
+            for (name, value) in std::mem::take(fields) {
+                self.0.insert(txn, Self::TABLE.space, &Self::TABLE.subkey(&name), value)?;
+            }
+        }
+        Ok(index.is_none())
+    }
+
+    /// Removes a field, and returns whether it existed.
+    pub(super) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        let existed = if self.is_packed() {
+            self.packed_index(txn, name)?.map(|index| self.0.state.0.remove(index)).is_some()
+        } else {
+            let subkey = Self::subkey(txn, name)?;
+            self.0.delete(txn, Self::TABLE.space, &subkey)?
+        };
+        self.0.len -= u64::from(existed);
+        Ok(existed)
+    }
+
+    /// Removes fields, and saves the dictionary if any existed. Replies with their number.
+    pub(super) fn remove_and_save(mut self, txn: &mut Txn<'_>, names: &[Blob]) -> Result<Reply, Failure> {
+        let before = self.len();
+        names.iter().try_for_each(|name| self.remove(txn, name).map(drop))?;
+        let removed = before - self.len();
+        if removed > 0 {
+            self.save(txn)?;
+        }
+        Ok(Reply::Integer(removed as i64))
+    }
+
+    pub(super) fn all(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
+        if self.is_packed() {
+            txn.charge_rows(self.len())?;
+            return Ok(self.packed().iter().map(Field::packed).collect());
+        }
+        Ok(Self::TABLE.all(txn, &self.0)?.into_iter().map(Self::field).collect())
+    }
+
+    pub(super) fn for_each(
+        &self,
+        txn: &Txn<'_>,
+        mut visit: impl FnMut(Field) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        if !self.is_packed() {
+            return Self::TABLE.visit(txn, &self.0, 0, self.len(), |row| visit(Self::field(row)));
+        }
+        for field in self.all(txn)? {
+            if visit(field)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the next cursor and a page of fields.
+    pub(super) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
+        if self.is_packed() {
+            return Ok((0, options.filter(txn, self.all(txn)?, |field| field.name.clone())?));
+        }
+        let (cursor, rows) = Self::TABLE.scan(txn, &self.0, options)?;
+        Ok((cursor, rows.into_iter().map(Self::field).collect()))
+    }
+
+    /// Returns random fields, as described for [`pick`].
+    pub(super) fn sample(&self, txn: &Txn<'_>, count: i64) -> Result<Vec<Field>, Failure> {
+        if self.is_packed() {
+            return pick(txn, self.all(txn)?, count);
+        }
+        Ok(Self::TABLE.sample(txn, &self.0, count)?.into_iter().map(Self::field).collect())
+    }
+
+    pub(super) fn save(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        self.0.save(txn)
+    }
+
+    pub(super) fn destroy(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        self.0.destroy(txn)
+    }
+}

@@ -1,0 +1,255 @@
+//! Commands on hashes. See [`super::dictionary`] for their rows.
+
+use super::dictionary::{Dictionary, Field};
+use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use crate::codec::Blob;
+use crate::kv::hashed::scan_reply;
+use crate::kv::{CommandError, Failure, Key, Keys, Reply, ScanOptions, Txn};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+type Hash<'k> = Dictionary<'k, false>;
+
+const NOT_AN_INTEGER: CommandError = CommandError::new("ERR hash value is not an integer");
+const NOT_A_FLOAT: CommandError = CommandError::new("ERR hash value is not a float");
+
+/// A command on hashes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum HashCommand {
+    /// `HSET`, which replies with the number of new fields, and `HMSET`, which replies `OK`.
+    Set {
+        /// The key.
+        key: Key,
+        /// The fields and their values.
+        pairs: Vec<(Blob, Blob)>,
+        /// Whether to reply `OK`.
+        reply_ok: bool,
+    },
+    /// `HSETNX`. Replies 1 or 0.
+    SetIfAbsent {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+        /// Its value.
+        value: Blob,
+    },
+    /// `HDEL`. Replies with the number of fields that existed.
+    Delete {
+        /// The key.
+        key: Key,
+        /// The fields to remove.
+        fields: Vec<Blob>,
+    },
+    /// `HINCRBY`. Replies with the new value as an integer.
+    Increment {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+        /// The amount to add.
+        by: i64,
+    },
+    /// `HINCRBYFLOAT`. Replies with the new value as bytes.
+    IncrementFloat {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+        /// The amount to add, as decimal text.
+        by: Blob,
+    },
+    /// `HGET`. Replies with bytes or nil.
+    Get {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+    },
+    /// `HMGET`. Replies with an array of bytes or nil.
+    GetMany {
+        /// The key.
+        key: Key,
+        /// The fields.
+        fields: Vec<Blob>,
+    },
+    /// `HEXISTS`. Replies 1 or 0.
+    Exists {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+    },
+    /// `HSTRLEN`. Replies with an integer.
+    ValueLength {
+        /// The key.
+        key: Key,
+        /// The field.
+        field: Blob,
+    },
+    /// `HLEN`. Replies with an integer.
+    Length(Key),
+    /// `HGETALL`. Replies with a map.
+    GetAll(Key),
+    /// `HKEYS`. Replies with an array.
+    Fields(Key),
+    /// `HVALS`. Replies with an array.
+    Values(Key),
+    /// `HRANDFIELD`. Replies with an array or, without a count, with a field or nil.
+    Random {
+        /// The key.
+        key: Key,
+        /// The maximum number of fields. If negative, the exact number, and fields may repeat.
+        count: Option<i64>,
+        /// Whether to reply with pairs of fields and values.
+        with_values: bool,
+    },
+    /// `HSCAN`. Replies with the next cursor and an array of alternating fields and values.
+    Scan {
+        /// The key.
+        key: Key,
+        /// The page to return.
+        options: ScanOptions,
+    },
+}
+
+impl HashCommand {
+    fn key(&self) -> &Key {
+        match self {
+            Self::Set { key, .. }
+            | Self::SetIfAbsent { key, .. }
+            | Self::Delete { key, .. }
+            | Self::Increment { key, .. }
+            | Self::IncrementFloat { key, .. }
+            | Self::Get { key, .. }
+            | Self::GetMany { key, .. }
+            | Self::Exists { key, .. }
+            | Self::ValueLength { key, .. }
+            | Self::Length(key)
+            | Self::GetAll(key)
+            | Self::Fields(key)
+            | Self::Values(key)
+            | Self::Random { key, .. }
+            | Self::Scan { key, .. } => key,
+        }
+    }
+
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        smallvec![self.key()]
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        !matches!(
+            self,
+            Self::Set { .. }
+                | Self::SetIfAbsent { .. }
+                | Self::Delete { .. }
+                | Self::Increment { .. }
+                | Self::IncrementFloat { .. }
+        )
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let hash = Hash::open(txn, self.key())?;
+        match self {
+            Self::Set { pairs, reply_ok, .. } => {
+                let added = set(txn, hash, pairs)?;
+                Ok(if *reply_ok { Reply::Ok } else { Reply::Integer(added) })
+            }
+            Self::SetIfAbsent { field, .. } if hash.contains(txn, field)? => Ok(Reply::Integer(0)),
+            Self::SetIfAbsent { field, value, .. } => {
+                set(txn, hash, &[(field.clone(), value.clone())]).map(Reply::Integer)
+            }
+            Self::Delete { fields, .. } => hash.remove_and_save(txn, fields),
+            Self::Increment { field, by, .. } => increment(txn, hash, field, *by),
+            Self::IncrementFloat { field, by, .. } => increment_float(txn, hash, field, by),
+            Self::Get { field, .. } => get(txn, &hash, field),
+            Self::GetMany { fields, .. } => {
+                fields.iter().map(|field| get(txn, &hash, field)).collect::<Result<_, _>>().map(Reply::Array)
+            }
+            Self::Exists { field, .. } => hash.contains(txn, field).map(Reply::from_bool),
+            Self::ValueLength { field, .. } => {
+                Ok(Reply::Integer(hash.get(txn, field)?.map_or(0, |field| field.size() as i64)))
+            }
+            Self::Length(_) => Ok(Reply::Integer(hash.len() as i64)),
+            Self::GetAll(_) => pairs(txn, &hash.all(txn)?).map(Reply::Map),
+            Self::Fields(_) => array(txn, &hash.all(txn)?, Field::name_reply),
+            Self::Values(_) => array(txn, &hash.all(txn)?, Field::value_reply),
+            Self::Random { count: None, .. } => {
+                hash.sample(txn, 1)?.first().map_or(Ok(Reply::Nil), |field| field.name_reply(txn))
+            }
+            Self::Random { count: Some(count), with_values, .. } => {
+                let fields = hash.sample(txn, *count)?;
+                if *with_values {
+                    pairs(txn, &fields).map(Reply::Pairs)
+                } else {
+                    array(txn, &fields, Field::name_reply)
+                }
+            }
+            Self::Scan { options, .. } => {
+                let (cursor, fields) = hash.scan(txn, options)?;
+                Ok(scan_reply(
+                    cursor,
+                    pairs(txn, &fields)?.into_iter().flat_map(<[Reply; 2]>::from).collect(),
+                ))
+            }
+        }
+    }
+}
+
+fn get(txn: &Txn<'_>, hash: &Hash<'_>, field: &[u8]) -> Result<Reply, Failure> {
+    hash.get(txn, field)?.map_or(Ok(Reply::Nil), |field| field.value_reply(txn))
+}
+
+fn array(
+    txn: &Txn<'_>,
+    fields: &[Field],
+    element: fn(&Field, &Txn<'_>) -> Result<Reply, Failure>,
+) -> Result<Reply, Failure> {
+    fields.iter().map(|field| element(field, txn)).collect::<Result<_, _>>().map(Reply::Array)
+}
+
+fn pairs(txn: &Txn<'_>, fields: &[Field]) -> Result<Vec<(Reply, Reply)>, Failure> {
+    fields.iter().map(|field| Ok((field.name_reply(txn)?, field.value_reply(txn)?))).collect()
+}
+
+/// Sets fields and saves the hash. Returns the number of new fields.
+fn set(txn: &mut Txn<'_>, mut hash: Hash<'_>, pairs: &[(Blob, Blob)]) -> Result<i64, Failure> {
+    let mut added = 0;
+    for (field, value) in pairs {
+        added += i64::from(hash.insert(txn, field, value.clone())?);
+    }
+    hash.save(txn).map(|()| added)
+}
+
+/// Reads a value that should be a number. An absent field counts as 0, and one longer than `max_len` fails with
+/// `error` without being read.
+fn read_number(
+    txn: &Txn<'_>,
+    field: Option<Field>,
+    max_len: usize,
+    error: CommandError,
+) -> Result<Blob, Failure> {
+    match field {
+        None => Ok("0".into()),
+        Some(field) if field.size() > max_len as u64 => Err(error.into()),
+        Some(field) => field.value(txn),
+    }
+}
+
+fn increment(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: i64) -> Result<Reply, Failure> {
+    let text = read_number(txn, hash.get(txn, field)?, MAX_INTEGER_LEN, NOT_AN_INTEGER)?;
+    let current = parse_integer(&text).ok_or(NOT_AN_INTEGER)?;
+    let sum =
+        current.checked_add(by).ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
+    set(txn, hash, &[(field.clone(), sum.to_string().into())]).map(|_| Reply::Integer(sum))
+}
+
+fn increment_float(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
+    let text = read_number(txn, hash.get(txn, field)?, MAX_FLOAT_LEN, NOT_A_FLOAT)?;
+    // The parser has validated the increment, so a malformed number is the stored one.
+    let sum = add_decimals(&text, by)
+        .map_err(|error| if error == CommandError::NOT_A_FLOAT { NOT_A_FLOAT } else { error })?;
+    let sum = Blob::from(sum);
+    set(txn, hash, &[(field.clone(), sum.clone())]).map(|_| Reply::Bytes(sum))
+}

@@ -1,0 +1,193 @@
+//! Unions, intersections and differences of sorted sets and sets.
+
+use super::position::{END, encode_score};
+use super::range::continue_if;
+use super::table::{Member, SortedSet};
+use crate::codec::Blob;
+use crate::kv::collection::Order;
+use crate::kv::types::list::check_range_len;
+use crate::kv::types::set::SetReader;
+use crate::kv::{Failure, Key, Txn, ValueType};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+
+/// The score of the members of a plain set.
+const SET_SCORE: f64 = 1.0;
+
+/// A way to combine sets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    /// The members of any input.
+    Union,
+    /// The members of all inputs.
+    Intersection,
+    /// The members of only the first input.
+    Difference,
+}
+
+/// How the scores of a member in several inputs are combined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Aggregate {
+    /// Their sum.
+    Sum,
+    /// The lowest.
+    Min,
+    /// The highest.
+    Max,
+}
+
+impl Aggregate {
+    fn apply(self, total: f64, score: f64) -> f64 {
+        match self {
+            Self::Sum => zero_if_nan(total + score),
+            Self::Min if score < total => score,
+            Self::Max if score > total => score,
+            Self::Min | Self::Max => total,
+        }
+    }
+}
+
+fn zero_if_nan(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// A set that is computed from others.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Combination {
+    /// The operation.
+    pub operation: Operation,
+    /// The sorted sets or sets, each with the factor for its scores.
+    pub inputs: Vec<(Key, f64)>,
+    /// How scores are combined.
+    pub aggregate: Aggregate,
+}
+
+enum Input<'k> {
+    Sorted(SortedSet<'k>),
+    Plain(SetReader<'k>),
+}
+
+impl<'k> Input<'k> {
+    fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Input<'k>, Failure> {
+        let entry = txn.lookup(key)?;
+        if entry.meta().is_some_and(|meta| meta.value_type == ValueType::Set) {
+            SetReader::from_entry(txn, entry).map(Input::Plain)
+        } else {
+            SortedSet::from_entry(entry).map(Input::Sorted)
+        }
+    }
+
+    fn len(&self) -> u64 {
+        match self {
+            Self::Sorted(set) => set.len,
+            Self::Plain(set) => set.len(),
+        }
+    }
+
+    fn score(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<f64>, Failure> {
+        match self {
+            Self::Sorted(set) => set.score(txn, name),
+            Self::Plain(set) => Ok(set.contains(txn, name)?.then_some(SET_SCORE)),
+        }
+    }
+
+    fn for_each(
+        &self,
+        txn: &Txn<'_>,
+        mut visit: impl FnMut(Member) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        match self {
+            Self::Sorted(set) => {
+                set.expect_tombstones(txn)?;
+                set.walk(txn, &[]..&END, Order::Ascending, 0, visit)
+            }
+            Self::Plain(set) => set.for_each(txn, |name| visit(Member { name, score: SET_SCORE })),
+        }
+    }
+}
+
+/// An input with the factor for its scores.
+type Weighted<'k> = (Input<'k>, f64);
+
+impl Combination {
+    fn open(&self, txn: &mut Txn<'_>) -> Result<Vec<Weighted<'_>>, Failure> {
+        self.inputs.iter().map(|(key, weight)| Ok((Input::open(txn, key)?, *weight))).collect()
+    }
+
+    /// Fails if an input is neither a sorted set nor a set.
+    pub(super) fn check_types(&self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        self.open(txn).map(drop)
+    }
+
+    /// Returns the members in ascending order. An intersection stops at `limit` arbitrary members.
+    pub(super) fn evaluate(&self, txn: &mut Txn<'_>, limit: u64) -> Result<Vec<Member>, Failure> {
+        let mut inputs = self.open(txn)?;
+        if self.operation != Operation::Difference {
+            // Redis uses the same order, which decides how sums are rounded.
+            inputs.sort_by_key(|(input, _)| input.len());
+        }
+        let Some((first, others)) = inputs.split_first() else { return Ok(Vec::new()) };
+        let mut members = match self.operation {
+            Operation::Union => union(txn, &inputs, self.aggregate)?,
+            Operation::Intersection => intersection(txn, first, others, self.aggregate, limit)?,
+            Operation::Difference => difference(txn, &first.0, others)?,
+        };
+        members.sort_unstable_by(|left, right| {
+            (encode_score(left.score), &left.name[..]).cmp(&(encode_score(right.score), &right.name[..]))
+        });
+        Ok(members)
+    }
+}
+
+fn union(txn: &Txn<'_>, inputs: &[Weighted<'_>], aggregate: Aggregate) -> Result<Vec<Member>, Failure> {
+    check_range_len(txn, inputs.iter().map(|(input, _)| input.len()).sum())?;
+    let mut scores = HashMap::<Blob, f64>::new();
+    for (input, weight) in inputs {
+        input.for_each(txn, |member| {
+            let score = zero_if_nan(member.score * weight);
+            scores
+                .entry(member.name)
+                .and_modify(|total| *total = aggregate.apply(*total, score))
+                .or_insert(score);
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    Ok(scores.into_iter().map(|(name, score)| Member { name, score }).collect())
+}
+
+fn intersection(
+    txn: &Txn<'_>,
+    (smallest, weight): &Weighted<'_>,
+    others: &[Weighted<'_>],
+    aggregate: Aggregate,
+    limit: u64,
+) -> Result<Vec<Member>, Failure> {
+    let mut members = Vec::new();
+    smallest.for_each(txn, |Member { name, score }| {
+        let mut total = zero_if_nan(score * weight);
+        for (input, weight) in others {
+            let Some(score) = input.score(txn, &name)? else { return Ok(ControlFlow::Continue(())) };
+            total = aggregate.apply(total, score * weight);
+        }
+        members.push(Member { name, score: total });
+        Ok(continue_if((members.len() as u64) < limit))
+    })?;
+    Ok(members)
+}
+
+fn difference(txn: &Txn<'_>, first: &Input<'_>, others: &[Weighted<'_>]) -> Result<Vec<Member>, Failure> {
+    check_range_len(txn, first.len())?;
+    let others: Vec<_> = others.iter().map(|(input, _)| input).filter(|input| input.len() > 0).collect();
+    let mut members = Vec::new();
+    first.for_each(txn, |member| {
+        for input in &others {
+            if input.score(txn, &member.name)?.is_some() {
+                return Ok(ControlFlow::Continue(()));
+            }
+        }
+        members.push(member);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(members)
+}

@@ -1,0 +1,461 @@
+//! Commands on sorted sets.
+//!
+//! Each member has two rows in [`Space::Index`](crate::kv::collection::Space::Index):
+//!
+//! | Subkey | Value | Used for |
+//! |---|---|---|
+//! | `m`, hash of the member, member | score | lookups, `ZSCAN` and `ZRANDMEMBER` |
+//! | `s`, score, member | empty | ranges and ranks |
+//!
+//! The header records where the live rows of the score index are, so that scans avoid deleted ones. Ranks are
+//! not indexed: they are counted from the nearer end of the set.
+
+mod combine;
+mod export;
+mod position;
+mod range;
+mod runs;
+mod table;
+
+pub use combine::{Aggregate, Combination, Operation};
+pub(in crate::kv) use export::export;
+pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
+
+use super::list::is_cheaper_to_rebuild;
+use crate::codec::Blob;
+use crate::kv::collection::Order;
+use crate::kv::hashed::scan_reply;
+use crate::kv::{CommandError, Failure, Key, Keys, Reply, ScanOptions, Txn, format_double};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+use table::{MEMBERS, Member, SortedSet};
+
+/// An end of a sorted set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Extreme {
+    /// The lowest score.
+    Min,
+    /// The highest score.
+    Max,
+}
+
+/// The options of `ZADD`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddOptions {
+    /// `NX`: never update a member.
+    pub only_new: bool,
+    /// `XX`: never add a member.
+    pub only_existing: bool,
+    /// `GT`: never lower a score.
+    pub only_greater: bool,
+    /// `LT`: never raise a score.
+    pub only_less: bool,
+    /// `CH`: also count updated members in the reply.
+    pub count_updated: bool,
+    /// `INCR`: add to the score, and reply with the result or nil.
+    pub increment: bool,
+}
+
+/// A command on sorted sets. Members with scores are returned as [`Reply::Pairs`]. No score may be NaN.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum SortedSetCommand {
+    /// `ZADD` and `ZINCRBY`. Replies with the number of new members, unless `CH` or `INCR` is set.
+    Add {
+        /// The key.
+        key: Key,
+        /// The options.
+        options: AddOptions,
+        /// The scores and members.
+        members: Vec<(f64, Blob)>,
+    },
+    /// `ZREM`. Replies with the number of removed members.
+    Remove {
+        /// The key.
+        key: Key,
+        /// The members.
+        members: Vec<Blob>,
+    },
+    /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Replies like `Remove`.
+    RemoveRange {
+        /// The key.
+        key: Key,
+        /// The members.
+        interval: Interval,
+    },
+    /// `ZPOPMIN` and `ZPOPMAX`. Replies with pairs, or with a flat array if there is no count.
+    Pop {
+        /// The key.
+        key: Key,
+        /// Where to remove members.
+        end: Extreme,
+        /// The maximum number of members.
+        count: Option<u64>,
+    },
+    /// `BZPOPMIN`, `BZPOPMAX`, `ZMPOP` and `BZMPOP`. Pops from the first key that exists. Replies with its name
+    /// followed by a member and a score, or by an array of those if there is a count; or with a nil array.
+    PopFirst {
+        /// The keys.
+        keys: Vec<Key>,
+        /// Where to remove members.
+        end: Extreme,
+        /// The maximum number of members.
+        count: Option<u64>,
+        /// See [`SortedSetCommand::block_timeout_ms`].
+        timeout_ms: Option<u64>,
+    },
+    /// `ZCARD`. Replies with an integer.
+    Length(Key),
+    /// `ZSCORE`. Replies with a double or nil.
+    Score {
+        /// The key.
+        key: Key,
+        /// The member.
+        member: Blob,
+    },
+    /// `ZMSCORE`. Replies with an array of doubles or nil.
+    Scores {
+        /// The key.
+        key: Key,
+        /// The members.
+        members: Vec<Blob>,
+    },
+    /// `ZRANK` and `ZREVRANK`. Replies with an integer or nil.
+    Rank {
+        /// The key.
+        key: Key,
+        /// The member.
+        member: Blob,
+        /// The end that has rank 0.
+        from: Extreme,
+    },
+    /// `ZCOUNT` and `ZLEXCOUNT`. Replies with an integer.
+    Count {
+        /// The key.
+        key: Key,
+        /// The members.
+        interval: Interval,
+    },
+    /// `ZRANGE` and its older forms. Replies with the members.
+    Range {
+        /// The key.
+        key: Key,
+        /// The members.
+        query: RangeQuery,
+        /// Whether to return scores.
+        with_scores: bool,
+    },
+    /// `ZRANGESTORE`. Replies with the size of the result.
+    StoreRange {
+        /// The key to replace.
+        destination: Key,
+        /// The key to read.
+        source: Key,
+        /// The members.
+        query: RangeQuery,
+    },
+    /// `ZUNION`, `ZINTER`, `ZDIFF`, their `STORE` forms and `ZINTERCARD`.
+    Combine {
+        /// The set to compute.
+        combination: Combination,
+        /// What to do with it. Redis reports an invalid option only after it has checked the inputs' types.
+        output: Result<Output, CommandError>,
+    },
+    /// `ZRANDMEMBER`. Replies with the members, or with one member or nil if there is no count.
+    Random {
+        /// The key.
+        key: Key,
+        /// The number of members, negative if they may repeat, and whether to return scores.
+        count: Option<(i64, bool)>,
+    },
+    /// `ZSCAN`. Replies with a cursor and a flat array of members and scores.
+    Scan {
+        /// The key.
+        key: Key,
+        /// The cursor and the options.
+        options: ScanOptions,
+    },
+}
+
+/// What to do with the result of a [`Combination`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Output {
+    /// The reply has its members.
+    Members {
+        /// Whether to return scores.
+        with_scores: bool,
+    },
+    /// The reply is its size.
+    Count {
+        /// The size at which an intersection stops. At least 1.
+        limit: u64,
+    },
+    /// It replaces this key, and the reply is its size.
+    Store(Key),
+}
+
+impl SortedSetCommand {
+    /// How long the command waits for a member, if it is a blocking one. 0 means no limit.
+    pub fn block_timeout_ms(&self) -> Option<u64> {
+        if let Self::PopFirst { timeout_ms, .. } = self { *timeout_ms } else { None }
+    }
+
+    /// The keys that a blocking command waits for.
+    pub fn blocking_keys(&self) -> Keys<'_> {
+        if let Self::PopFirst { keys, .. } = self { keys.iter().collect() } else { Keys::new() }
+    }
+
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Add { key, .. }
+            | Self::Remove { key, .. }
+            | Self::RemoveRange { key, .. }
+            | Self::Pop { key, .. }
+            | Self::Length(key)
+            | Self::Score { key, .. }
+            | Self::Scores { key, .. }
+            | Self::Rank { key, .. }
+            | Self::Count { key, .. }
+            | Self::Range { key, .. }
+            | Self::Random { key, .. }
+            | Self::Scan { key, .. } => smallvec![key],
+            Self::PopFirst { keys, .. } => keys.iter().collect(),
+            Self::StoreRange { destination, source, .. } => smallvec![destination, source],
+            Self::Combine { combination, output } => {
+                let destination = if let Ok(Output::Store(key)) = output { Some(key) } else { None };
+                destination.into_iter().chain(combination.inputs.iter().map(|(key, _)| key)).collect()
+            }
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        !matches!(
+            self,
+            Self::Add { .. }
+                | Self::Remove { .. }
+                | Self::RemoveRange { .. }
+                | Self::Pop { .. }
+                | Self::PopFirst { .. }
+                | Self::StoreRange { .. }
+                | Self::Combine { output: Ok(Output::Store(_)), .. }
+        )
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Add { key, options, members } => add(txn, key, *options, members),
+            Self::Remove { key, members } => remove(txn, key, members).map(integer),
+            Self::RemoveRange { key, interval } => remove_range(txn, key, interval).map(integer),
+            Self::Pop { key, end, count } => {
+                let popped = pop(txn, key, *end, count.unwrap_or(1))?;
+                Ok(if count.is_some() {
+                    Reply::Pairs(popped)
+                } else {
+                    Reply::Array(flatten(popped).collect())
+                })
+            }
+            Self::PopFirst { keys, end, count, .. } => pop_first(txn, keys, *end, *count),
+            Self::Length(key) => Ok(integer(SortedSet::open_or_new(txn, key)?.len)),
+            Self::Score { key, member } => {
+                Ok(SortedSet::open_or_new(txn, key)?.score(txn, member)?.map_or(Reply::Nil, Reply::Double))
+            }
+            Self::Scores { key, members } => scores(txn, key, members),
+            Self::Rank { key, member, from } => rank(txn, key, member, *from),
+            Self::Count { key, interval } => {
+                SortedSet::open_or_new(txn, key)?.count(txn, interval).map(integer)
+            }
+            Self::Range { key, query, with_scores } => {
+                let members = SortedSet::open_or_new(txn, key)?.select(txn, query)?;
+                members_reply(txn, members, *with_scores)
+            }
+            Self::StoreRange { destination, source, query } => {
+                let members = SortedSet::open_or_new(txn, source)?.select(txn, query)?;
+                store(txn, destination, &members)
+            }
+            Self::Combine { combination, output } => combine(txn, combination, output),
+            Self::Random { key, count } => random(txn, key, *count),
+            Self::Scan { key, options } => scan(txn, key, options),
+        }
+    }
+}
+
+fn integer(count: u64) -> Reply {
+    Reply::Integer(count as i64)
+}
+
+fn pairs(txn: &Txn<'_>, members: Vec<Member>) -> Result<Vec<(Reply, Reply)>, Failure> {
+    txn.charge_reply((members.len() * size_of::<Reply>()) as u64)?;
+    members.into_iter().map(|member| Ok((txn.bulk(member.name)?, Reply::Double(member.score)))).collect()
+}
+
+fn flatten(pairs: Vec<(Reply, Reply)>) -> impl Iterator<Item = Reply> {
+    pairs.into_iter().flat_map(<[Reply; 2]>::from)
+}
+
+fn members_reply(txn: &Txn<'_>, members: Vec<Member>, with_scores: bool) -> Result<Reply, Failure> {
+    if with_scores {
+        return pairs(txn, members).map(Reply::Pairs);
+    }
+    members.into_iter().map(|member| txn.bulk(member.name)).collect::<Result<_, _>>().map(Reply::Array)
+}
+
+/// Returns the score that `ZADD` gives a member, or `None` if an option prevents the change.
+fn new_score(options: AddOptions, old: Option<f64>, argument: f64) -> Result<Option<f64>, CommandError> {
+    let Some(old) = old else { return Ok((!options.only_existing).then_some(argument)) };
+    if options.only_new {
+        return Ok(None);
+    }
+    let score = if options.increment { old + argument } else { argument };
+    if score.is_nan() {
+        return Err(CommandError::new("ERR resulting score is not a number (NaN)"));
+    }
+    let is_prevented = (options.only_greater && score <= old) || (options.only_less && score >= old);
+    Ok((!is_prevented).then_some(score))
+}
+
+fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)]) -> Result<Reply, Failure> {
+    let mut set = SortedSet::open_or_new(txn, key)?;
+    let (old_len, mut changed, mut result) = (set.len, 0, None);
+    for (argument, name) in members {
+        if argument.is_nan() {
+            return Err(CommandError::NOT_A_FLOAT.into());
+        }
+        let old = set.score(txn, name)?;
+        result = new_score(options, old, *argument)?;
+        if let Some(score) = result.filter(|score| old != Some(*score)) {
+            set.set_score(txn, name, old, score)?;
+            changed += 1;
+        }
+    }
+    let count = if options.count_updated { changed } else { set.len - old_len };
+    if changed > 0 {
+        set.commit(txn)?;
+    }
+    Ok(if options.increment { result.map_or(Reply::Nil, Reply::Double) } else { integer(count) })
+}
+
+fn remove(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<u64, Failure> {
+    let Some(mut set) = SortedSet::open(txn, key)? else { return Ok(0) };
+    let mut removed = 0;
+    for name in members {
+        if let Some(score) = set.score(txn, name)? {
+            set.remove_member(txn, name, score)?;
+            removed += 1;
+        }
+    }
+    if removed > 0 {
+        set.commit(txn)?;
+    }
+    Ok(removed)
+}
+
+/// Removes members that were just read from `set`.
+fn remove_selected(txn: &mut Txn<'_>, mut set: SortedSet<'_>, members: &[Member]) -> Result<(), Failure> {
+    members.iter().try_for_each(|member| set.remove_member(txn, &member.name, member.score))?;
+    if members.is_empty() { Ok(()) } else { set.commit(txn) }
+}
+
+fn remove_range(txn: &mut Txn<'_>, key: &Key, interval: &Interval) -> Result<u64, Failure> {
+    /// Counting first is worthwhile only for a set that may be too large to remove member by member.
+    const MIN_LEN_TO_REBUILD: u64 = 1024;
+    let Some(set) = SortedSet::open(txn, key)? else { return Ok(0) };
+    if set.len >= MIN_LEN_TO_REBUILD
+        && let Some(ranks) = set.ranks_of(txn, interval)?
+        && let removed = ranks.end - ranks.start
+        && is_cheaper_to_rebuild(set.len - removed, removed)
+    {
+        let mut rebuilt = SortedSet::replace(txn, key)?;
+        rebuilt.expires = set.expires;
+        for kept in [0..ranks.start, ranks.end..set.len] {
+            let members = set.at_ranks(txn, kept, Order::Ascending)?;
+            rebuilt.add_members(txn, &members)?;
+        }
+        return rebuilt.commit(txn).map(|()| removed);
+    }
+    let members = set.select(txn, &RangeQuery::new(interval.clone()))?;
+    remove_selected(txn, set, &members).map(|()| members.len() as u64)
+}
+
+fn pop(txn: &mut Txn<'_>, key: &Key, end: Extreme, count: u64) -> Result<Vec<(Reply, Reply)>, Failure> {
+    let set = SortedSet::open_or_new(txn, key)?;
+    let order = if end == Extreme::Min { Order::Ascending } else { Order::Descending };
+    let members = set.at_ranks(txn, 0..count.min(set.len), order)?;
+    remove_selected(txn, set, &members)?;
+    pairs(txn, members)
+}
+
+fn pop_first(txn: &mut Txn<'_>, keys: &[Key], end: Extreme, count: Option<u64>) -> Result<Reply, Failure> {
+    for key in keys {
+        let popped = pop(txn, key, end, count.unwrap_or(1))?;
+        if popped.is_empty() {
+            continue;
+        }
+        let mut reply = vec![txn.bulk(key.name().to_vec().into())?];
+        if count.is_some() {
+            let nested = popped.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
+            reply.push(Reply::Array(nested.collect()));
+        } else {
+            reply.extend(flatten(popped));
+        }
+        return Ok(Reply::Array(reply));
+    }
+    Ok(Reply::NilArray)
+}
+
+fn scores(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failure> {
+    let set = SortedSet::open_or_new(txn, key)?;
+    txn.charge_reply((members.len() * size_of::<Reply>()) as u64)?;
+    let scores = members.iter().map(|name| Ok(set.score(txn, name)?.map_or(Reply::Nil, Reply::Double)));
+    scores.collect::<Result<_, _>>().map(Reply::Array)
+}
+
+fn rank(txn: &mut Txn<'_>, key: &Key, name: &[u8], from: Extreme) -> Result<Reply, Failure> {
+    let set = SortedSet::open_or_new(txn, key)?;
+    let Some(score) = set.score(txn, name)? else { return Ok(Reply::Nil) };
+    let below = set.count_positions(txn, &[]..&position::position(score, name))?;
+    Ok(integer(if from == Extreme::Min { below } else { set.len.saturating_sub(below + 1) }))
+}
+
+fn store(txn: &mut Txn<'_>, key: &Key, members: &[Member]) -> Result<Reply, Failure> {
+    let mut set = SortedSet::replace(txn, key)?;
+    set.add_members(txn, members)?;
+    set.commit(txn).map(|()| integer(members.len() as u64))
+}
+
+fn combine(
+    txn: &mut Txn<'_>,
+    combination: &Combination,
+    output: &Result<Output, CommandError>,
+) -> Result<Reply, Failure> {
+    let output = match output {
+        Ok(output) => output,
+        Err(error) => return combination.check_types(txn).and(Err(error.clone().into())),
+    };
+    let members =
+        combination.evaluate(txn, if let Output::Count { limit } = output { *limit } else { u64::MAX })?;
+    match output {
+        Output::Members { with_scores } => members_reply(txn, members, *with_scores),
+        Output::Count { .. } => Ok(integer(members.len() as u64)),
+        Output::Store(destination) => store(txn, destination, &members),
+    }
+}
+
+fn random(txn: &mut Txn<'_>, key: &Key, count: Option<(i64, bool)>) -> Result<Reply, Failure> {
+    let set = SortedSet::open_or_new(txn, key)?;
+    let rows = MEMBERS.sample(txn, &set, count.map_or(1, |(count, _)| count))?;
+    let mut members = rows.iter().map(|row| Member::from_row(txn, row)).collect::<Result<Vec<_>, _>>()?;
+    match count {
+        Some((_, with_scores)) => members_reply(txn, members, with_scores),
+        None => members.pop().map_or(Ok(Reply::Nil), |member| txn.bulk(member.name)),
+    }
+}
+
+fn scan(txn: &mut Txn<'_>, key: &Key, options: &ScanOptions) -> Result<Reply, Failure> {
+    let set = SortedSet::open_or_new(txn, key)?;
+    let (cursor, rows) = MEMBERS.scan(txn, &set, options)?;
+    let mut elements = Vec::new();
+    for row in &rows {
+        let Member { name, score } = Member::from_row(txn, row)?;
+        elements.extend([txn.bulk(name)?, txn.bulk(format_double(score).into())?]);
+    }
+    Ok(scan_reply(cursor, elements))
+}

@@ -1,0 +1,310 @@
+//! Streams and their consumer groups.
+//!
+//! | Space | Subkey | Value |
+//! |---|---|---|
+//! | values | entry ID | the entry's fields and values |
+//! | index | `g`, group name | the group's number, position and counts |
+//! | index | `c`, group number, consumer name | the consumer's number and counts |
+//! | index | `p`, group number, entry ID | the owner, time and count of an unacknowledged delivery |
+//! | index | `o`, consumer number, entry ID | empty; lists the deliveries of one consumer |
+//!
+//! Times are on the wall clock, like the IDs, because clients can read and set them.
+
+mod entries;
+mod export;
+mod group;
+mod id;
+mod info;
+mod pending;
+
+pub use entries::{NewId, Threshold, Trim};
+pub(in crate::kv) use export::export;
+pub use group::GroupAction;
+pub use id::StreamId;
+pub use info::StreamInfo;
+pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
+
+use crate::codec::{self, Blob};
+use crate::error::{Error, ErrorCode};
+use crate::kv::collection::{Collection, Order, State, malformed};
+use crate::kv::{CommandError, Failure, Key, Keys, Reply, Txn, ValueType};
+use group::Group;
+use id::Extent;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+use std::ops::RangeInclusive;
+
+const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
+/// The number of entries or deliveries that one command may remove.
+const MAX_REMOVALS: u64 = 50_000;
+
+/// An argument whose syntax error Redis reports only after it has looked up the key.
+pub type Deferred<T> = Result<T, CommandError>;
+
+/// A command on streams. An entry is returned as an array of its ID and an array of its fields and values.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum StreamCommand {
+    /// `XADD`. Replies with the ID, or nil if there is no stream.
+    Add {
+        /// The key.
+        key: Key,
+        /// The ID of the new entry.
+        id: NewId,
+        /// Fields and values, alternating.
+        fields: Vec<Blob>,
+        /// Whether to create a missing stream.
+        create: bool,
+        /// What to remove afterwards.
+        trim: Option<Trim>,
+    },
+    /// `XTRIM`. Replies with the number of removed entries.
+    Trim(Key, Trim),
+    /// `XDEL`. Replies with the number of removed entries.
+    Delete(Key, Deferred<Vec<StreamId>>),
+    /// `XLEN`. Replies with an integer.
+    Length(Key),
+    /// `XRANGE` and `XREVRANGE`. Replies with an array of entries.
+    Range {
+        /// The key.
+        key: Key,
+        /// The IDs to return.
+        ids: RangeInclusive<StreamId>,
+        /// Whether the newest entry comes first.
+        reverse: bool,
+        /// The maximum number of entries.
+        count: u64,
+    },
+    /// `XSETID`. Replies `OK`.
+    SetId {
+        /// The key.
+        key: Key,
+        /// The ID that later entries must exceed.
+        last_id: StreamId,
+        /// The number of entries that were ever added.
+        entries_added: Option<u64>,
+        /// The greatest ID that was deleted. `0-0` leaves it unchanged.
+        max_deleted: StreamId,
+    },
+    /// `XREAD` and `XREADGROUP`. Replies with [`Reply::PairMap`] from keys to entries, or a nil array.
+    Read(Box<StreamRead>),
+    /// `XGROUP`, with the name of the group.
+    Group(Key, Blob, GroupAction),
+    /// `XACK`, with the name of the group. Replies with the number of acknowledged entries.
+    Acknowledge(Key, Blob, Deferred<Vec<StreamId>>),
+    /// `XPENDING`, with the name of the group. Replies with a summary if there is no query.
+    Pending(Key, Blob, Option<Box<PendingQuery>>),
+    /// `XCLAIM`, with the name of the group. Replies with an array of entries or IDs.
+    Claim(Key, Blob, Deferred<Box<Claim>>),
+    /// `XAUTOCLAIM`, with the name of the group. Replies with the cursor, the entries and the deleted IDs.
+    AutoClaim(Key, Blob, Box<AutoClaim>),
+    /// `XINFO`.
+    Info(Key, Deferred<StreamInfo>),
+}
+
+/// The arguments of `XREAD` and `XREADGROUP`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StreamRead {
+    /// The streams, each with the ID to read after. `None` stands for `$`, or for `>` in a group.
+    pub streams: Vec<(Key, Deferred<Option<StreamId>>)>,
+    /// The maximum number of entries per stream.
+    pub count: u64,
+    /// The names of the group and the consumer.
+    pub consumer: Option<(Blob, Blob)>,
+    /// Whether delivered entries count as acknowledged (`NOACK`).
+    pub auto_acknowledge: bool,
+    /// How long to wait for entries. 0 means no limit.
+    pub block_ms: Option<u64>,
+    /// Whether the client is already waiting, which changes the errors for a key that is not a stream.
+    pub waiting: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Header {
+    entries: Extent,
+    /// The ID that the next entry must exceed.
+    last_id: StreamId,
+    /// The greatest ID that `XDEL` removed.
+    max_deleted: StreamId,
+    entries_added: u64,
+    groups: u64,
+    /// The last number that was given to a group or a consumer.
+    last_number: u64,
+}
+
+impl State for Header {
+    const TYPE: ValueType = ValueType::Stream;
+    const KEEP_EMPTY: bool = true;
+}
+
+type Stream<'k> = Collection<'k, Header>;
+
+impl StreamCommand {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Add { key, .. }
+            | Self::Trim(key, _)
+            | Self::Delete(key, _)
+            | Self::Length(key)
+            | Self::Range { key, .. }
+            | Self::SetId { key, .. }
+            | Self::Group(key, ..)
+            | Self::Acknowledge(key, ..)
+            | Self::Pending(key, ..)
+            | Self::Claim(key, ..)
+            | Self::AutoClaim(key, ..)
+            | Self::Info(key, _) => smallvec![key],
+            Self::Read(read) => read.streams.iter().map(|(key, _)| key).collect(),
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Length(_) | Self::Range { .. } | Self::Pending(..) | Self::Info(..) => true,
+            Self::Read(read) => read.consumer.is_none(),
+            _ => false,
+        }
+    }
+
+    /// How long the command waits for entries, if it blocks. 0 means no limit.
+    pub fn block_timeout_ms(&self) -> Option<u64> {
+        if let Self::Read(read) = self { read.block_ms } else { None }
+    }
+
+    /// The keys that the command waits for.
+    pub fn blocking_keys(&self) -> Keys<'_> {
+        if self.block_timeout_ms().is_some() { self.keys() } else { Keys::new() }
+    }
+
+    /// Returns the command to evaluate while the client waits, in which `$` is replaced by the last ID.
+    pub(crate) fn resolve_positions(&self, txn: &mut Txn<'_>) -> Result<StreamCommand, Failure> {
+        let Self::Read(read) = self else { return Ok(self.clone()) };
+        let mut resolved = Box::new(StreamRead { waiting: true, ..StreamRead::clone(read) });
+        for (key, position) in &mut resolved.streams {
+            let Some(stream) = read.open(txn, key)? else { continue };
+            if read.consumer.is_some() {
+                read.open_group(txn, &stream, key)?;
+            } else if *position == Ok(None) {
+                *position = Ok(Some(stream.state.last_id));
+            }
+        }
+        Ok(Self::Read(resolved))
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Add { key, id, fields, create, trim } => {
+                entries::add(txn, key, *id, fields, *create, *trim)
+            }
+            Self::Trim(key, trim) => entries::trim(txn, key, *trim),
+            Self::Delete(key, ids) => entries::delete(txn, key, ids),
+            Self::Length(key) => Ok(integer(Stream::open(txn, key)?.map_or(0, |stream| stream.len))),
+            Self::Range { key, ids, reverse, count } => match Stream::open(txn, key)? {
+                None => Ok(Reply::Array(Vec::new())),
+                Some(_) if *count == 0 => Ok(Reply::NilArray),
+                Some(stream) => {
+                    let order = if *reverse { Order::Descending } else { Order::Ascending };
+                    entries::range(txn, &stream, ids.clone(), order, *count).map(Reply::Array)
+                }
+            },
+            Self::SetId { key, last_id, entries_added, max_deleted } => {
+                entries::set_id(txn, key, *last_id, *entries_added, *max_deleted)
+            }
+            Self::Read(read) => read.execute(txn),
+            Self::Group(key, name, action) => group::execute(txn, key, name, action),
+            Self::Acknowledge(key, name, ids) => pending::acknowledge(txn, key, name, ids),
+            Self::Pending(key, name, None) => pending::summarize(txn, key, name),
+            Self::Pending(key, name, Some(query)) => pending::list(txn, key, name, query),
+            Self::Claim(key, name, claim) => pending::claim(txn, key, name, claim),
+            Self::AutoClaim(key, name, claim) => pending::auto_claim(txn, key, name, claim),
+            Self::Info(key, info) => info::execute(txn, key, info),
+        }
+    }
+}
+
+impl StreamRead {
+    fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let mut found = Vec::new();
+        for (key, position) in &self.streams {
+            let Some(mut stream) = self.open(txn, key)? else { continue };
+            let group = self.open_group(txn, &stream, key)?;
+            let position = position.clone()?;
+            let entries = match group.zip(self.consumer.as_ref()) {
+                None => match position.and_then(StreamId::next) {
+                    Some(start) => {
+                        entries::range(txn, &stream, start..=StreamId::MAX, Order::Ascending, self.count)?
+                    }
+                    None => Vec::new(),
+                },
+                Some((mut group, (_, consumer))) => {
+                    let history = position.and_then(StreamId::next);
+                    let entries = match history {
+                        Some(start) => {
+                            pending::redeliver(txn, &mut stream, &mut group, consumer, start, self)?
+                        }
+                        None => pending::deliver(txn, &mut stream, &mut group, consumer, self)?,
+                    };
+                    if history.is_none() && entries.is_empty() {
+                        continue;
+                    }
+                    group.save(txn, &mut stream)?;
+                    stream.save(txn)?;
+                    entries
+                }
+            };
+            if self.consumer.is_some() || !entries.is_empty() {
+                found.push((txn.bulk(key.name().to_vec().into())?, Reply::Array(entries)));
+            }
+        }
+        Ok(if found.is_empty() { Reply::NilArray } else { Reply::PairMap(found) })
+    }
+
+    /// Returns an empty stream for a missing key, and `None` for a key that a waiting `XREAD` ignores.
+    fn open<'k>(&self, txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Stream<'k>>, Failure> {
+        let entry = txn.lookup(key)?;
+        if !self.waiting || entry.meta().is_some_and(|meta| meta.value_type == ValueType::Stream) {
+            return Stream::from_entry(entry).map(Some);
+        }
+        match self.consumer {
+            Some(_) => Err(CommandError::new("UNBLOCKED the stream key no longer exists").into()),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the group of an `XREADGROUP`.
+    fn open_group(&self, txn: &Txn<'_>, stream: &Stream<'_>, key: &Key) -> Result<Option<Group>, Failure> {
+        const DESTROYED: CommandError =
+            CommandError::new("NOGROUP the consumer group this client was blocked on no longer exists");
+        let Some((name, _)) = &self.consumer else { return Ok(None) };
+        match Group::open(txn, stream, name)? {
+            None if self.waiting => Err(DESTROYED.into()),
+            None => Err(group::no_key_or_group(key, name, " in XREADGROUP with GROUP option")),
+            group => Ok(group),
+        }
+    }
+}
+
+/// The Unix time in milliseconds.
+fn wall_clock(txn: &Txn<'_>) -> u64 {
+    txn.now().saturating_add_signed(txn.wall_clock_offset())
+}
+
+fn integer(number: u64) -> Reply {
+    Reply::Integer(number as i64)
+}
+
+fn encode(value: &impl Serialize) -> Result<Blob, Failure> {
+    codec::encode(value).map(Blob::from).map_err(|_| malformed())
+}
+
+fn decode<T: DeserializeOwned>(bytes: &Blob) -> Result<T, Failure> {
+    codec::decode(&bytes.0).map_err(|_| malformed())
+}
+
+fn check_removals(count: u64, hint: &str) -> Result<(), Failure> {
+    if count <= MAX_REMOVALS {
+        return Ok(());
+    }
+    let detail = format!("a command may remove at most {MAX_REMOVALS} stream entries or pending entries");
+    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint).into())
+}
