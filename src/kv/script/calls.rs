@@ -1,0 +1,173 @@
+//! Executes the commands that a script calls.
+
+use super::library::Context;
+use super::meter::Stopped;
+use super::{ScriptCall, ScriptCommand, ScriptParser, convert};
+use crate::cluster::slots::{SLOT_COUNT, database_prefix, database_slot};
+use crate::error::{Error, ErrorCode};
+use crate::kv::glob::{Matcher, fixed_prefix};
+use crate::kv::{
+    Command, CommandError, Failure, KeyspaceCommand, ListQuery, MAX_KEY_LEN, MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_KEYS, Reply, Txn, check_value_size, too_many_bytes, too_many_keys,
+};
+use bytes::Bytes;
+use mlua::{Lua, MultiValue, Value};
+
+/// The matching budget of one `KEYS` call.
+const MAX_MATCH_STEPS: usize = 16 << 20;
+
+/// The connection between a running script and its transaction.
+pub(super) struct Calls<'a, 't> {
+    script: &'a ScriptCommand,
+    parser: ScriptParser,
+    context: &'a Context,
+    txn: &'a mut Txn<'t>,
+    database: u8,
+    /// Why the transaction must be aborted, whatever the script does next.
+    failure: Option<Failure>,
+}
+
+impl<'a, 't> Calls<'a, 't> {
+    pub(super) fn new(
+        script: &'a ScriptCommand,
+        parser: ScriptParser,
+        context: &'a Context,
+        txn: &'a mut Txn<'t>,
+    ) -> Calls<'a, 't> {
+        Calls { script, parser, context, txn, database: script.database, failure: None }
+    }
+
+    pub(super) fn into_failure(self) -> Option<Failure> {
+        self.failure
+    }
+
+    /// Executes the arguments of `redis.call`. Returns the reply, and whether it is an error.
+    pub(super) fn call(&mut self, lua: &Lua, arguments: MultiValue) -> mlua::Result<(Value, bool)> {
+        self.context.meter.check()?;
+        let reply = match to_arguments(arguments).and_then(|arguments| self.execute(&arguments)) {
+            Ok(reply) => reply,
+            Err(Failure::Command(error)) => Reply::Error(error),
+            Err(Failure::NotOwner(slot)) => return Err(self.abort(self.foreign_slot(slot))),
+            Err(failure) => return Err(self.abort(failure)),
+        };
+        let is_error = matches!(reply, Reply::Error(_));
+        Ok((convert::to_lua(lua, reply, self.context)?, is_error))
+    }
+
+    /// Charges the transaction for a part of the script's own reply.
+    pub(super) fn charge_reply(&mut self, bytes: usize) -> mlua::Result<()> {
+        self.txn.charge_reply(bytes as u64).map_err(|failure| self.abort(failure))
+    }
+
+    fn abort(&mut self, failure: Failure) -> mlua::Error {
+        self.failure.get_or_insert(failure);
+        self.context.meter.stop(Stopped::Aborted)
+    }
+
+    fn execute(&mut self, arguments: &[Bytes]) -> Result<Reply, Failure> {
+        match (self.parser)(self.database, arguments)? {
+            ScriptCall::Command(command) => self.execute_command(&command),
+            ScriptCall::Reply(reply) => Ok(reply),
+            ScriptCall::Select(database) => {
+                self.database = database;
+                Ok(Reply::Ok)
+            }
+            ScriptCall::Time => {
+                let now = self.txn.now().saturating_add_signed(self.txn.wall_clock_offset());
+                let parts = [now / 1000, now % 1000 * 1000];
+                Ok(Reply::Array(parts.map(|part| Reply::Bytes(part.to_string().into())).into()))
+            }
+            ScriptCall::Keys(pattern) => self.keys(&pattern),
+        }
+    }
+
+    fn execute_command(&mut self, command: &Command) -> Result<Reply, Failure> {
+        if command.is_exclusive() || matches!(command, Command::Script(_) | Command::Internal(_)) {
+            return Err(CommandError::new("ERR This Redis command is not allowed from script").into());
+        }
+        if self.script.read_only && !command.is_read() {
+            return Err(
+                CommandError::new("ERR Write commands are not allowed from read-only scripts.").into()
+            );
+        }
+        check_value_size(command.value_size(), self.txn.config().max_value)?;
+        self.txn.with_savepoint(|txn| command.execute(txn))
+    }
+
+    /// `KEYS`, which needs the whole database in this group.
+    fn keys(&mut self, pattern: &[u8]) -> Result<Reply, Failure> {
+        let slots = self.txn.slots();
+        let is_local = match database_slot(self.database) {
+            Some(slot) => slots.owner(slot).is_some(),
+            None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
+        };
+        if !is_local {
+            let error =
+                Error::new(ErrorCode::CrossSlot, "KEYS in a script needs the whole database in one group");
+            return Err(error.hint("select a database from 1 to 15 before running the script").into());
+        }
+        let database = database_prefix(self.database);
+        let prefix = [&database[..], self.txn.caller().narrow(fixed_prefix(pattern))?].concat();
+        let (mut matcher, mut found) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+        if prefix.len() > MAX_KEY_LEN {
+            return Ok(Reply::Array(found));
+        }
+        let mut query = ListQuery { prefix: prefix.into(), after: None, limit: usize::MAX, values: false };
+        while let Reply::Page(page) = KeyspaceCommand::List(query.clone()).execute(self.txn)? {
+            for entry in page.entries {
+                let name = entry.key.0.slice(database.len()..);
+                if matcher.matches(pattern, &name)? {
+                    found.push(Reply::Bytes(name.into()));
+                }
+            }
+            query.after = page.after;
+            // A stopped script fails when the reply is converted.
+            if query.after.is_none() || self.context.meter.check().is_err() {
+                break;
+            }
+        }
+        Ok(Reply::Array(found))
+    }
+
+    /// The failure for an undeclared key in another group. Sending the script there would not help, because its
+    /// declared keys and its database are here.
+    fn foreign_slot(&self, slot: u16) -> Failure {
+        // A script with no declared keys and no database slot runs in the group that owns slot 0, but the route for
+        // that slot may be stale.
+        let is_anchored = !self.script.keys.is_empty() || self.script.database_slot().is_some();
+        let has_moved = self.txn.slots().ranges().is_empty() || self.txn.migrations().given_to(0).is_some();
+        if !is_anchored && has_moved && self.txn.slots().owner(0).is_none() {
+            return Failure::NotOwner(0);
+        }
+        let detail = format!("the script accessed a key in slot {slot}, which belongs to another group");
+        let hint =
+            "pass the keys in KEYS and give them a common {hash tag}, or select a database from 1 to 15";
+        Failure::Abort(Error::new(ErrorCode::CrossSlot, detail).hint(hint))
+    }
+}
+
+/// Copies the arguments of `redis.call`. They have the same limits as those of a client's request.
+fn to_arguments(values: MultiValue) -> Result<Vec<Bytes>, Failure> {
+    const NO_ARGUMENTS: &str = "ERR Please specify at least one argument for this redis lib call";
+    const WRONG_TYPE: &str = "ERR Lua redis lib command arguments must be strings or integers";
+    if values.is_empty() {
+        return Err(CommandError::new(NO_ARGUMENTS).into());
+    }
+    if values.len() > 2 * MAX_TRANSACTION_KEYS + 1 {
+        return Err(too_many_keys().into());
+    }
+    let (mut arguments, mut total) = (Vec::with_capacity(values.len()), 0);
+    for value in values {
+        arguments.push(if let Value::String(string) = &value {
+            let bytes = string.as_bytes();
+            total += bytes.len();
+            if total > MAX_TRANSACTION_BYTES {
+                return Err(too_many_bytes().into());
+            }
+            Bytes::copy_from_slice(&bytes)
+        } else {
+            convert::format_number(convert::number(&value).ok_or(CommandError::new(WRONG_TYPE))?, 17).into()
+        });
+    }
+    Ok(arguments)
+}

@@ -1,0 +1,198 @@
+//! The virtual machines, one per token, and the scripts that are loaded into them.
+
+use super::calls::Calls;
+use super::compiler::{self, CompileError};
+use super::library::{self, Context};
+use super::meter::Stopped;
+use super::{Script, ScriptCommand, ScriptDigest, ScriptParser, convert};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::kv::{Failure, Reply, Txn};
+use foldhash::HashMap;
+use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// The memory that a script may allocate, including garbage that has not been collected yet.
+const MEMORY_BYTES: usize = 64 << 20;
+/// The memory limit under a reduced budget. It bounds the time that a single instruction can take.
+const LIGHT_MEMORY_BYTES: usize = 4 << 20;
+/// A longer script is compiled only with the full budget.
+const LIGHT_SOURCE_BYTES: usize = 8 << 10;
+/// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
+const MAX_LOADED_SCRIPTS: usize = 1024;
+const MAX_LOADED_BYTES: usize = 2 << 20;
+/// The memory that idle virtual machines may keep, individually and together.
+const MAX_IDLE_BYTES: usize = 16 << 20;
+const MAX_TOTAL_IDLE_BYTES: usize = 32 << 20;
+/// Longer error messages are truncated.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+
+thread_local! {
+    /// The idle virtual machines of this thread, least recently used first. One that is running is not
+    /// in the list, so a panic discards it.
+    static IDLE: RefCell<Vec<Engine>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Runs `command` in the virtual machine of the transaction's caller.
+pub(super) fn run(
+    command: &ScriptCommand,
+    parser: ScriptParser,
+    txn: &mut Txn<'_>,
+) -> Result<Reply, Failure> {
+    let token_id = txn.caller().token_id;
+    let idle = IDLE.with_borrow_mut(|idle| {
+        idle.iter().rposition(|engine| engine.context.token_id == token_id).map(|index| idle.remove(index))
+    });
+    let mut engine = idle.map_or_else(|| Engine::new(token_id), Ok).map_err(|error| internal(&error))?;
+    let result = engine.run(command, parser, txn);
+    if engine.lua.used_memory() <= MAX_IDLE_BYTES {
+        IDLE.with_borrow_mut(|idle| {
+            idle.push(engine);
+            while idle.iter().map(|engine| engine.lua.used_memory()).sum::<usize>() > MAX_TOTAL_IDLE_BYTES {
+                idle.remove(0);
+            }
+        });
+    }
+    result
+}
+
+struct Engine {
+    /// See the end of `library/prelude.lua`.
+    runner: Function,
+    globals: Table,
+    loaded: HashMap<ScriptDigest, Function>,
+    loaded_bytes: usize,
+    context: Rc<Context>,
+    lua: Lua,
+}
+
+impl Engine {
+    fn new(token_id: Option<u64>) -> mlua::Result<Engine> {
+        let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
+        let context = Rc::new(Context::new(token_id));
+        let runner = library::install(&lua, &context)?;
+        let shared = Rc::clone(&context);
+        lua.set_interrupt(move |_| shared.meter.check().map(|()| VmState::Continue));
+        Ok(Engine {
+            runner,
+            globals: lua.globals(),
+            loaded: HashMap::default(),
+            loaded_bytes: 0,
+            context,
+            lua,
+        })
+    }
+
+    fn run(
+        &mut self,
+        command: &ScriptCommand,
+        parser: ScriptParser,
+        txn: &mut Txn<'_>,
+    ) -> Result<Reply, Failure> {
+        let context = Rc::clone(&self.context);
+        context.reset(txn.random());
+        context.meter.start(txn.budget.remaining_us(), txn.config().scripts.real_time);
+        let memory = if txn.budget.is_reduced() { LIGHT_MEMORY_BYTES } else { MEMORY_BYTES };
+        context.low_memory_mark.set(self.lua.used_memory() + memory / 2);
+        self.lua.set_memory_limit(self.lua.used_memory() + memory).map_err(|error| internal(&error))?;
+
+        let function = self.load(&command.script, txn)?;
+        let mut calls = Calls::new(command, parser, &context, txn);
+        let result = function.and_then(|function| self.call(function, command, &mut calls));
+        let failure = calls.into_failure();
+        txn.budget.limit_remaining_us(context.meter.remaining_us());
+        match (failure, context.meter.stopped(), result) {
+            (Some(failure), _, _) => Err(failure),
+            (None, Some(reason), _) => Err(exceeded(reason, txn)),
+            (None, None, Ok(reply)) => Ok(reply),
+            (None, None, Err(error)) if library::is_out_of_memory(&error) => {
+                Err(exceeded(Stopped::Memory, txn))
+            }
+            (None, None, Err(error)) => Err(internal(&error)),
+        }
+    }
+
+    /// Returns the function for `script`, compiling it if necessary. The inner error comes from the virtual
+    /// machine.
+    fn load(&mut self, script: &Script, txn: &Txn<'_>) -> Result<mlua::Result<Function>, Failure> {
+        if let Some(function) = self.loaded.get(&script.digest) {
+            return Ok(Ok(function.clone()));
+        }
+        if script.size() > LIGHT_SOURCE_BYTES {
+            txn.require_full_budget()?;
+        }
+        let bytecode =
+            match compiler::compile(script.code(), self.context.token_id, self.context.compile_timeout()) {
+                Ok(bytecode) => bytecode,
+                Err(CompileError::Timeout) => return Err(exceeded(Stopped::Time, txn)),
+                Err(error) => return Err(Failure::Command(error.into())),
+            };
+        if self.loaded.len() >= MAX_LOADED_SCRIPTS || self.loaded_bytes + script.size() > MAX_LOADED_BYTES {
+            self.loaded.clear();
+            self.loaded_bytes = 0;
+        }
+        Ok(library::load(&self.lua, &bytecode, library::SCRIPT_NAME).inspect(|function| {
+            self.loaded.insert(script.digest.clone(), function.clone());
+            self.loaded_bytes += script.size();
+        }))
+    }
+
+    fn call(
+        &self,
+        function: Function,
+        command: &ScriptCommand,
+        calls: &mut Calls<'_, '_>,
+    ) -> mlua::Result<Reply> {
+        self.set_arguments(&command.key_names, &command.arguments)?;
+        let (succeeded, value, line): (bool, Value, Option<u32>) = self.lua.scope(|scope| {
+            let execute =
+                scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
+            self.runner.call((function, execute))
+        })?;
+        if succeeded {
+            return convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes));
+        }
+        let message = value.as_string().map(|message| convert::text(&message.as_bytes(), MAX_ERROR_BYTES));
+        let (message, digest) = (message.unwrap_or_default(), &command.script.digest);
+        let error = format!("{message} script: {digest}, on @user_script:{}.", line.unwrap_or(1));
+        calls.charge_reply(error.len())?;
+        Ok(Reply::Error(error.into()))
+    }
+
+    /// Replaces `KEYS` and `ARGV`, the only tables in the globals that a script can modify.
+    fn set_arguments(&self, keys: &[Blob], arguments: &[Blob]) -> mlua::Result<()> {
+        for (name, strings) in [("KEYS", keys), ("ARGV", arguments)] {
+            let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
+            for (index, string) in strings.iter().enumerate() {
+                self.context.meter.check()?;
+                table.raw_seti(index + 1, self.lua.create_string(string)?)?;
+            }
+            self.globals.set_readonly(false);
+            let stored = self.globals.raw_set(name, table);
+            self.globals.set_readonly(true);
+            stored?;
+        }
+        Ok(())
+    }
+}
+
+/// The failure of a script that has reached a limit.
+fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
+    let limit = match reason {
+        Stopped::Size(limit) => limit.to_owned(),
+        _ if txn.budget.is_reduced() => return Failure::NeedsFullBudget,
+        Stopped::Memory => format!("a script may use at most {} MiB of memory", MEMORY_BYTES >> 20),
+        Stopped::Time | Stopped::Aborted => {
+            format!("a script must finish within {} ms", txn.config().full.time_us / 1000)
+        }
+    };
+    let error = Error::new(ErrorCode::RequestTooLarge, format!("{limit}; nothing was written"));
+    Failure::Abort(error.hint("do less work in each call"))
+}
+
+fn internal(error: &mlua::Error) -> Failure {
+    let detail =
+        format!("the script engine failed: {:.200}; nothing was written", library::message_of(error));
+    Failure::Abort(Error::new(ErrorCode::Internal, detail))
+}

@@ -1,0 +1,302 @@
+//! The `cjson` library. Unlike JSON proper, it passes through strings that are not UTF-8.
+
+use super::{Context, MAX_DEPTH, Module, fail};
+use crate::kv::script::convert::{format_number, number};
+use mlua::{Lua, LuaString, Table, Value};
+
+/// The options that a script can change. They last until it ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Settings {
+    encode_depth: usize,
+    decode_depth: usize,
+    precision: usize,
+    encodes_invalid_numbers: bool,
+    /// Whether an excessively sparse array becomes an object rather than an error.
+    converts_sparse_arrays: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            encode_depth: MAX_DEPTH,
+            decode_depth: MAX_DEPTH,
+            precision: 14,
+            encodes_invalid_numbers: false,
+            converts_sparse_arrays: false,
+        }
+    }
+}
+
+pub(super) fn define(cjson: &Module<'_>) -> mlua::Result<()> {
+    cjson.table.raw_set("null", Value::NULL)?;
+    cjson.define("encode", |lua, context, value: Value| {
+        let mut encoder = Encoder { context, settings: context.json.get(), output: Vec::new() };
+        encoder.value(&value, 0)?;
+        lua.create_string(encoder.output)
+    })?;
+    cjson.define("decode", |lua, context, text: LuaString| {
+        let mut decoder = Decoder { lua, context, input: &text.as_bytes(), position: 0 };
+        let value = decoder.value(0)?;
+        if decoder.peek().is_some() { decoder.expected("the end") } else { Ok(value) }
+    })?;
+
+    let limit = |name, max: usize, field: fn(&mut Settings) -> &mut usize| {
+        cjson.define(name, move |_, context, value: Option<usize>| {
+            let mut settings = context.json.get();
+            *field(&mut settings) = value.map_or(*field(&mut settings), |value| value.clamp(1, max));
+            context.json.set(settings);
+            Ok(*field(&mut settings))
+        })
+    };
+    limit("encode_max_depth", MAX_DEPTH, |settings| &mut settings.encode_depth)?;
+    limit("decode_max_depth", MAX_DEPTH, |settings| &mut settings.decode_depth)?;
+    limit("encode_number_precision", 14, |settings| &mut settings.precision)?;
+
+    let switch = |name, field: fn(&mut Settings) -> &mut bool| {
+        cjson.define(name, move |_, context, value: Value| {
+            let mut settings = context.json.get();
+            match value {
+                Value::Boolean(enabled) => *field(&mut settings) = enabled,
+                Value::String(word) => *field(&mut settings) = word != "off",
+                _ => {}
+            }
+            context.json.set(settings);
+            Ok(*field(&mut settings))
+        })
+    };
+    switch("encode_invalid_numbers", |settings| &mut settings.encodes_invalid_numbers)?;
+    switch("encode_sparse_array", |settings| &mut settings.converts_sparse_arrays)?;
+    cjson.define("encode_keep_buffer", |_, _, ()| Ok(true))?;
+    cjson.define("decode_invalid_numbers", |_, _, ()| Ok(true))
+}
+
+struct Encoder<'a> {
+    context: &'a Context,
+    settings: Settings,
+    output: Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn write(&mut self, bytes: &[u8]) -> mlua::Result<()> {
+        self.context.reserve(&self.output, bytes.len())?;
+        self.output.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        self.context.meter.check()?;
+        match value {
+            Value::Boolean(true) => self.write(b"true"),
+            Value::Boolean(false) => self.write(b"false"),
+            Value::String(string) => self.string(&string.as_bytes()),
+            Value::Table(table) => self.table(table, depth + 1),
+            _ if value.is_nil() || value.is_null() => self.write(b"null"),
+            _ => match number(value) {
+                Some(number) => self.number(number),
+                None => fail(format_args!("Cannot serialise {}: type not supported", value.type_name())),
+            },
+        }
+    }
+
+    fn number(&mut self, number: f64) -> mlua::Result<()> {
+        if !number.is_finite() && !self.settings.encodes_invalid_numbers {
+            return fail("Cannot serialise number: must not be NaN or Inf");
+        }
+        self.write(format_number(number, self.settings.precision).as_bytes())
+    }
+
+    fn string(&mut self, mut rest: &[u8]) -> mlua::Result<()> {
+        self.write(b"\"")?;
+        while let Some(at) = rest.iter().position(|byte| matches!(byte, ..0x20 | b'"' | b'\\' | b'/' | 0x7f))
+        {
+            self.context.meter.check()?;
+            self.write(&rest[..at])?;
+            match ESCAPES.iter().find(|(_, byte)| *byte == rest[at]) {
+                Some((letter, _)) => self.write(&[b'\\', *letter])?,
+                None => self.write(format!("\\u{:04x}", rest[at]).as_bytes())?,
+            }
+            rest = &rest[at + 1..];
+        }
+        self.write(rest)?;
+        self.write(b"\"")
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        if depth > self.settings.encode_depth {
+            return fail(format_args!("Cannot serialise, excessive nesting ({depth})"));
+        }
+        if let Some(length) = self.array_length(table)? {
+            for index in 1..=length {
+                self.write(if index == 1 { b"[" } else { b"," })?;
+                self.value(&table.raw_get(index)?, depth)?;
+            }
+            return self.write(b"]");
+        }
+        self.write(b"{")?;
+        let mut separator = &b""[..];
+        table.for_each(|key: Value, value: Value| {
+            self.write(std::mem::replace(&mut separator, b","))?;
+            match (&key, number(&key)) {
+                (Value::String(name), _) => self.string(&name.as_bytes())?,
+                (_, Some(number)) => {
+                    self.string(format_number(number, self.settings.precision).as_bytes())?
+                }
+                _ => {
+                    let kind = key.type_name();
+                    return fail(format_args!(
+                        "Cannot serialise {kind}: table key must be a number or string"
+                    ));
+                }
+            }
+            self.write(b":")?;
+            self.value(&value, depth)
+        })?;
+        self.write(b"}")
+    }
+
+    /// Returns the length of `table` if it is encoded as an array. An empty table is an object.
+    fn array_length(&self, table: &Table) -> mlua::Result<Option<usize>> {
+        match super::array_shape(table, self.context)? {
+            (count, Some(length)) if length > 10 && length > 2 * count => {
+                if self.settings.converts_sparse_arrays {
+                    return Ok(None);
+                }
+                fail("Cannot serialise table: excessively sparse array")
+            }
+            (_, length) => Ok(length.filter(|length| *length > 0)),
+        }
+    }
+}
+
+/// The letters that may follow a backslash, and the bytes that they stand for.
+const ESCAPES: [(u8, u8); 8] = [
+    (b'"', b'"'),
+    (b'\\', b'\\'),
+    (b'/', b'/'),
+    (b'b', 8),
+    (b'f', 12),
+    (b'n', b'\n'),
+    (b'r', b'\r'),
+    (b't', b'\t'),
+];
+
+struct Decoder<'a> {
+    lua: &'a Lua,
+    context: &'a Context,
+    input: &'a [u8],
+    position: usize,
+}
+
+impl<'a> Decoder<'a> {
+    fn rest(&self) -> &'a [u8] {
+        self.input.get(self.position..).unwrap_or_default()
+    }
+
+    /// Skips whitespace, and returns the next byte.
+    fn peek(&mut self) -> Option<u8> {
+        self.position = self.input.len() - self.rest().trim_ascii_start().len();
+        self.rest().first().copied()
+    }
+
+    /// Consumes the next token if it is `token`.
+    fn accept(&mut self, token: u8) -> bool {
+        let is_next = self.peek() == Some(token);
+        self.position += usize::from(is_next);
+        is_next
+    }
+
+    fn expected<T>(&self, what: &str) -> mlua::Result<T> {
+        let found = if self.rest().is_empty() { "T_END" } else { "invalid token" };
+        fail(format_args!("Expected {what} but found {found} at character {}", self.position + 1))
+    }
+
+    fn value(&mut self, depth: usize) -> mlua::Result<Value> {
+        self.context.meter.check()?;
+        if self.accept(b'"') {
+            self.string()
+        } else if self.accept(b'[') {
+            self.table(b']', depth + 1)
+        } else if self.accept(b'{') {
+            self.table(b'}', depth + 1)
+        } else {
+            self.literal()
+        }
+    }
+
+    fn literal(&mut self) -> mlua::Result<Value> {
+        let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
+        let word = &self.rest()[..self.rest().iter().take_while(is_part).count()];
+        let value = match word {
+            b"true" => Value::Boolean(true),
+            b"false" => Value::Boolean(false),
+            b"null" => Value::NULL,
+            _ => match str::from_utf8(word).ok().and_then(|word| word.parse().ok()) {
+                Some(number) => Value::Number(number),
+                None => return self.expected("value"),
+            },
+        };
+        self.position += word.len();
+        Ok(value)
+    }
+
+    /// Decodes the rest of an array or an object, which ends with `close`.
+    fn table(&mut self, close: u8, depth: usize) -> mlua::Result<Value> {
+        if depth > self.context.json.get().decode_depth {
+            let at = self.position;
+            return fail(format_args!("Found too many nested data structures ({depth}) at character {at}"));
+        }
+        let (table, mut length) = (self.lua.create_table()?, 0);
+        while !self.accept(close) {
+            if length > 0 && !self.accept(b',') {
+                return self.expected(if close == b']' {
+                    "comma or array end"
+                } else {
+                    "comma or object end"
+                });
+            }
+            length += 1;
+            let key = if close == b']' { Value::Integer(length) } else { self.key()? };
+            table.raw_set(key, self.value(depth)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    fn key(&mut self) -> mlua::Result<Value> {
+        if !self.accept(b'"') {
+            return self.expected("object key string");
+        }
+        let key = self.string()?;
+        if self.accept(b':') { Ok(key) } else { self.expected("colon") }
+    }
+
+    /// Decodes the rest of a string.
+    fn string(&mut self) -> mlua::Result<Value> {
+        let mut bytes = Vec::new();
+        while let Some(at) = memchr::memchr2(b'"', b'\\', self.rest()) {
+            let rest = self.rest();
+            bytes.extend_from_slice(&rest[..at]);
+            self.position += at + 1;
+            if rest[at] == b'"' {
+                return self.lua.create_string(bytes).map(Value::String);
+            }
+            self.context.meter.check()?;
+            let Some((character, length)) = unescape(&rest[at..]) else { break };
+            bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+            self.position += length - 1;
+        }
+        self.expected("value")
+    }
+}
+
+/// Decodes the escape sequence at the start of `text`, and returns its length too.
+fn unescape(text: &[u8]) -> Option<(char, usize)> {
+    if let Some((_, byte)) = ESCAPES.iter().find(|(letter, _)| text.get(1) == Some(letter)) {
+        return Some((char::from(*byte), 2));
+    }
+    let unit_at = |at: usize| {
+        let digits = text.get(at..at + 6)?.strip_prefix(b"\\u")?;
+        digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
+    };
+    let character = char::decode_utf16([0, 6].into_iter().map_while(unit_at)).next()?.ok()?;
+    Some((character, 6 * character.len_utf16()))
+}

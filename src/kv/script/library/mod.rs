@@ -1,0 +1,233 @@
+//! The globals of a script. `prelude.lua` selects them from Luau's standard library and from the functions that
+//! are defined here.
+
+mod bit;
+mod cjson;
+mod cmsgpack;
+mod structs;
+
+use super::compiler::{self, CompileError};
+use super::meter::{Meter, Stopped};
+use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
+use mlua::chunk::ChunkMode;
+use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The name of a script in error messages. The `=` makes Luau use it verbatim.
+pub(super) const SCRIPT_NAME: &str = "=user_script";
+/// Maximum length of the result of an encoder, which is built outside of the Lua heap.
+const MAX_ENCODED_BYTES: usize = 16 << 20;
+/// Maximum nesting of the values that are encoded or decoded, which is done recursively.
+const MAX_DEPTH: usize = 128;
+/// Maximum number of results of a function, as in Lua 5.1.
+const MAX_RESULTS: usize = 8000;
+/// How much longer than the script's deadline the compiler may take. A small script then compiles on its first
+/// attempt even if the machine is busy.
+const COMPILE_GRACE: Duration = Duration::from_millis(100);
+
+/// The state of a virtual machine outside of its heap.
+#[derive(Default)]
+pub(super) struct Context {
+    pub(super) token_id: Option<u64>,
+    pub(super) meter: Meter,
+    /// Whether the script has called `redis.setresp(3)`.
+    pub(super) resp3: Cell<bool>,
+    /// The heap size above which the stack may be unable to grow.
+    pub(super) low_memory_mark: Cell<usize>,
+    random_state: Cell<u64>,
+    json: Cell<cjson::Settings>,
+}
+
+impl Context {
+    pub(super) fn new(token_id: Option<u64>) -> Context {
+        Context { token_id, ..Context::default() }
+    }
+
+    /// Undoes the settings of the previous script.
+    pub(super) fn reset(&self, random_seed: u64) {
+        self.resp3.set(false);
+        self.random_state.set(random_seed);
+        self.json.take();
+    }
+
+    pub(super) fn compile_timeout(&self) -> Option<Duration> {
+        self.meter.remaining().map(|remaining| (remaining + COMPILE_GRACE).min(compiler::TIMEOUT))
+    }
+
+    /// Checks that an encoder may append `length` bytes to `output`.
+    fn reserve(&self, output: &[u8], length: usize) -> mlua::Result<()> {
+        if output.len().saturating_add(length) > MAX_ENCODED_BYTES {
+            return Err(self.meter.stop(Stopped::Size("a script may encode at most 16 MiB at a time")));
+        }
+        Ok(())
+    }
+
+    /// Returns a number in `0.0..1.0`, from the SplitMix64 generator.
+    fn random(&self) -> f64 {
+        let mut bits = self.random_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+        self.random_state.set(bits);
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((bits ^ (bits >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
+    }
+}
+
+/// A table of Rust functions.
+struct Module<'a> {
+    lua: &'a Lua,
+    context: &'a Rc<Context>,
+    table: Table,
+}
+
+impl Module<'_> {
+    fn define<A: FromLuaMulti, R: IntoLuaMulti>(
+        &self,
+        name: &str,
+        function: impl Fn(&Lua, &Context, A) -> mlua::Result<R> + 'static,
+    ) -> mlua::Result<()> {
+        let context = Rc::clone(self.context);
+        self.table.raw_set(
+            name,
+            self.lua.create_function(move |lua, arguments| function(lua, &context, arguments))?,
+        )
+    }
+}
+
+/// Replaces the globals of `lua` with the sandbox, and returns the function that runs a script.
+pub(super) fn install(lua: &Lua, context: &Rc<Context>) -> mlua::Result<Function> {
+    let build = |define: fn(&Module<'_>) -> mlua::Result<()>| {
+        let module = Module { lua, context, table: lua.create_table()? };
+        define(&module).map(|()| module.table)
+    };
+    let prelude = lua.load(include_str!("prelude.lua")).set_name("=builtin");
+    prelude.call((
+        build(define_host)?,
+        build(bit::define)?,
+        build(cjson::define)?,
+        build(cmsgpack::define)?,
+        build(structs::define)?,
+    ))
+}
+
+/// Loads the output of [`compiler::compile`].
+pub(super) fn load(lua: &Lua, bytecode: &[u8], name: &str) -> mlua::Result<Function> {
+    let function = lua.load(bytecode).set_name(name).set_mode(ChunkMode::Binary).into_function();
+    // The bytecode is valid, so loading can only run out of memory.
+    function.map_err(|error| mlua::Error::MemoryError(error.to_string()))
+}
+
+fn root_cause(error: &mlua::Error) -> &mlua::Error {
+    match error {
+        mlua::Error::CallbackError { cause, .. } => root_cause(cause),
+        error => error,
+    }
+}
+
+pub(super) fn is_out_of_memory(error: &mlua::Error) -> bool {
+    matches!(root_cause(error), mlua::Error::MemoryError(_))
+}
+
+/// The message of `error`, without a traceback.
+pub(super) fn message_of(error: &mlua::Error) -> String {
+    match root_cause(error) {
+        mlua::Error::RuntimeError(message) => message.clone(),
+        error => error.to_string(),
+    }
+}
+
+fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
+    Err(mlua::Error::runtime(message))
+}
+
+/// The functions that only the prelude sees.
+fn define_host(host: &Module<'_>) -> mlua::Result<()> {
+    host.define("out_of_memory", |_, context, ()| Err::<(), _>(context.meter.stop(Stopped::Memory)))?;
+    host.define(
+        "is_low_on_memory",
+        |lua, context, ()| Ok(lua.used_memory() > context.low_memory_mark.get()),
+    )?;
+    host.define("pattern_too_expensive", |_, context, ()| {
+        let limit = "the lengths of a string and of a pattern with a set may multiply to at most 2^26";
+        Err::<(), _>(context.meter.stop(Stopped::Size(limit)))
+    })?;
+    host.define("check_arguments", |_, context, arguments: Variadic<Value>| {
+        let lengths = arguments.iter().filter_map(Value::as_string).map(|string| string.as_bytes().len());
+        if lengths.sum::<usize>() > MAX_ENCODED_BYTES {
+            return Err(context
+                .meter
+                .stop(Stopped::Size("the arguments of a function are limited to 16 MiB")));
+        }
+        Ok(())
+    })?;
+    // The errors of Rust functions are userdata, but scripts expect strings.
+    host.define("describe", |lua, context, error: Value| match error {
+        Value::Error(error) if is_out_of_memory(&error) => Err(context.meter.stop(Stopped::Memory)),
+        Value::Error(error) => lua.create_string(message_of(&error)).map(Value::String),
+        other => Ok(other),
+    })?;
+    host.define("current_line", |lua, _, ()| {
+        let line_at = |level| {
+            lua.inspect_stack(level, |frame| {
+                frame.current_line().filter(|_| frame.source().source.as_deref() == Some(SCRIPT_NAME))
+            })
+        };
+        Ok((0..16).map_while(line_at).flatten().next())
+    })?;
+    host.define("find_plain", |_, _, (text, needle, start): (LuaString, LuaString, Option<f64>)| {
+        let (text, needle, start) = (text.as_bytes(), needle.as_bytes(), start.unwrap_or(1.0) as i64);
+        let skipped =
+            if start < 0 { (text.len() as i64).saturating_add(start) } else { start - 1 }.max(0) as usize;
+        let found = text.get(skipped..).and_then(|rest| memchr::memmem::find(rest, &needle));
+        Ok((found.map(|at| skipped + at + 1), found.map(|at| skipped + at + needle.len())))
+    })?;
+    host.define("loadstring", |lua, context, source: LuaString| {
+        let source = source.as_bytes();
+        if source.len() > MAX_SOURCE_BYTES {
+            return Err(context.meter.stop(Stopped::Size("loadstring accepts at most 256 KiB")));
+        }
+        match compiler::compile(&source, context.token_id, context.compile_timeout()) {
+            Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
+            Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
+            Err(CompileError::Timeout | CompileError::Busy) => Err(context.meter.stop(Stopped::Time)),
+        }
+    })?;
+    host.define("random", |_, context, bounds: (Option<f64>, Option<f64>)| {
+        let (low, high) = match bounds {
+            (Some(low), Some(high)) => (low.trunc(), high.trunc()),
+            (Some(high), None) => (1.0, high.trunc()),
+            (None, _) => return Ok(context.random()),
+        };
+        if low > high {
+            return fail("bad argument to 'random' (interval is empty)");
+        }
+        Ok((context.random() * (high - low + 1.0)).floor() + low)
+    })?;
+    host.define("randomseed", |_, context, seed: f64| {
+        context.random_state.set(seed as i64 as u64);
+        Ok(())
+    })?;
+    host.define("set_resp3", |_, context, resp3: bool| {
+        context.resp3.set(resp3);
+        Ok(())
+    })?;
+    host.define("sha1hex", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+    // Any token can run scripts, so their messages must not fill the log at its default level.
+    host.define("log", |_, _, message: LuaString| {
+        log::debug!("script: {:?}", convert::text(&message.as_bytes(), 1024));
+        Ok(())
+    })
+}
+
+/// Returns the number of entries of `table` and, if all keys are positive integers, the largest one.
+fn array_shape(table: &Table, context: &Context) -> mlua::Result<(usize, Option<usize>)> {
+    let (mut count, mut largest) = (0, Some(0));
+    table.for_each(|key: Value, _: Value| {
+        count += 1;
+        largest =
+            largest.zip(key.as_usize().filter(|index| *index > 0)).map(|(largest, index)| index.max(largest));
+        context.meter.check()
+    })?;
+    Ok((count, largest))
+}

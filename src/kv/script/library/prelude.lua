@@ -1,0 +1,330 @@
+-- Builds the sandbox: replaces the globals with those that Redis offers, and makes them read-only.
+--
+-- There is no checkpoint inside a C function. One that is exposed directly must therefore take time linear in
+-- the size of the heap, and must not call a function that the script supplies.
+
+local host, bit, cjson, cmsgpack, struct = ...
+
+local error, getmetatable, next, pcall, rawget, rawlen = error, getmetatable, next, pcall, rawget, rawlen
+local select, setmetatable, tonumber, tostring, type, xpcall = select, setmetatable, tonumber, tostring, type, xpcall
+local concat, freeze, sort, unpack = table.concat, table.freeze, table.sort, table.unpack
+local find, gmatch, gsub, match, sub = string.find, string.gmatch, string.gsub, string.match, string.sub
+local byte, gcinfo, len, max, min, modf = string.byte, gcinfo, string.len, math.max, math.min, math.modf
+
+-- Lua 5.1 cannot return this many values. Applications probe for the limit.
+local MAX_RESULTS = 8000
+-- C functions convert an index to 32 bits, so a larger one would get around the checks of its range.
+local MAX_INDEX = 2 ^ 31 - 1
+-- The limit on the product of the lengths of a string and a pattern, where matching may take that many steps.
+local MAX_MATCH_STEPS = 2 ^ 26
+
+local function pick(source, names)
+    local picked = {}
+    for name in gmatch(names, "%S+") do
+        picked[name] = source[name]
+    end
+    return picked
+end
+
+local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable "
+    .. "tonumber tostring type")
+globals._G, globals._VERSION, globals.loadstring = _G, "Lua 5.1", host.loadstring
+globals.bit, globals.cjson, globals.cmsgpack, globals.struct = bit, cjson, cmsgpack, struct
+
+function globals.collectgarbage(option)
+    return option == "count" and gcinfo() or 0
+end
+
+-- Errors
+
+-- Every caught error passes through here, so running out of memory always stops the script.
+local function caught(problem)
+    if problem == "not enough memory" or problem == "error in error handling" then
+        host.out_of_memory()
+    end
+    problem = type(problem) == "userdata" and host.describe(problem) or problem
+    -- C functions report a failure to grow the stack as an ordinary error.
+    if type(problem) == "string" and #problem < 256 and host.is_low_on_memory()
+        and (find(problem, "stack", 1, true) or find(problem, "too many results", 1, true)) then
+        host.out_of_memory()
+    end
+    return problem
+end
+
+local function reply_error(problem)
+    local message = type(problem) == "table" and rawget(problem, "err")
+    return type(message) == "string" and message
+end
+
+local function finish_pcall(succeeded, ...)
+    if succeeded then
+        return true, ...
+    end
+    local problem = caught((...))
+    return false, reply_error(problem) or problem
+end
+
+function globals.pcall(...)
+    return finish_pcall(pcall(...))
+end
+
+-- The handler runs after the stack has been unwound, so that it cannot disguise a memory error.
+local function finish_xpcall(handler, succeeded, ...)
+    if succeeded then
+        return true, ...
+    end
+    return false, (handler(caught((...))))
+end
+
+function globals.xpcall(body, handler, ...)
+    return finish_xpcall(handler, pcall(body, ...))
+end
+
+-- Strings and numbers
+
+-- Wraps a function that may parse each of its arguments, all of which could be the same long string.
+local function variadic(body)
+    return function(...)
+        if select("#", ...) > 4 then
+            host.check_arguments(...)
+        end
+        return body(...)
+    end
+end
+
+local function is_large(text, pattern)
+    return type(pattern) == "string" and (type(text) == "string" and #text or 32) * #pattern > MAX_MATCH_STEPS
+end
+
+-- The matcher has checkpoints, except while it tests a run of characters against a set.
+local function matcher(body)
+    return function(text, pattern, ...)
+        if is_large(text, pattern) and find(pattern, "[", 1, true) then
+            host.pattern_too_expensive()
+        end
+        return body(text, pattern, ...)
+    end
+end
+
+local strings = pick(string, "len lower rep reverse sub upper")
+globals.string = strings
+strings.char, strings.format = variadic(string.char), variadic(string.format)
+strings.gmatch, strings.gsub, strings.match = matcher(gmatch), matcher(gsub), matcher(match)
+strings.gfind = strings.gmatch
+
+function strings.byte(text, first, last)
+    if last and len(text) >= MAX_RESULTS then
+        local function position(index)
+            return index < 0 and len(text) + index + 1 or index
+        end
+        first, last = max(position(modf(first or 1)), 1), min(position(modf(last)), len(text))
+        if first > last then
+            return
+        elseif not (last - first + 1 < MAX_RESULTS) then
+            error("string slice too long", 2)
+        end
+    end
+    return byte(text, first, last)
+end
+
+-- The built-in search for a plain string takes quadratic time.
+function strings.find(text, pattern, start, plain)
+    if is_large(text, pattern) then
+        if plain or not find(pattern, "[%^$*+?.(%[%%%-]") then
+            return host.find_plain(text, pattern, start)
+        elseif find(pattern, "[", 1, true) then
+            host.pattern_too_expensive()
+        end
+    end
+    return find(text, pattern, start, plain)
+end
+
+local maths = pick(math, "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 "
+    .. "modf pi pow rad sin sinh sqrt tan tanh")
+globals.math = maths
+maths.max, maths.min, maths.mod = variadic(math.max), variadic(math.min), math.fmod
+maths.random, maths.randomseed = host.random, host.randomseed
+
+-- Tables
+
+local tables = pick(table, "concat getn insert maxn remove")
+globals.table = tables
+
+function globals.unpack(list, first, last)
+    if type(list) ~= "table" then
+        error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2)
+    end
+    first, last = first or 1, last or rawlen(list)
+    if last - first <= -1 then
+        return
+    elseif not (last - first + 1 < MAX_RESULTS and first + 0 >= -MAX_INDEX - 1 and last + 0 <= MAX_INDEX) then
+        error("too many results to unpack", 2)
+    end
+    return unpack(list, first, last)
+end
+
+local function less(left, right)
+    return left < right
+end
+
+-- Each comparison is a call of a Lua function, and thus a checkpoint.
+function tables.sort(list, compare)
+    sort(list, compare and function(left, right)
+        return compare(left, right)
+    end or less)
+end
+
+function tables.foreach(source, visit)
+    for key, value in next, source do
+        local result = visit(key, value)
+        if result ~= nil then
+            return result
+        end
+    end
+end
+
+function tables.foreachi(list, visit)
+    for index = 1, rawlen(list) do
+        local result = visit(index, rawget(list, index))
+        if result ~= nil then
+            return result
+        end
+    end
+end
+
+-- The redis table
+
+local redis = {
+    LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+    REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x070000,
+}
+globals.redis = redis
+
+-- Executes a command in the transaction of the running script.
+local execute
+
+local function raise(message)
+    error({ err = "ERR " .. message })
+end
+
+function redis.call(...)
+    local reply, failed = execute(...)
+    if failed then
+        error(reply)
+    end
+    return reply
+end
+
+function redis.pcall(...)
+    return (execute(...))
+end
+
+function redis.error_reply(message)
+    if type(message) ~= "string" then
+        return { err = "ERR wrong number or type of arguments" }
+    end
+    if sub(message, 1, 1) == "-" then
+        message = sub(message, 2)
+    end
+    return { err = find(message, " ", 1, true) and message or "ERR " .. message }
+end
+
+function redis.status_reply(message)
+    return type(message) == "string" and { ok = message } or { err = "ERR wrong number or type of arguments" }
+end
+
+function redis.sha1hex(...)
+    if select("#", ...) ~= 1 then
+        raise("wrong number of arguments")
+    end
+    local text = ...
+    return host.sha1hex((type(text) == "string" or type(text) == "number") and text or "")
+end
+
+function redis.log(level, ...)
+    if select("#", ...) == 0 then
+        raise("redis.log() requires two arguments or more.")
+    elseif not tonumber(level) then
+        raise("First argument must be a number (log level).")
+    elseif tonumber(level) < 0 or tonumber(level) > 3 then
+        raise("Invalid debug level.")
+    end
+    local words = {}
+    for _, word in next, { ... } do
+        if type(word) == "string" or type(word) == "number" then
+            words[#words + 1] = word
+        end
+    end
+    host.log(concat(words, " "))
+end
+
+function redis.setresp(version)
+    version = tonumber(version or 0)
+    if version ~= 2 and version ~= 3 then
+        raise("RESP version must be 2 or 3.")
+    end
+    host.set_resp3(version == 3)
+end
+
+-- All effects of a script are always replicated.
+function redis.replicate_commands()
+    return true
+end
+
+function redis.set_repl(flags)
+    if flags ~= 0 and flags ~= 1 and flags ~= 2 and flags ~= 3 then
+        raise("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.")
+    end
+end
+
+-- There is no debugger.
+function redis.breakpoint()
+    return false
+end
+
+function redis.debug() end
+
+-- Installation. From here on, this file must not read any global.
+
+local environment, string_metatable = _G, getmetatable("")
+string_metatable.__index = strings
+freeze(string_metatable)
+for name in next, environment do
+    environment[name] = nil
+end
+for name, value in next, globals do
+    environment[name] = value
+    if type(value) == "table" and value ~= environment then
+        freeze(value)
+    end
+end
+freeze(setmetatable(environment, freeze({
+    __index = function(_, name)
+        error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+    end,
+})))
+
+local line
+
+local function locate(problem)
+    line = host.current_line()
+    return problem
+end
+
+-- Runs a script. Returns true and its result, or false, an error message and a line number.
+return function(script, executor)
+    execute, line = executor, nil
+    local succeeded, result = xpcall(script, locate)
+    if succeeded then
+        return true, result
+    end
+    result = caught(result)
+    local message = reply_error(result)
+    if not message then
+        local is_text = type(result) == "string" or type(result) == "number"
+        message = "ERR " .. (is_text and sub(result, 1, 65536) or "unknown error")
+        message = gsub(message, "attempt to modify a readonly table$", "Attempt to modify a readonly table")
+    end
+    return false, message, line
+end

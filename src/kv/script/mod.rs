@@ -1,0 +1,210 @@
+//! Lua scripts (`EVAL`), which run on [Luau](https://luau.org).
+//!
+//! A script is a command like any other: the leader evaluates it on a [`Txn`], and only its effects are
+//! replicated. A read-only script runs on a snapshot. Any other runs on the replica's thread, so it must be
+//! possible to stop it at any time:
+//!
+//! - [`bytecode`] inserts a *checkpoint* before each instruction whose cost depends on its operands, and the
+//!   [`meter`] checks the deadline there. The memory limit bounds the cost of one instruction.
+//! - [`library`] exposes only functions whose cost is linear in the size of their arguments, or that check the
+//!   deadline themselves.
+//! - The [`compiler`] cannot be interrupted, so it runs on a thread that is abandoned after a timeout.
+//!
+//! Each token has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
+//!
+//! A script that raises an error keeps its earlier writes, as in Redis. One that exceeds a limit, or accesses a
+//! key that it may not use, aborts its transaction. `pcall` cannot catch that.
+
+mod bytecode;
+mod calls;
+mod compiler;
+mod convert;
+mod engine;
+mod library;
+mod meter;
+
+use super::{Command, CommandError, Failure, Key, Keys, Reply, Txn};
+use crate::cluster::slots::database_slot;
+use crate::codec::Blob;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
+
+/// Maximum length of a script in bytes.
+const MAX_SOURCE_BYTES: usize = 256 << 10;
+
+/// The reply of a node that was started with `--no-scripts`.
+pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts");
+
+/// Parses the arguments of `redis.call`, with keys in the given database. There is at least one argument.
+pub type ScriptParser = fn(u8, &[Bytes]) -> Result<ScriptCall, CommandError>;
+
+/// The SHA-1 digest of a script, as lowercase hexadecimal digits.
+pub type ScriptDigest = String;
+
+/// How a replica runs scripts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ScriptConfig {
+    /// The parser for the commands that scripts call. Without one, scripts are disabled.
+    pub parser: Option<ScriptParser>,
+    /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
+    /// executed steps, which is deterministic.
+    pub real_time: bool,
+}
+
+/// A parsed `redis.call`.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ScriptCall {
+    /// Execute a command in the script's transaction.
+    Command(Command),
+    /// Return this reply, which does not depend on any state.
+    Reply(Reply),
+    /// `SELECT`: use this database for the rest of the script.
+    Select(u8),
+    /// `TIME`.
+    Time,
+    /// `KEYS` with this pattern.
+    Keys(Blob),
+}
+
+/// The text of a script. It is sent with each command, so that any leader can run it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Script {
+    digest: ScriptDigest,
+    source: Blob,
+    /// Whether the shebang line has the `no-writes` flag.
+    no_writes: bool,
+}
+
+impl Script {
+    /// Copies `source`, without compiling it.
+    ///
+    /// # Errors
+    ///
+    /// The script is too long, or has an invalid shebang line.
+    pub fn new(source: &[u8]) -> Result<Script, CommandError> {
+        if source.len() > MAX_SOURCE_BYTES {
+            return Err(format!("ERR the script exceeds {MAX_SOURCE_BYTES} bytes").into());
+        }
+        let no_writes = parse_shebang(source)?;
+        Ok(Script { digest: sha1_hex(source), source: source.to_vec().into(), no_writes })
+    }
+
+    /// The name of the script in `EVALSHA`.
+    pub fn digest(&self) -> &ScriptDigest {
+        &self.digest
+    }
+
+    /// The length of the text in bytes.
+    pub fn size(&self) -> usize {
+        self.source.len()
+    }
+
+    /// Compiles the script on behalf of a token, and discards the result.
+    ///
+    /// # Errors
+    ///
+    /// The script has a syntax error, or is too complex.
+    pub fn check_syntax(&self, token_id: Option<u64>) -> Result<(), CommandError> {
+        compiler::compile(self.code(), token_id, Some(compiler::TIMEOUT)).map(drop).map_err(Into::into)
+    }
+
+    /// The text without the shebang. Its line break remains, to preserve the line numbers.
+    fn code(&self) -> &[u8] {
+        &self.source[shebang(&self.source).map_or(0, <[u8]>::len)..]
+    }
+}
+
+fn shebang(source: &[u8]) -> Option<&[u8]> {
+    source.starts_with(b"#!").then(|| &source[..memchr::memchr(b'\n', source).unwrap_or(source.len())])
+}
+
+/// Validates a line such as `#!lua flags=no-writes,allow-oom`, and returns whether it forbids writes. The other
+/// flags concern states that a group is never in.
+fn parse_shebang(source: &[u8]) -> Result<bool, CommandError> {
+    let Some(line) = shebang(source) else { return Ok(false) };
+    if line.len() == source.len() {
+        return Err(CommandError::new("ERR Invalid script shebang"));
+    }
+    let line = String::from_utf8_lossy(line);
+    let mut words = line.split_ascii_whitespace();
+    if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
+        return Err(format!("ERR Unexpected engine in script shebang: {engine:.128}").into());
+    }
+    let mut no_writes = false;
+    for option in words {
+        let Some(flags) = option.strip_prefix("flags=") else {
+            return Err(format!("ERR Unknown lua shebang option: {option:.128}").into());
+        };
+        for flag in flags.split_terminator(',') {
+            match flag {
+                "no-writes" => no_writes = true,
+                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                _ => return Err(format!("ERR Unexpected flag in script shebang: {flag:.128}").into()),
+            }
+        }
+    }
+    Ok(no_writes)
+}
+
+fn sha1_hex(bytes: &[u8]) -> String {
+    let digits = Sha1::digest(bytes).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+/// One execution of a script.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ScriptCommand {
+    script: Script,
+    database: u8,
+    /// `KEYS`.
+    key_names: Vec<Blob>,
+    /// Those of `key_names` that are valid keys. Clients pass empty strings for keys that a call does not use.
+    keys: Vec<Key>,
+    /// `ARGV`.
+    arguments: Vec<Blob>,
+    read_only: bool,
+}
+
+impl ScriptCommand {
+    /// Creates a call of `script` in `database`. The script may also use keys that are not in `key_names`.
+    pub fn new(
+        script: Script,
+        database: u8,
+        key_names: Vec<Blob>,
+        arguments: Vec<Blob>,
+        read_only: bool,
+    ) -> ScriptCommand {
+        let keys = key_names.iter().filter_map(|name| Key::new(database, name.clone()).ok()).collect();
+        let read_only = read_only || script.no_writes;
+        ScriptCommand { script, database, key_names, keys, arguments, read_only }
+    }
+
+    pub(super) fn keys(&self) -> Keys<'_> {
+        self.keys.iter().collect()
+    }
+
+    /// The slot of the script's database, unless that is sharded.
+    pub(super) fn database_slot(&self) -> Option<u16> {
+        database_slot(self.database)
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        self.read_only
+    }
+
+    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let parser = txn.config().scripts.parser.ok_or(SCRIPTS_DISABLED)?;
+        // After these checks, the script is known to have reached the right group.
+        for key in &self.keys {
+            txn.check_access(key)?;
+        }
+        if let Some(slot) = self.database_slot().filter(|slot| txn.slots().owner(*slot).is_none()) {
+            return Err(Failure::NotOwner(slot));
+        }
+        txn.inlines_values = true;
+        let result = engine::run(self, parser, txn);
+        txn.inlines_values = false;
+        result
+    }
+}
