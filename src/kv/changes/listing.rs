@@ -1,0 +1,138 @@
+//! The starting point of a feed, and the listing of the keys that exist at that point.
+//!
+//! The listing holds no snapshot, so a slow watcher pins nothing. It reads the current keys page by page, and
+//! leaves out those whose version is above the counter that their group had at the [`Cut`]. These have changed
+//! since, so the feed reports them. This works across migrations, because the target raises its version counter to
+//! the source's.
+
+use super::{ChangeKind, Filter, KeyChange, Tenure};
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::{SLOT_COUNT, slot};
+use crate::codec::Blob;
+use crate::kv::types::keyspace::migrated_to;
+use crate::kv::{ListQuery, Page, Published};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const PAGE_KEYS: usize = 1000;
+
+/// The end of a group's log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// The incarnation of the group.
+    pub incarnation: u64,
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The version counter.
+    pub version: u64,
+    /// The slots that the group owns.
+    pub slots: SlotSet,
+    /// Whether some of them are frozen, so that another group may already serve them.
+    pub is_frozen: bool,
+    /// The target of the group's last migration, which the routes may not show yet.
+    pub migrated_to: Option<u32>,
+    /// The IDs of the group's latest outgoing and incoming migrations.
+    pub migrations: (u64, u64),
+    /// The start of the group's current period of slot ownership.
+    pub tenure: Tenure,
+}
+
+/// Describes the applied state of a member.
+pub fn head(applied: &Published) -> Head {
+    let migrations = &*applied.migrations;
+    let outgoing = migrations.outgoing.as_ref().map_or(0, |outgoing| outgoing.id);
+    Head {
+        incarnation: migrations.incarnation(),
+        index: applied.counters.index,
+        version: applied.counters.version,
+        slots: applied.slots.assigned_slots(),
+        is_frozen: migrations.freezes_any(),
+        migrated_to: migrated_to(migrations),
+        migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
+        tenure: migrations.tenure,
+    }
+}
+
+/// The heads of groups that together own every slot exactly once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cut(pub(super) BTreeMap<u32, Head>);
+
+impl Cut {
+    /// Combines the heads of groups. Returns `None` if slots are frozen, missing or claimed twice.
+    pub fn new(mut heads: BTreeMap<u32, Head>) -> Option<Cut> {
+        heads.retain(|_, head| !head.slots.is_empty());
+        let mut covered = SlotSet::default();
+        for head in heads.values() {
+            if head.is_frozen || head.slots.validate().is_err() || covered.overlaps(&head.slots) {
+                return None;
+            }
+            covered = covered.union(&head.slots);
+        }
+        (covered.count() == SLOT_COUNT).then_some(Cut(heads))
+    }
+
+    /// Whether no slot has moved since `earlier` was taken. Heads are read at different moments, so a single cut
+    /// cannot rule out that a slot left a group and returned in between.
+    pub fn confirms(&self, earlier: &Cut) -> bool {
+        let is_unchanged = |(now, before): (&Head, &Head)| {
+            (now.incarnation, now.migrations, &now.slots)
+                == (before.incarnation, before.migrations, &before.slots)
+        };
+        self.0.keys().eq(earlier.0.keys()) && self.0.values().zip(earlier.0.values()).all(is_unchanged)
+    }
+
+    /// Whether one group owns all slots, so that the cut needs no confirmation.
+    pub fn is_atomic(&self) -> bool {
+        self.0.len() == 1
+    }
+
+    fn includes(&self, key: &[u8], version: u64) -> bool {
+        let slot = slot(key);
+        self.0.values().any(|head| head.slots.contains(slot) && version <= head.version)
+    }
+}
+
+/// Lists the keys that have not changed since a cut.
+#[derive(Debug, Clone)]
+pub struct Listing {
+    cut: Cut,
+    filter: Filter,
+    values: bool,
+    after: Option<Blob>,
+    is_done: bool,
+}
+
+impl Listing {
+    /// Starts to list the keys that `filter` selects, with or without their values.
+    pub fn new(cut: Cut, filter: Filter, values: bool) -> Listing {
+        Listing { cut, filter, values, after: None, is_done: false }
+    }
+
+    /// Returns the query for the next page, which must be linearizable and cover all groups.
+    pub fn query(&self) -> Option<ListQuery> {
+        (!self.is_done).then(|| ListQuery {
+            prefix: self.filter.prefix.clone(),
+            after: self.after.clone(),
+            // A key sorts before all others that start with it.
+            limit: if self.filter.exact { 1 } else { PAGE_KEYS },
+            values: self.values,
+        })
+    }
+
+    /// Accepts the reply to [`Listing::query`], and returns the keys to report.
+    pub fn on_page(&mut self, page: Page) -> Vec<Arc<KeyChange>> {
+        self.is_done = self.filter.exact || page.after.is_none();
+        // Copied, because a slice would keep the whole page in memory.
+        self.after = page.after.map(|after| after.to_vec().into());
+        let entries = page.entries.into_iter();
+        entries
+            .filter(|entry| self.filter.matches(&entry.key) && self.cut.includes(&entry.key, entry.version))
+            .map(|entry| {
+                let (key, value_type, version) = (entry.key, entry.value_type, entry.version);
+                let (size, value) = (entry.size, entry.value);
+                Arc::new(KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value })
+            })
+            .collect()
+    }
+}

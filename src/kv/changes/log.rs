@@ -1,0 +1,230 @@
+//! Decodes a member's committed log entries into records.
+
+use super::{ChangeKind, Filter, KeyChange, Position, ResetReason, Source};
+use crate::access::Caller;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::kv::entry::{self, Change, Instruction, Item, Mutation};
+use crate::kv::{
+    self, KeyspaceCommand, ListQuery, Outcome, ReadBudget, Reply, Request, Response, Snapshot, Transaction,
+    ValueType,
+};
+use crate::replica::open_payload;
+use crate::store::{keys, record};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// A batch ends once the weight of its records has reached this.
+const MAX_BATCH_BYTES: usize = 512 << 10;
+
+/// A request to a member for the records of its group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Query {
+    /// The incarnation that `from` belongs to.
+    pub incarnation: u64,
+    /// The first position to read.
+    pub from: Position,
+    /// The keys whose changes are wanted; `None` for those of all databases.
+    pub filter: Option<Filter>,
+    /// Strings of up to this many bytes are included; none if it is 0.
+    pub max_value: usize,
+}
+
+/// A member's reply to a [`Query`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReadOutcome {
+    /// The next records, as far as the member has applied them.
+    Batch(Batch),
+    /// This member no longer has the entry. Another one may.
+    Truncated,
+    /// The group has a later incarnation.
+    Promoted,
+}
+
+/// All records that match a query, from its position up to `next`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batch {
+    /// The records, in log order.
+    pub records: Vec<(Position, Record)>,
+    /// Where the next batch starts.
+    pub next: Position,
+}
+
+impl Batch {
+    /// Returns a batch without records.
+    pub fn empty(next: Position) -> Batch {
+        Batch { records: Vec::new(), next }
+    }
+
+    /// Keeps only the first `length` records.
+    pub fn truncate(&mut self, length: usize) {
+        if let Some((position, _)) = self.records.get(length) {
+            self.next = *position;
+            self.records.truncate(length);
+        }
+    }
+}
+
+/// An item in a group's log that is relevant to watchers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// A key has changed.
+    Change(Arc<KeyChange>),
+    /// The group has taken over slots.
+    Acquired {
+        /// The migration ID.
+        migration: u64,
+        /// The last entry in the previous owner's log that may have changed these slots.
+        source: Source,
+    },
+    /// The group has given slots away.
+    Released {
+        /// The migration ID.
+        migration: u64,
+        /// Their new owner.
+        to: u32,
+        /// Whether the group has no slots left.
+        is_empty: bool,
+    },
+    /// Keys have changed without records.
+    Reset(ResetReason),
+}
+
+impl Record {
+    /// The approximate memory usage in bytes.
+    pub fn weight(&self) -> usize {
+        match self {
+            Record::Change(change) => change.weight(),
+            _ => size_of::<(Position, Record)>(),
+        }
+    }
+}
+
+/// Serves `query` from the indexes and payloads of consecutive applied entries, starting with the one that it
+/// names. `entries` is `None` if the log no longer has that entry. `snapshot` must include all of them.
+///
+/// # Errors
+///
+/// `Corrupt` if an entry cannot be decoded.
+pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query) -> Result<ReadOutcome> {
+    let incarnation = snapshot.published.migrations.incarnation();
+    if incarnation > query.incarnation {
+        return Ok(ReadOutcome::Promoted);
+    }
+    let mut batch = Batch::empty(query.from);
+    if incarnation < query.incarnation {
+        return Ok(ReadOutcome::Batch(batch));
+    }
+    let Some(entries) = entries else {
+        // Clearing a group truncates its log immediately.
+        let index = snapshot.published.migrations.cleared_at;
+        if index == 0 || index < query.from.index {
+            return Ok(ReadOutcome::Truncated);
+        }
+        let records = vec![(Position { index, offset: 0 }, Record::Reset(ResetReason::Cleared))];
+        return Ok(ReadOutcome::Batch(Batch { records, next: Position::after_entry(index) }));
+    };
+    let mut weight = 0;
+    for (index, payload) in entries {
+        let body = if payload.is_empty() { &[][..] } else { open_payload(payload, entry::FORMAT)?.1 };
+        let mut next = Position { index: *index, offset: 0 };
+        for item in entry::items(body) {
+            let Some(found) = find_record(item?) else { continue };
+            let position = next;
+            next = next.successor();
+            let record = match found {
+                _ if position < query.from => continue,
+                Found::Other(record) => record,
+                Found::Write { key, .. } if query.filter.as_ref().is_some_and(|keys| !keys.matches(key)) => {
+                    continue;
+                }
+                Found::Write { key, mutation, change } => {
+                    Record::Change(Arc::new(decode_change(snapshot, key, mutation, change, query.max_value)?))
+                }
+            };
+            weight += record.weight();
+            batch.records.push((position, record));
+            if weight >= MAX_BATCH_BYTES {
+                return Ok(ReadOutcome::Batch(Batch { next, ..batch }));
+            }
+        }
+        batch.next = batch.next.max(Position::after_entry(*index));
+    }
+    Ok(ReadOutcome::Batch(batch))
+}
+
+/// An item that counts as a record. A write is decoded only if it is wanted.
+enum Found<'a> {
+    Write { key: &'a [u8], mutation: Mutation<'a>, change: Change },
+    Other(Record),
+}
+
+fn find_record(item: Item<'_>) -> Option<Found<'_>> {
+    Some(Found::Other(match item {
+        Item::Write { row, mutation, change } => {
+            return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
+        }
+        Item::Instruction(Instruction::Clear) => Record::Reset(ResetReason::Cleared),
+        Item::Instruction(Instruction::Adopted) => Record::Reset(ResetReason::Promoted),
+        Item::Instruction(Instruction::Acquired { migration, source }) => {
+            Record::Acquired { migration, source }
+        }
+        Item::Instruction(Instruction::Released { migration, to, is_empty }) => {
+            Record::Released { migration, to, is_empty }
+        }
+        Item::Instruction(_) | Item::Transaction => return None,
+    }))
+}
+
+fn decode_change(
+    snapshot: &Snapshot,
+    key: &[u8],
+    mutation: Mutation<'_>,
+    change: Change,
+    max_value: usize,
+) -> Result<KeyChange> {
+    let visible = |value_type: ValueType| if value_type.is_string() { ValueType::String } else { value_type };
+    // Copied, because a slice would keep the whole entry in memory.
+    let key = Blob::from(key.to_vec());
+    if let Change::Removed { expired, value_type, version } = change {
+        let kind = if expired { ChangeKind::Expire } else { ChangeKind::Delete };
+        return Ok(KeyChange { kind, key, value_type: visible(value_type), version, size: 0, value: None });
+    }
+    let (header, logged) = match mutation {
+        Mutation::PutValue { header, value } => (header, Some(value)),
+        Mutation::Put(header) | Mutation::LinkValue { header, .. } => (header, None),
+        Mutation::Delete => (&[][..], None),
+    };
+    let (meta, _) = record::decode_meta(header)?;
+    let size = match change {
+        Change::Linked { size } => size,
+        _ => logged.map_or(meta.size, |value| value.len() as u64),
+    };
+    let (value_type, version) = (visible(meta.value_type), meta.version);
+    let mut change = KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value: None };
+    if change.has_value_within(max_value) {
+        change.value = logged.map(|value| value.to_vec().into()).or_else(|| stored_value(snapshot, &change));
+    }
+    Ok(change)
+}
+
+/// Reads a value that is not in the entry, provided that the key still has the version of `change`. A failure
+/// only omits the value; it is reported when a client reads the key.
+fn stored_value(snapshot: &Snapshot, change: &KeyChange) -> Option<Blob> {
+    let record = snapshot.view.record_at(&keys::record(&change.key)).ok()??;
+    if record.meta.version != change.version || record.meta.chunks.is_some() {
+        return None;
+    }
+    if record.meta.value_type == ValueType::String {
+        return Some(Blob(record.into_value()));
+    }
+    // The string is stored as blocks, so use a list query to assemble it.
+    let query = ListQuery { prefix: change.key.clone(), after: None, limit: 1, values: true };
+    let transaction = Transaction::single(KeyspaceCommand::List(query));
+    let request = Request { stale: true, ..Request::single(Caller::admin(), transaction) };
+    let mut response = Response::default();
+    kv::read(snapshot, &request, &mut response, 0, 0, ReadBudget::Large, &|| 0).ok()?;
+    let Reply::Page(page) = response.results.pop()?.map(Outcome::into_reply).ok()? else { return None };
+    page.entries.into_iter().find(|entry| entry.key == change.key)?.value
+}

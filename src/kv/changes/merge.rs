@@ -1,0 +1,250 @@
+//! Merges the records of all groups into the feed of one watcher.
+
+use super::cursor::Lane;
+use super::{Batch, Cursor, Cut, Event, EventKind, Head, Position, Record, ResetReason, Source};
+use crate::error::Result;
+use std::collections::BTreeMap;
+
+/// What a [`Merge`] needs from a group to continue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// Its [`Head`], read linearizably, because it is new to this watcher.
+    Head,
+    /// Its records.
+    Changes {
+        /// The incarnation that `from` belongs to.
+        incarnation: u64,
+        /// The next position.
+        from: Position,
+    },
+}
+
+/// Orders the records of all groups, so that each key's changes are delivered once and in order.
+///
+/// It buffers nothing. Records that cannot be delivered yet are dropped, and requested again later.
+#[derive(Debug, Clone)]
+pub struct Merge {
+    cursor: Cursor,
+    /// The groups that have stopped at [`Record::Acquired`], and the entry that each waits for.
+    waiting: BTreeMap<u32, Source>,
+    /// The entries after which [`EventKind::Synced`] is due.
+    sync_at: Option<Vec<Source>>,
+}
+
+impl Merge {
+    /// Starts after a confirmed `cut`. With `initial`, cursors cannot be resumed until [`EventKind::Synced`].
+    pub fn start(cluster: &str, cut: &Cut, initial: bool) -> Merge {
+        let lanes = cut.0.iter().map(|(group, head)| Lane {
+            group: *group,
+            incarnation: head.incarnation,
+            position: Position::after_entry(head.index),
+            ..Lane::default()
+        });
+        let (cluster, obstacle) = (hash(cluster), initial.then_some(ResetReason::Unsynced));
+        Merge::at(Cursor { cluster, obstacle, lanes: lanes.collect() })
+    }
+
+    /// Continues after the event that `cursor` belongs to.
+    ///
+    /// # Errors
+    ///
+    /// `CursorExpired` if it is from another cluster, from an initial listing, or from a reset.
+    pub fn resume(cluster: &str, cursor: Cursor) -> Result<Merge> {
+        match cursor.obstacle {
+            _ if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
+            Some(reason) => Err(reason.into_error()),
+            None => Ok(Merge::at(cursor)),
+        }
+    }
+
+    fn at(cursor: Cursor) -> Merge {
+        Merge { cursor, waiting: BTreeMap::new(), sync_at: None }
+    }
+
+    /// Returns why the feed has ended, if it has.
+    pub fn ended(&self) -> Option<ResetReason> {
+        self.cursor.obstacle.filter(|reason| *reason != ResetReason::Unsynced)
+    }
+
+    /// Returns the groups that can advance, and what is needed from each.
+    pub fn needs(&self) -> Vec<(u32, Need)> {
+        // A lane that waits for a removed group must continue, to find out that the feed has ended.
+        let is_pending = |entry: &Source| !self.has_passed(entry) && !self.has_dropped(entry.group);
+        let is_waiting = |lane: &Lane| self.waiting.get(&lane.group).is_some_and(is_pending);
+        let lanes = self.cursor.lanes.iter().filter(|_| self.ended().is_none());
+        lanes
+            .filter(|lane| !lane.is_removed && !is_waiting(lane))
+            .map(|lane| match lane.incarnation {
+                0 => (lane.group, Need::Head),
+                incarnation => (lane.group, Need::Changes { incarnation, from: lane.position }),
+            })
+            .collect()
+    }
+
+    /// Returns whether `group` has been removed, and will not be needed again.
+    pub fn has_dropped(&self, group: u32) -> bool {
+        self.lane(group).is_some_and(|lane| lane.is_removed)
+    }
+
+    /// Returns every group that the cursor names, and whether it has been removed.
+    pub fn groups(&self) -> impl Iterator<Item = (u32, bool)> {
+        self.cursor.lanes.iter().map(|lane| (lane.group, lane.is_removed))
+    }
+
+    /// Returns the index of the next entry of `group` that another group or [`EventKind::Synced`] waits for. The
+    /// merge must be given the batch that passes it, even if that has no records.
+    pub fn awaited_index(&self, group: u32) -> Option<u64> {
+        let entries = self.waiting.values().chain(self.sync_at.iter().flatten());
+        entries.filter(|entry| entry.group == group && !self.has_passed(entry)).map(|entry| entry.index).min()
+    }
+
+    /// The approximate memory usage in bytes of the cursor in each event, including its text form.
+    pub fn cursor_weight(&self) -> usize {
+        const TEXT_BYTES_PER_LANE: usize = 32;
+        self.cursor.lanes.len() * (size_of::<Lane>() + TEXT_BYTES_PER_LANE)
+    }
+
+    /// Returns an event with the current cursor.
+    pub fn event(&self, kind: EventKind) -> Event {
+        Event { kind, cursor: self.cursor.clone() }
+    }
+
+    /// Accepts the reply to a current or earlier [`Need::Changes`].
+    pub fn on_batch(&mut self, group: u32, batch: Batch, events: &mut Vec<Event>) {
+        let is_started = |lane: &&Lane| lane.incarnation != 0 && self.ended().is_none();
+        let Some(from) = self.lane(group).filter(is_started).map(|lane| lane.position) else { return };
+        for (position, record) in batch.records.into_iter().filter(|(position, _)| *position >= from) {
+            self.lane_mut(group).position = position;
+            match self.pass(group, record) {
+                Ok(Some(kind)) => {
+                    self.lane_mut(group).position = position.successor();
+                    events.push(self.event(kind));
+                }
+                Ok(None) => return self.check_synced(events),
+                Err(reason) => return self.reset(reason, events),
+            }
+        }
+        let lane = self.lane_mut(group);
+        lane.position = lane.position.max(batch.next);
+        self.check_synced(events);
+    }
+
+    /// Accepts the reply to [`Need::Head`].
+    pub fn on_head(&mut self, group: u32, head: &Head, events: &mut Vec<Event>) {
+        let Some(lane) = self.lane(group).filter(|lane| lane.incarnation == 0) else { return };
+        if head.tenure.migration > lane.first_migration {
+            // The group has since given all its slots away and received others.
+            return self.reset(ResetReason::TooOld, events);
+        }
+        let lane = self.lane_mut(group);
+        (lane.incarnation, lane.first_migration) = (head.incarnation, head.tenure.migration);
+        lane.position = Position { index: head.tenure.index, offset: 0 };
+    }
+
+    /// Records that `group` has been dissolved, and that none of its former members responds.
+    pub fn on_removed(&mut self, group: u32, events: &mut Vec<Event>) {
+        match self.lane(group) {
+            Some(lane) if lane.is_exhausted() => {
+                self.lane_mut(group).is_removed = true;
+                self.check_synced(events);
+            }
+            Some(_) => self.reset(ResetReason::GroupRemoved, events),
+            None => {}
+        }
+    }
+
+    /// Ends the feed.
+    pub fn reset(&mut self, reason: ResetReason, events: &mut Vec<Event>) {
+        if self.ended().is_none() {
+            (self.cursor.obstacle, self.sync_at) = (Some(reason), None);
+            events.push(self.event(EventKind::Reset(reason)));
+        }
+    }
+
+    /// Schedules [`EventKind::Synced`]. `cut` must be taken after the last page of the listing, so that it includes
+    /// the changes of all keys that the listing has left out.
+    pub fn sync_at(&mut self, cut: &Cut, events: &mut Vec<Event>) {
+        let entries = cut.0.iter().map(|(&group, head)| Source {
+            group,
+            incarnation: head.incarnation,
+            index: head.index,
+        });
+        self.sync_at = self.ended().is_none().then(|| entries.collect());
+        self.check_synced(events);
+    }
+
+    /// Returns the event for `record`, or `None` if it has to wait for another group.
+    fn pass(&mut self, group: u32, record: Record) -> Result<Option<EventKind>, ResetReason> {
+        match record {
+            Record::Change(change) => return Ok(Some(EventKind::Change(change))),
+            Record::Reset(reason) => return Err(reason),
+            Record::Acquired { migration, source } => {
+                let from = *self.follow(source.group, migration)?;
+                if ![0, source.incarnation].contains(&from.incarnation) {
+                    return Err(ResetReason::Promoted);
+                }
+                if !self.has_passed(&source) {
+                    self.waiting.insert(group, source);
+                    return if from.is_removed { Err(ResetReason::GroupRemoved) } else { Ok(None) };
+                }
+                let lane = self.lane_mut(group);
+                (lane.acquired, lane.is_empty) = (migration, false);
+            }
+            Record::Released { migration, to, is_empty } => {
+                let target = self.follow(to, migration)?;
+                target.promised = target.promised.max(migration);
+                if target.is_removed && !target.is_exhausted() {
+                    return Err(ResetReason::GroupRemoved);
+                }
+                self.lane_mut(group).is_empty = is_empty;
+            }
+        }
+        // Emit a new cursor, because earlier ones depend on the source group, which may soon be removed.
+        Ok(Some(EventKind::Progress))
+    }
+
+    /// Ensures that the changes of `group` are delivered, starting no later than `migration`.
+    fn follow(&mut self, group: u32, migration: u64) -> Result<&mut Lane, ResetReason> {
+        let is_new = self.lane(group).is_none();
+        let lane = self.lane_mut(group);
+        if is_new || lane.incarnation == 0 && migration < lane.first_migration {
+            lane.first_migration = migration;
+        }
+        if migration < lane.first_migration { Err(ResetReason::TooOld) } else { Ok(lane) }
+    }
+
+    /// Whether the lane of the entry's group is past its index.
+    fn has_passed(&self, entry: &Source) -> bool {
+        self.lane(entry.group).is_some_and(|lane| lane.incarnation != 0 && lane.position.index > entry.index)
+    }
+
+    fn check_synced(&mut self, events: &mut Vec<Event>) {
+        let is_reached = |entry: &Source| {
+            self.lane(entry.group).is_some_and(|lane| lane.incarnation == entry.incarnation)
+                && (self.has_passed(entry) || self.has_dropped(entry.group))
+        };
+        if self.sync_at.as_ref().is_some_and(|entries| entries.iter().all(is_reached)) {
+            (self.cursor.obstacle, self.sync_at) = (None, None);
+            events.push(self.event(EventKind::Synced));
+        }
+    }
+
+    fn lane(&self, group: u32) -> Option<&Lane> {
+        let lanes = &self.cursor.lanes;
+        lanes.get(lanes.binary_search_by_key(&group, |lane| lane.group).ok()?)
+    }
+
+    /// Returns the lane of `group`, which is added if necessary.
+    fn lane_mut(&mut self, group: u32) -> &mut Lane {
+        let lanes = &mut self.cursor.lanes;
+        let at = lanes.binary_search_by_key(&group, |lane| lane.group).unwrap_or_else(|at| {
+            lanes.insert(at, Lane { group, ..Lane::default() });
+            at
+        });
+        &mut lanes[at]
+    }
+}
+
+fn hash(cluster: &str) -> u32 {
+    crc32fast::hash(cluster.as_bytes())
+}

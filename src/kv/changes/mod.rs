@@ -1,0 +1,239 @@
+//! The change feed: the events that watchers receive, derived from the groups' logs.
+//!
+//! [`read`] turns the committed entries of one group into [`Record`]s. A [`Merge`] combines the records of all
+//! groups into [`Event`]s, and its entire state is a [`Cursor`]. A [`Listing`] reports the keys that existed at
+//! the [`Cut`] where the merge started. None of them does any I/O.
+//!
+//! # Migrations
+//!
+//! A key's changes are in the log of whichever group owned its slot. Importing and purging rows are not changes.
+//! Two records connect the logs:
+//!
+//! - [`Record::Acquired`], in the target's log, names a position in the source's log after which the slots did
+//!   not change there. The merge waits at this record until it has passed that position.
+//! - [`Record::Released`], in the source's log, names the target. This is how a merge learns of new groups, so it
+//!   does not depend on the routing table being up to date.
+//!
+//! The waits cannot form a cycle, because each names an entry that was committed earlier.
+
+mod cursor;
+mod listing;
+mod log;
+mod merge;
+#[cfg(test)]
+mod tests;
+
+pub use self::log::{Batch, Query, ReadOutcome, Record, read};
+pub use cursor::Cursor;
+pub use listing::{Cut, Head, Listing, head};
+pub use merge::{Merge, Need};
+
+use super::{CHUNK_SIZE, ValueType};
+use crate::cluster::slots::{DATABASE_MARKER, split_database};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The size of the largest value that an event can include.
+pub const MAX_VALUE_BYTES: usize = CHUNK_SIZE;
+
+/// The position of a record in a group's log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// The index of the entry.
+    pub index: u64,
+    /// The number of records before it in that entry, regardless of any filter.
+    pub offset: u32,
+}
+
+impl Position {
+    /// The first position after the entry at `index`.
+    pub fn after_entry(index: u64) -> Position {
+        Position { index: index.saturating_add(1), offset: 0 }
+    }
+
+    fn successor(self) -> Position {
+        Position { offset: self.offset.saturating_add(1), ..self }
+    }
+}
+
+/// An entry in the log of the group that gave slots away.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The group.
+    pub group: u32,
+    /// Its incarnation.
+    pub incarnation: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+/// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenure {
+    /// The ID of the migration that began it.
+    pub migration: u64,
+    /// The index of the entry that began it.
+    pub index: u64,
+}
+
+/// Selects keys by their stored form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// The prefix of the keys. It selects keys of databases 1 to 15 only if it starts with the database marker.
+    pub prefix: Blob,
+    /// Whether `prefix` is the whole key.
+    pub exact: bool,
+}
+
+impl Filter {
+    /// Returns whether the filter selects `key`.
+    pub fn matches(&self, key: &[u8]) -> bool {
+        if self.exact {
+            return *key == *self.prefix;
+        }
+        key.starts_with(&self.prefix)
+            && (self.prefix.starts_with(&DATABASE_MARKER) || split_database(key).0 == 0)
+    }
+}
+
+/// What happened to a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangeKind {
+    /// It was created, or its value or TTL changed.
+    Put,
+    /// It was deleted or renamed.
+    Delete,
+    /// It was removed because its TTL had passed.
+    Expire,
+}
+
+impl ChangeKind {
+    /// The name of the event.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ChangeKind::Put => "put",
+            ChangeKind::Delete => "delete",
+            ChangeKind::Expire => "expire",
+        }
+    }
+}
+
+/// The effect of one transaction on one key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyChange {
+    /// What happened.
+    pub kind: ChangeKind,
+    /// The key in its stored form.
+    pub key: Blob,
+    /// The type of the new value, or of the one that was removed, as clients see it.
+    pub value_type: ValueType,
+    /// Increases with every change of the key, including its removal.
+    pub version: u64,
+    /// The size of the new value in bytes.
+    pub size: u64,
+    /// The new value, if it is a string, was requested, and is still stored.
+    pub value: Option<Blob>,
+}
+
+impl KeyChange {
+    /// The approximate memory usage in bytes.
+    pub fn weight(&self) -> usize {
+        const OVERHEAD: usize = 160;
+        OVERHEAD + self.key.len() + self.value.as_ref().map_or(0, |value| value.len())
+    }
+
+    /// Whether the change stores a string of at most `max_value` bytes. Always `false` if `max_value` is 0.
+    pub fn has_value_within(&self, max_value: usize) -> bool {
+        let is_string = self.kind == ChangeKind::Put && self.value_type.is_string();
+        is_string && max_value > 0 && self.size <= max_value as u64
+    }
+
+    /// Returns the change without its value.
+    pub fn without_value(self: Arc<KeyChange>) -> Arc<KeyChange> {
+        match self.value {
+            Some(_) => Arc::new(KeyChange { key: self.key.clone(), value: None, ..*self }),
+            None => self,
+        }
+    }
+}
+
+/// Why a feed cannot be continued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResetReason {
+    /// No replica retains the next changes.
+    TooOld,
+    /// All keys of a group were removed by a clear.
+    Cleared,
+    /// A group was promoted, which can lose writes.
+    Promoted,
+    /// A group was removed before its last changes were read.
+    GroupRemoved,
+    /// The cursor was issued by another cluster, such as the one that a backup was taken from.
+    OtherCluster,
+    /// The cursor was issued before the initial listing was complete.
+    Unsynced,
+}
+
+impl ResetReason {
+    /// A stable identifier, such as `too_old`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ResetReason::TooOld => "too_old",
+            ResetReason::Cleared => "cleared",
+            ResetReason::Promoted => "promoted",
+            ResetReason::GroupRemoved => "group_removed",
+            ResetReason::OtherCluster => "other_cluster",
+            ResetReason::Unsynced => "unsynced",
+        }
+    }
+
+    /// Returns the error for a request that cannot be served for this reason.
+    pub fn into_error(self) -> Error {
+        let cause = match self {
+            ResetReason::TooOld => "the changes after the cursor are no longer retained",
+            ResetReason::Cleared => "a group was cleared",
+            ResetReason::Promoted => "a group was promoted and may have lost writes",
+            ResetReason::GroupRemoved => "a group was removed before its last changes were read",
+            ResetReason::OtherCluster => "the cursor belongs to another cluster",
+            ResetReason::Unsynced => "the initial listing was not complete",
+        };
+        Error::new(ErrorCode::CursorExpired, format!("the watch cannot be continued: {cause}"))
+            .hint("watch again with initial=true and no cursor")
+    }
+}
+
+/// The kinds of [`Event`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EventKind {
+    /// A key exists or has changed.
+    Change(Arc<KeyChange>),
+    /// The initial listing is complete: the preceding events reproduce the contents of the store.
+    Synced,
+    /// Only the cursor has advanced.
+    Progress,
+    /// The feed ends here.
+    Reset(ResetReason),
+}
+
+impl EventKind {
+    /// The name of the event, such as `put` or `synced`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            EventKind::Change(change) => change.kind.as_str(),
+            EventKind::Synced => "synced",
+            EventKind::Progress => "progress",
+            EventKind::Reset(_) => "reset",
+        }
+    }
+}
+
+/// An element of a watcher's feed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    /// What happened.
+    pub kind: EventKind,
+    /// Resumes the feed after this event.
+    pub cursor: Cursor,
+}

@@ -1,0 +1,292 @@
+use super::*;
+use crate::access::Caller;
+use crate::cluster::slot_migration::SlotSet;
+use crate::cluster::slots::SlotTable;
+use crate::kv::migration::{Adopt, Import, Step, TransferPosition, read_chunk};
+use crate::kv::{
+    Command, Config, InternalCommand, Key, KeyCommand, Keyspace, KeyspaceCommand, Reply, Request, Set,
+    Snapshot, StringCommand, Transaction, Ttl, initial_rows,
+};
+use crate::replica::{BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, StateMachine as _};
+use crate::store::doubles::{MemoryGenerations, SimDisk};
+use crate::store::log::SegmentLog;
+use crate::store::state::Generations as _;
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+
+/// A single replica without Raft, which keeps its entries.
+struct Group {
+    id: u32,
+    machine: Keyspace,
+    stores: (SegmentLog, MemoryGenerations),
+    entries: Vec<(u64, Bytes)>,
+    clock: u64,
+}
+
+impl Group {
+    /// Group 0 starts with all slots.
+    fn new(id: u32) -> Group {
+        let slots = if id == 0 { SlotTable::with_single_owner(0) } else { SlotTable::default() };
+        let stores = SimDisk::new(1, Default::default(), &initial_rows(&slots).unwrap()).open();
+        let machine = Keyspace::load(&*stores.1.live(), &Config::default()).unwrap();
+        Group { id, machine, stores, entries: Vec::new(), clock: 1000 }
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        let state = self.stores.1.live();
+        Snapshot { view: state.view().unwrap(), state, published: self.machine.publish() }
+    }
+
+    fn head(&self) -> Head {
+        head(&self.machine.publish())
+    }
+
+    /// Executes each command as a transaction, all in one entry. Returns the last reply.
+    fn run_all(&mut self, commands: Vec<Command>) -> Reply {
+        let transactions = commands.into_iter().map(Transaction::single).collect();
+        let request = Request { transactions, ..Request::single(Caller::admin(), Transaction::default()) };
+        let (Snapshot { view, state, .. }, clock, space) =
+            (self.snapshot(), self.clock, DiskAdmission::default());
+        let context = BatchContext { term: 1, clock, wall_clock: clock, space, elapsed_us: &|| 0 };
+        let mut batch = self.machine.begin_batch(&*view, context);
+        let mut response = batch.evaluate(&request, Effort::Full).unwrap();
+        let payload = batch.finish().unwrap().payload.into();
+        let at = crate::replica::Position { index: self.entries.len() as u64 + 1, term: 1 };
+        match self.machine.apply(&*state, at, &payload).unwrap().effect {
+            Effect::Replace(rows) => drop(self.stores.1.replace(&rows, &mut self.stores.0).unwrap()),
+            Effect::Write(mut rows) => {
+                let mut writer = state.value_log().writer();
+                for (row, value) in &mut rows.changes {
+                    *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
+                }
+                writer.sync().unwrap();
+                writer.commit();
+                state.write(&rows).unwrap();
+            }
+        }
+        self.entries.push((at.index, payload.bytes));
+        response.results.pop().unwrap().unwrap().into_reply()
+    }
+
+    fn run(&mut self, command: impl Into<Command>) -> Reply {
+        self.run_all(vec![command.into()])
+    }
+
+    fn step(&mut self, step: Step) {
+        self.run(InternalCommand::Migration(Box::new(step)));
+    }
+
+    fn answer(&self, incarnation: u64, from: Position) -> ReadOutcome {
+        let query = Query { incarnation, from, filter: None, max_value: MAX_VALUE_BYTES };
+        read(&self.snapshot(), self.entries.get(from.index as usize - 1..), &query).unwrap()
+    }
+}
+
+/// Migrates all slots from one group to another.
+fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
+    let [source, target] = groups.get_disjoint_mut([from as usize, to as usize]).unwrap();
+    source.step(Step::Begin { id, slots: SlotSet::all(), to });
+    source.step(Step::Freeze(id));
+    let (snapshot, at) = (source.snapshot(), TransferPosition::default());
+    let chunk =
+        read_chunk(&*snapshot.view, snapshot.published.migrations.active_outgoing().unwrap(), &at, 1 << 20)
+            .unwrap();
+    target.step(Step::Import(Import {
+        id,
+        slots: SlotSet::all(),
+        to,
+        at,
+        next: chunk.next,
+        rows: chunk.rows,
+        clock: chunk.clock,
+        last: Some(source.head().version),
+        source: Source { group: from, incarnation: 1, index: chunk.index },
+    }));
+    source.step(Step::Finish(id));
+    source.step(Step::Purge);
+}
+
+fn key(name: &str) -> Key {
+    Key::new(0, name.as_bytes().to_vec().into()).unwrap()
+}
+
+fn set(name: &str, value: &str) -> Command {
+    StringCommand::Set(Set::new(key(name), value.as_bytes().to_vec().into())).into()
+}
+
+fn delete(name: &str) -> Command {
+    KeyCommand::Delete(vec![key(name)]).into()
+}
+
+fn cut(groups: &[Group]) -> Cut {
+    Cut::new(groups.iter().map(|group| (group.id, group.head())).collect()).unwrap()
+}
+
+/// Gives `merge` at most `limit` records of `group`.
+fn feed(merge: &mut Merge, group: &Group, limit: usize, events: &mut Vec<Event>) {
+    match merge.needs().into_iter().find(|(id, _)| *id == group.id) {
+        Some((_, Need::Head)) => merge.on_head(group.id, &group.head(), events),
+        Some((_, Need::Changes { incarnation, from })) => match group.answer(incarnation, from) {
+            ReadOutcome::Batch(mut batch) => {
+                batch.truncate(limit);
+                merge.on_batch(group.id, batch, events);
+            }
+            answer => panic!("{answer:?}"),
+        },
+        None => {}
+    }
+}
+
+/// Feeds `merge` until it has caught up, and describes the events other than progress.
+fn drain(merge: &mut Merge, groups: &[Group], mut events: Vec<Event>) -> Vec<String> {
+    for group in groups.iter().rev().cycle().take(30) {
+        feed(merge, group, usize::MAX, &mut events);
+    }
+    let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(3)]).into_owned();
+    let describe = |event: Event| match &event.kind {
+        EventKind::Change(change) => {
+            let value = change.value.as_ref().map_or(String::new(), |value| format!("={}", text(value)));
+            Some(format!("{} {}{value}", event.kind.name(), text(&change.key)))
+        }
+        EventKind::Reset(reason) => Some(reason.as_str().to_owned()),
+        EventKind::Synced => Some("synced".to_owned()),
+        EventKind::Progress => None,
+    };
+    events.into_iter().filter_map(describe).collect()
+}
+
+#[test]
+fn values_match_the_event_version_or_are_omitted() {
+    let mut groups = [Group::new(0)];
+    let mut merge = Merge::start("c", &cut(&groups), false);
+    let [group] = &mut groups;
+    let rename = |from, to| Command::from(KeyCommand::Rename { from: key(from), to: key(to), replace: true });
+    // These values are linked to their new keys, instead of being logged again.
+    group.run_all(vec![set("a", &"1".repeat(5000)), set("b", &"2".repeat(5000))]);
+    group.run_all(vec![rename("a", "c"), rename("b", "d"), set("d", "new")]);
+    group.run(set("big", &"3".repeat(MAX_VALUE_BYTES + 1)));
+    group.run(StringCommand::Set(Set { ttl: Ttl::from_millis(Some(1)), ..Set::new(key("t"), "4".into()) }));
+    group.clock += 10;
+    group.run(InternalCommand::Cleanup);
+    let expected = "put a=111,put b=222,put c=111,delete a,put d,delete b,put d=new,put big,put t=4,expire t";
+    assert_eq!(drain(&mut merge, &groups, Vec::new()).join(","), expected);
+}
+
+#[test]
+fn keys_that_change_during_the_listing_are_reported_once() {
+    let mut groups = [Group::new(0), Group::new(1)];
+    groups[0].run_all(vec![set("a", "1"), set("b", "1")]);
+    let mut merge = Merge::start("c", &cut(&groups), true);
+    let mut listing = Listing::new(cut(&groups), Filter::default(), true);
+    migrate(&mut groups, 1, 0, 1);
+    groups[1].run(set("a", "2"));
+    let Reply::Page(page) = groups[1].run(KeyspaceCommand::List(listing.query().unwrap())) else { panic!() };
+    let listed = listing.on_page(*page).into_iter();
+    let mut events: Vec<Event> = listed.map(|change| merge.event(EventKind::Change(change))).collect();
+    assert_eq!(Merge::resume("c", events[0].cursor.clone()).unwrap_err().code(), ErrorCode::CursorExpired);
+    merge.sync_at(&cut(&groups), &mut events);
+    assert_eq!(drain(&mut merge, &groups, events), ["put b=1", "put a=2", "synced"]);
+    assert!(Merge::resume("c", merge.event(EventKind::Progress).cursor).is_ok());
+}
+
+#[test]
+fn clearing_and_promoting_end_the_feed() {
+    let mut groups = [Group::new(0)];
+    let mut merge = Merge::start("c", &cut(&groups), false);
+    groups[0].run(set("a", "1"));
+    groups[0].run(KeyspaceCommand::Clear);
+    groups[0].run(set("a", "2"));
+    assert_eq!(drain(&mut merge, &groups, Vec::new()), ["put a=1", "cleared"]);
+    assert!(Merge::resume("c", merge.event(EventKind::Progress).cursor).is_err());
+
+    let truncated = |index| {
+        let query = Query { incarnation: 1, from: Position { index, offset: 0 }, filter: None, max_value: 0 };
+        read(&groups[0].snapshot(), None, &query).unwrap()
+    };
+    assert!(
+        matches!(truncated(2), ReadOutcome::Batch(batch) if batch.records[0].1 == Record::Reset(ResetReason::Cleared))
+    );
+    assert_eq!(truncated(3), ReadOutcome::Truncated);
+
+    let slots = SlotTable::with_single_owner(0);
+    groups[0].step(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None }));
+    assert_eq!(groups[0].answer(1, Position::after_entry(3)), ReadOutcome::Promoted);
+}
+
+#[test]
+fn a_removed_group_ends_the_feed_only_if_it_had_unread_changes() {
+    let mut groups = [Group::new(0), Group::new(1)];
+    let mut merge = Merge::start("c", &cut(&groups), false);
+    migrate(&mut groups, 1, 0, 1);
+    let mut behind = merge.clone();
+    behind.on_removed(0, &mut Vec::new());
+    assert_eq!(behind.ended(), Some(ResetReason::GroupRemoved));
+
+    feed(&mut merge, &groups[0], usize::MAX, &mut Vec::new());
+    merge.on_removed(0, &mut Vec::new());
+    groups[1].run(set("a", "1"));
+    assert_eq!(drain(&mut merge, &groups[1..], Vec::new()), ["put a=1"]);
+}
+
+#[test]
+fn a_new_group_that_was_emptied_and_refilled_is_not_skipped() {
+    let mut groups = [Group::new(0), Group::new(1)];
+    let mut merge = Merge::start("c", &cut(&groups), false);
+    migrate(&mut groups, 1, 0, 1);
+    groups[1].run(set("a", "1"));
+    migrate(&mut groups, 2, 1, 0);
+    migrate(&mut groups, 3, 0, 1);
+    assert_eq!(drain(&mut merge, &groups, Vec::new()), ["too_old"]);
+}
+
+#[test]
+fn corrupt_and_foreign_cursors_are_rejected() {
+    let cursor = Merge::start("c", &cut(&[Group::new(0)]), false).event(EventKind::Progress).cursor;
+    let text = cursor.to_string();
+    for at in 0..text.len() {
+        let other = if &text[at..=at] == "A" { "B" } else { "A" };
+        for damaged in [text[..at].to_owned(), format!("{}{other}{}", &text[..at], &text[at + 1..])] {
+            assert_eq!(damaged.parse::<Cursor>().unwrap_err().code(), ErrorCode::BadRequest);
+        }
+    }
+    assert_eq!(Merge::resume("other", cursor).unwrap_err().code(), ErrorCode::CursorExpired);
+}
+
+#[test]
+fn only_a_database_prefix_selects_other_databases() {
+    let stored = Key::new(3, "a".into()).unwrap();
+    let matches = |length| Filter { prefix: stored[..length].to_vec().into(), exact: false }.matches(&stored);
+    assert_eq!([0, 1, 2, 4].map(matches), [false, false, true, true]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// The slots move from 0 to 1, back to 0 and on to 2. The watcher resumes from its last event at every step.
+    #[test]
+    fn changes_arrive_once_and_in_order_however_the_groups_are_read(
+        reads in prop::collection::vec((0..3usize, 1..4usize), 0..60),
+    ) {
+        let mut groups = [0, 1, 2].map(Group::new);
+        let mut merge = Merge::start("c", &cut(&groups), false);
+        let (mut expected, mut events) = (Vec::new(), vec![merge.event(EventKind::Progress)]);
+        for (id, owner, next) in [(1, 0, 1), (2, 1, 0), (3, 0, 2), (4, 2, 0)] {
+            groups[owner as usize].run_all(vec![set("a", "x"), delete("a"), set("a", &id.to_string())]);
+            expected.extend(["put a=x".to_owned(), "delete a".to_owned(), format!("put a={id}")]);
+            migrate(&mut groups, id, owner, next);
+        }
+        for (group, limit) in reads {
+            merge = Merge::resume("c", events.last().unwrap().cursor.to_string().parse().unwrap()).unwrap();
+            feed(&mut merge, &groups[group], limit, &mut events);
+            feed(&mut merge, &groups[group], limit, &mut events);
+        }
+        let mut versions = BTreeMap::new();
+        for event in &events {
+            if let EventKind::Change(change) = &event.kind {
+                prop_assert!(versions.insert(&change.key, change.version) < Some(change.version));
+            }
+        }
+        prop_assert_eq!(drain(&mut merge, &groups, events), expected);
+    }
+}
