@@ -3,17 +3,33 @@
 //! The leader holds a snapshot, and `catstore backup` pulls its rows in the format of a Raft snapshot transfer. A
 //! backup is therefore consistent within a group. A slow or abandoned one only costs the disk space of the values
 //! that are replaced in the meantime.
+//!
+//! The rows of collections depend on the storage format, so they are not copied. [`export`] reads the contents of
+//! collections from the same snapshot instead.
 
-use super::{Keyspace, Snapshot};
-use crate::cluster::view::BackupView;
+use super::export::{PageQuery, key_type};
+use super::{Key, KeyCommand, Keyspace, Meta, ReadBudget, Reply, Request, Response, Snapshot, StringCommand};
+use crate::access::printable;
+use crate::cluster::slots::slot;
+use crate::cluster::view::{BackupView, KeyType};
+use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Replica, snapshot};
 use crate::store::keys;
-use crate::store::record::Record;
+use crate::store::record::{Record, decode_meta};
+use crate::store::state::try_scan;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
 
 /// The Raft ID that a backup client uses to read a snapshot. No member has it.
 const BACKUP_CLIENT: u64 = 0;
+/// One [`export`] stops after examining this many keys or collecting this many bytes.
+const EXPORT_KEYS: usize = 1024;
+const EXPORT_BYTES: usize = 256 << 10;
+/// The maximum size of a [`Part`] of a collection and of a string.
+const PART_ITEMS: usize = 10_000;
+const PART_BYTES: u64 = 1 << 20;
 
 /// Holds `snapshot` as backup `id` until [`end`] is called, or until it has not been read for a minute. The caller
 /// fills in [`BackupView::node`].
@@ -34,13 +50,145 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
     Ok(BackupView { node: String::new(), id, slots, clock: replica.clock(), bytes })
 }
 
-/// Returns the encoded rows of backup `id` that follow the row `after`. With `None`, only renews the hold. Blocks.
+/// Returns the encoded rows of backup `id` that follow the row `after`. If `after` is `None`, only keeps the backup
+/// from expiring. This is a blocking call.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::NotFound`] if the backup has expired, and the errors of reading a value.
 pub fn read(replica: &Replica<Keyspace>, id: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
     replica.snapshot_chunk(id, BACKUP_CLIENT, after)
+}
+
+/// The keys that an export has yet to return.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExportRange {
+    from: Vec<u8>,
+    /// Where to resume within the key `from`.
+    cursor: Option<String>,
+    last: Vec<u8>,
+}
+
+impl ExportRange {
+    /// The keys from `first` up to and including `last`.
+    pub fn new(first: Vec<u8>, last: Vec<u8>) -> ExportRange {
+        ExportRange { from: first, cursor: None, last }
+    }
+}
+
+/// A piece of a key that consists of many rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Part {
+    /// The stored key.
+    pub key: Vec<u8>,
+    /// Its metadata.
+    pub meta: Meta,
+    /// The next bytes of a string, or a [`crate::cluster::view::CollectionPage`] in JSON.
+    pub data: Blob,
+    /// Whether this part completes the key.
+    pub is_last: bool,
+}
+
+/// The result of one [`export`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Export {
+    /// The parts, in order.
+    pub parts: Vec<Part>,
+    /// The argument of the next call, if any.
+    pub next: Option<ExportRange>,
+}
+
+/// Returns the next collections and block strings of backup `id`. Takes an encoded [`ExportRange`] and returns an
+/// encoded [`Export`]. This is a blocking call.
+///
+/// # Errors
+///
+/// [`ErrorCode::NotFound`] if the backup has expired, and the errors of reading a value.
+pub fn export(replica: &Replica<Keyspace>, id: u64, range: &[u8]) -> Result<Vec<u8>> {
+    let range =
+        postcard::from_bytes(range).map_err(|_| Error::new(ErrorCode::BadRequest, "invalid export range"))?;
+    let export = export_range(&replica.backup_snapshot(id)?, range)?;
+    codec::encode(&export)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode an export").cause(error))
+}
+
+fn export_range(snapshot: &Snapshot, range: ExportRange) -> Result<Export> {
+    let ExportRange { from, mut cursor, last } = range;
+    let (from, to) = (keys::record(&from), [&keys::record(&last)[..], &[0]].concat());
+    let (mut export, mut examined, mut bytes) = (Export::default(), 0, 0);
+    let published = &snapshot.published;
+    try_scan(
+        |visit| snapshot.view.scan(&from, &to, visit),
+        |row, value| {
+            let (key, meta) = (keys::record_key(row).unwrap_or_default(), decode_meta(value)?.0);
+            let is_live = meta.expires.is_none_or(|at| at > published.counters.clock);
+            let is_exported =
+                meta.collection.is_some() && is_live && published.slots.owner(slot(key)).is_some();
+            examined += 1;
+            loop {
+                if examined > EXPORT_KEYS || bytes >= EXPORT_BYTES {
+                    export.next =
+                        Some(ExportRange { from: key.to_vec(), cursor: cursor.take(), last: last.clone() });
+                    return Ok(ControlFlow::Break(()));
+                }
+                if is_exported {
+                    let (data, next) = read_part(snapshot, key, &meta, cursor.take())
+                        .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
+                    bytes += key.len() + data.len();
+                    export.parts.push(Part {
+                        key: key.to_vec(),
+                        meta: meta.clone(),
+                        data,
+                        is_last: next.is_none(),
+                    });
+                    cursor = next;
+                }
+                if !is_exported || cursor.is_none() {
+                    return Ok(if key == last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) });
+                }
+            }
+        },
+    )?;
+    Ok(export)
+}
+
+/// Returns the data of a [`Part`] and the cursor of the next one.
+fn read_part(
+    snapshot: &Snapshot,
+    key: &[u8],
+    meta: &Meta,
+    cursor: Option<String>,
+) -> Result<(Blob, Option<String>)> {
+    #[derive(Deserialize)]
+    struct PageEnd {
+        cursor: Option<String>,
+    }
+    let run = |request: Request| {
+        // A stale read uses the clock of the snapshot, so no key expires during the backup.
+        let (request, mut response) = (Request { stale: true, ..request }, Response::default());
+        // A page has a bounded size, and must not fail because the machine is slow.
+        super::read(snapshot, &request, &mut response, 0, 0, ReadBudget::Large, &|| 0)?;
+        match response.into_reply()? {
+            Reply::Bytes(data) => Ok(data),
+            _ => Err(Error::new(ErrorCode::Internal, "cannot read a collection for a backup")),
+        }
+    };
+    let key = Key::from_stored(key.to_vec().into())?;
+    if key_type(meta.value_type) == KeyType::String {
+        let start = cursor.and_then(|text| text.parse().ok()).unwrap_or(0).min(meta.size);
+        let end = start + PART_BYTES;
+        let data = run(Request::internal(StringCommand::GetRange {
+            key,
+            start: start as i64,
+            end: end as i64 - 1,
+        }))?;
+        return Ok((data, (end < meta.size).then(|| end.to_string())));
+    }
+    let query = PageQuery { key, cursor, limit: PART_ITEMS, with_state: true };
+    let data = run(Request::internal(KeyCommand::Page(Box::new(query))))?;
+    let end: PageEnd = serde_json::from_slice(&data)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot decode a page").cause(error))?;
+    Ok((data, end.cursor))
 }
 
 /// Releases backup `id`. Blocks while files that only the backup needed are deleted.
@@ -60,10 +208,12 @@ pub struct BackupChunk {
 /// A row of a backup.
 #[derive(Debug)]
 pub enum BackupRow {
-    /// A stored key and its record, which contains the value unless that is chunked.
+    /// A stored key and its record, which contains the value unless that is chunked or a collection.
     Key(Vec<u8>, Record),
     /// The next chunk of the large value with this slot and upload number.
     Chunk((u16, u64), Bytes),
+    /// A row of a collection, whose contents [`export`] returns.
+    Member,
 }
 
 /// Decodes the result of [`read`], and drops the rows that do not belong in a backup.
@@ -82,6 +232,7 @@ pub fn read_chunk(bytes: &[u8]) -> Result<BackupChunk> {
         rows.push(match (keys::record_key(&row), keys::decode_chunk(&row)) {
             (Some(key), _) => BackupRow::Key(key.to_vec(), Record::decode(value)?),
             (None, Some(upload)) => BackupRow::Chunk(upload, Record::decode(value)?.into_value()),
+            (None, None) if keys::decode_member(&row).is_some() => BackupRow::Member,
             (None, None) => {
                 return Err(Error::new(ErrorCode::Corrupt, format!("cannot back up a {} row", kind.name)));
             }

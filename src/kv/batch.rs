@@ -1,19 +1,23 @@
 //! Evaluates requests on the leader, and collects their effects in one log entry.
 
+mod parking;
+
 use super::budget::Budget;
 use super::counters::KeyCounts;
 use super::entry::{self, Instruction, Item, Mutation, encoding_error};
 use super::machine::{Hints, encode_slots};
 use super::overlay::Overlay;
+use super::publish::MAX_CHANNEL_BYTES;
 use super::sessions::{self, Lookup};
 use super::txn::{Environment, GroupState};
 use super::{
-    Command, Failure, InternalCommand, KeyCount, Keyspace, Outcome, Published, Request, Response, Stop,
-    Transaction, Txn, execute, migration,
+    Command, Failure, InternalCommand, KeyCount, Keyspace, Message, Outcome, Published, Request, Response,
+    SMALL_REPLY_BYTES, Stop, Transaction, Txn, blocking, execute, migration,
 };
-use crate::access::Caller;
-use crate::error::{Error, Result};
-use crate::replica::{BatchContext, DiskAdmission, Effort, Evaluator, Proposal, begin_payload};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::{
+    BatchContext, Callers, DiskAdmission, Effort, Evaluator, Proposal, Ticket, begin_payload,
+};
 use crate::store::keys;
 use std::borrow::Cow;
 
@@ -30,9 +34,13 @@ pub struct Batch<'a> {
     payload: Vec<u8>,
     has_effects: bool,
     work_bytes: u64,
-    /// Set by a transaction that needs the entry for itself.
+    /// Set by a transaction that requires a log entry of its own.
     sealed: bool,
     storage_failure: Option<Error>,
+    /// The messages that the last transaction published.
+    messages: Vec<Message>,
+    /// The number of waiters that were evaluated again and found nothing.
+    misses: usize,
 }
 
 impl<'a> Batch<'a> {
@@ -43,7 +51,7 @@ impl<'a> Batch<'a> {
         context: BatchContext<'a>,
     ) -> Batch<'a> {
         let mut state = GroupState::of(environment.applied);
-        state.counters.clock = environment.now;
+        state.counters.set_clock(environment.now);
         Batch {
             payload: begin_payload(entry::FORMAT, environment.now, 0),
             environment,
@@ -57,15 +65,28 @@ impl<'a> Batch<'a> {
             work_bytes: 0,
             sealed: false,
             storage_failure: None,
+            messages: Vec::new(),
+            misses: 0,
         }
     }
 
     /// Evaluates a transaction, and either appends its effects to the entry or rolls them back.
     fn evaluate_transaction(
         &mut self,
-        caller: &Caller,
+        request: &Request,
         transaction: &Transaction,
         budget: &Budget<'_>,
+    ) -> Result<Outcome, Failure> {
+        self.evaluate_with(request, transaction, budget, |txn| execute::run(txn, transaction))
+    }
+
+    /// Like [`Batch::evaluate_transaction`], but runs `body` in place of the transaction's commands.
+    fn evaluate_with(
+        &mut self,
+        request: &Request,
+        transaction: &Transaction,
+        budget: &Budget<'_>,
+        body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
     ) -> Result<Outcome, Failure> {
         if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
             self.hints.cleanup_started(self.environment.now);
@@ -73,10 +94,13 @@ impl<'a> Batch<'a> {
         let entry_capacity = entry::MAX_BYTES.saturating_sub(self.payload.len()) as u64;
         let work_before = budget.work_bytes();
         let deletions = Some(&mut self.hints.deletions);
-        let mut txn = Txn::new(&self.environment, caller, budget, &self.state, &mut self.overlay, deletions);
-        let result = execute::catch_panic(|| run(&mut txn, transaction, entry_capacity));
+        let mut txn =
+            Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
+        let result = execute::catch_panic(|| run(&mut txn, transaction, entry_capacity, body));
+        let result = result.and_then(|outcome| admit_reply(&txn, request, outcome));
         let changes = txn.into_changes();
         self.work_bytes += budget.work_bytes() - work_before;
+        self.messages = std::mem::take(&mut self.overlay.messages);
 
         let has_effects = self.overlay.has_pending()
             || changes.counters != self.state.counters
@@ -89,6 +113,9 @@ impl<'a> Batch<'a> {
         if let Err(error) = self.space.admit(self.overlay.pending_bytes(), changes.grows) {
             self.overlay.abort();
             return Err(Failure::Abort(error));
+        }
+        if !self.hints.waiters.is_empty() {
+            self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
         }
         self.overlay.commit(&mut self.payload).map_err(Failure::Storage)?;
         self.state.counters = changes.counters;
@@ -129,8 +156,26 @@ impl<'a> Batch<'a> {
     }
 }
 
+/// Rejects a large reply if this node or the sender has no memory for it. This is checked while the transaction can
+/// still be rolled back.
+fn admit_reply(txn: &Txn<'_>, request: &Request, outcome: Outcome) -> Result<Outcome, Failure> {
+    let (bytes, memory) = (outcome.size(), &txn.config().reply_memory);
+    if bytes <= SMALL_REPLY_BYTES
+        || !request.small_replies_only && memory.admits(request.caller.token_id, bytes)
+    {
+        return Ok(outcome);
+    }
+    let error = Error::new(ErrorCode::Overloaded, "unread replies hold too much memory; nothing was written");
+    Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
+}
+
 /// Runs a transaction with its bookkeeping: the request ID, and the outbox of a migration.
-fn run(txn: &mut Txn<'_>, transaction: &Transaction, entry_capacity: u64) -> Result<Outcome, Failure> {
+fn run(
+    txn: &mut Txn<'_>,
+    transaction: &Transaction,
+    entry_capacity: u64,
+    body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
+) -> Result<Outcome, Failure> {
     execute::admit(txn, transaction)?;
     let request =
         match transaction.id.as_ref().map(|id| sessions::look_up(txn, id, transaction)).transpose()? {
@@ -144,10 +189,11 @@ fn run(txn: &mut Txn<'_>, transaction: &Transaction, entry_capacity: u64) -> Res
         txn.max_written_bytes = txn.max_written_bytes.min(entry_capacity);
         txn.may_throttle = !transaction.is_read_only();
     }
-    let mut result = execute::run(txn, transaction);
+    let mut result = body(txn);
     // The bookkeeping is not charged to the client.
     txn.max_written_bytes = entry_capacity;
     match (&mut result, request) {
+        (Ok(outcome), _) if transaction.wait.is_some() && blocking::is_unserved(outcome) => {}
         (Ok(outcome), Some(request)) => request.remember(txn, transaction, outcome)?,
         (Ok(_) | Err(Failure::AbortAfterCleanup(_)), _) => {}
         (Err(_), _) => return result,
@@ -158,15 +204,21 @@ fn run(txn: &mut Txn<'_>, transaction: &Transaction, entry_capacity: u64) -> Res
     result
 }
 
-impl Evaluator<Keyspace> for Batch<'_> {
-    fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Response> {
+impl Batch<'_> {
+    /// Implements [`Evaluator::evaluate`]. With `callers`, it serves waiters after each transaction.
+    fn evaluate_request(
+        &mut self,
+        request: &Request,
+        effort: Effort,
+        mut callers: Option<&mut Callers<'_, Response>>,
+    ) -> Option<Response> {
         let applied: &Published = self.environment.applied;
         let config = &applied.config;
         let light = (effort == Effort::Light).then(|| Budget::reduced(config.light, self.elapsed_us));
         let reply_target = request.reply_target_bytes.min(config.full.reply_bytes as usize);
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
-        let mut reply_bytes = 0;
+        let (mut reply_bytes, mut channel_bytes) = (0, 0);
         for transaction in &request.transactions {
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
@@ -175,22 +227,31 @@ impl Evaluator<Keyspace> for Batch<'_> {
             } else {
                 !self.is_full()
             };
-            if self.sealed || !has_capacity || reply_bytes > reply_target || (exclusive && self.has_effects) {
+            let is_response_full = reply_bytes > reply_target || channel_bytes >= MAX_CHANNEL_BYTES;
+            if self.sealed || !has_capacity || is_response_full || (exclusive && self.has_effects) {
                 response.stop = Some(Stop::Yield);
                 break;
             }
             let result = match &light {
                 _ if execute::is_internal(transaction) => {
-                    self.evaluate_transaction(&request.caller, transaction, &Budget::internal())
+                    self.evaluate_transaction(request, transaction, &Budget::internal())
                 }
-                Some(light) => self.evaluate_transaction(&request.caller, transaction, light),
+                Some(light) => self.evaluate_transaction(request, transaction, light),
                 None => {
                     let full = Budget::full(config.full, self.elapsed_us);
-                    self.evaluate_transaction(&request.caller, transaction, &full)
+                    self.evaluate_transaction(request, transaction, &full)
                 }
             };
             self.sealed = exclusive && self.has_effects;
             reply_bytes += result.as_ref().map_or(0, Outcome::size);
+            if result.is_ok() && !self.messages.is_empty() {
+                reply_bytes += self.messages.iter().map(Message::size).sum::<usize>();
+                channel_bytes += self.messages.iter().map(Message::channel_cost).sum::<u64>();
+                response.publications.add(response.results.len(), transaction, &mut self.messages);
+            }
+            if let Some(callers) = &mut callers {
+                self.wake_signaled(callers);
+            }
             match response.add(result, applied) {
                 Ok(()) => {}
                 Err(Failure::Storage(error)) => {
@@ -205,6 +266,30 @@ impl Evaluator<Keyspace> for Batch<'_> {
             }
         }
         Some(response)
+    }
+}
+
+impl Evaluator<Keyspace> for Batch<'_> {
+    fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Response> {
+        self.evaluate_request(request, effort, None)
+    }
+
+    fn evaluate_or_park(
+        &mut self,
+        ticket: Option<Ticket>,
+        request: &Request,
+        effort: Effort,
+        callers: &mut Callers<'_, Response>,
+    ) -> bool {
+        if let Some((ticket, blocking)) = ticket.zip(request.as_blocking()) {
+            return self.evaluate_blocking(ticket, request, blocking, effort, callers);
+        }
+        let response = self.evaluate_request(request, effort, Some(callers));
+        response.map(|response| callers.respond(ticket, response)).is_some()
+    }
+
+    fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {
+        self.wake_deferred(callers)
     }
 
     fn is_full(&self) -> bool {

@@ -1,15 +1,16 @@
 //! Accounting against [`Limits`]. Work is charged before it is done.
 
-use super::{Failure, Limits};
+use super::publish::{MAX_CHANNEL_BYTES, MIN_CHANNEL_COST};
+use super::{Failure, Limits, Message};
 use crate::error::{Error, ErrorCode};
 use std::cell::Cell;
 
-/// The clock is read once per this many rows, and for each value beyond [`UNTIMED_WORK_BYTES`]. A small
-/// transaction therefore never fails because of a slow disk.
+/// The clock is read once per this many rows, for each value beyond [`UNTIMED_WORK_BYTES`], and before each scan.
+/// A small transaction that only looks up rows therefore never fails because of a slow disk.
 const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
-/// Internal steps size themselves with [`Budget::is_half_spent`].
+/// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
 const INTERNAL: Limits = Limits {
     rows: u64::MAX,
     work_bytes: u64::MAX,
@@ -18,22 +19,36 @@ const INTERNAL: Limits = Limits {
     time_us: u64::MAX,
 };
 
-/// What has been spent of a set of limits.
+/// Tracks resource usage against a set of limits.
 pub(super) struct Budget<'a> {
     limits: Limits,
     /// Whether a larger budget is available, so that exceeding this one is not an error.
     reduced: bool,
     elapsed_us: &'a dyn Fn() -> u64,
     started_us: u64,
+    /// See [`Budget::limit_remaining_us`].
+    max_remaining_us: Cell<u64>,
     rows: Cell<u64>,
     work_bytes: Cell<u64>,
     reply_bytes: Cell<u64>,
+    channel_bytes: Cell<u64>,
 }
 
 impl<'a> Budget<'a> {
     pub(super) fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
-        let (rows, work_bytes, reply_bytes) = Default::default();
-        Budget { limits, reduced: false, elapsed_us, started_us: elapsed_us(), rows, work_bytes, reply_bytes }
+        let (rows, work_bytes, reply_bytes, channel_bytes) = Default::default();
+        let (started_us, max_remaining_us) = (elapsed_us(), Cell::new(limits.time_us));
+        Budget {
+            limits,
+            reduced: false,
+            elapsed_us,
+            started_us,
+            max_remaining_us,
+            rows,
+            work_bytes,
+            reply_bytes,
+            channel_bytes,
+        }
     }
 
     pub(super) fn reduced(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
@@ -52,6 +67,18 @@ impl<'a> Budget<'a> {
         self.limits.written_bytes
     }
 
+    /// The microseconds until the time limit.
+    pub(super) fn remaining_us(&self) -> u64 {
+        let spent = (self.elapsed_us)().saturating_sub(self.started_us);
+        self.limits.time_us.saturating_sub(spent).min(self.max_remaining_us.get())
+    }
+
+    /// Records how much time a script has left over. The scripts of a transaction thereby share one limit, even
+    /// though the budget's own clock runs slowly on a busy machine.
+    pub(super) fn limit_remaining_us(&self, remaining_us: u64) {
+        self.max_remaining_us.set(remaining_us);
+    }
+
     pub(super) fn work_bytes(&self) -> u64 {
         self.work_bytes.get()
     }
@@ -65,11 +92,30 @@ impl<'a> Budget<'a> {
     pub(super) fn charge_row(&self) -> Result<(), Failure> {
         let rows = self.rows.get() + 1;
         if rows > self.limits.rows {
-            let detail = format!("a transaction may visit at most {} rows", self.limits.rows);
-            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
+            let detail = format!("a command or transaction may visit at most {} rows", self.limits.rows);
+            let hint = "split it, or narrow it with a range or COUNT";
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
         }
         self.rows.set(rows);
         if rows.is_multiple_of(ROWS_PER_TIME_CHECK) { self.check_time() } else { Ok(()) }
+    }
+
+    pub(super) fn charge_rows(&self, count: u64) -> Result<(), Failure> {
+        // If `count` exceeds the limit, fail on the first row rather than after a long loop.
+        if count > self.limits.rows {
+            self.rows.set(self.limits.rows);
+        }
+        (0..count).try_for_each(|_| self.charge_row())
+    }
+
+    /// Checks that all `count` elements of a collection could be read, without charging them.
+    pub(super) fn check_collection_rows(&self, count: u64) -> Result<(), Failure> {
+        if count <= self.limits.rows {
+            return Ok(());
+        }
+        let detail =
+            format!("the key has {count} elements, but a command may read at most {}", self.limits.rows);
+        Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "read it in pages with HSCAN, SSCAN or ZSCAN"))
     }
 
     /// Checks that `bytes` of work would fit, without charging them.
@@ -96,6 +142,21 @@ impl<'a> Budget<'a> {
         Ok(())
     }
 
+    pub(super) fn charge_message(&self, message: &Message) -> Result<(), Failure> {
+        let total = self.channel_bytes.get() + message.channel_cost();
+        if total > MAX_CHANNEL_BYTES {
+            let detail = format!(
+                "a transaction may publish at most {} messages, with {} KiB of channel names in total",
+                MAX_CHANNEL_BYTES / MIN_CHANNEL_COST,
+                MAX_CHANNEL_BYTES >> 10
+            );
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
+        }
+        self.channel_bytes.set(total);
+        self.charge_row()?;
+        self.charge_work(message.size() as u64)
+    }
+
     /// The failure of a transaction that reads or writes too many bytes.
     pub(super) fn too_much_data(&self) -> Failure {
         let detail = format!(
@@ -106,7 +167,7 @@ impl<'a> Budget<'a> {
         self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones")
     }
 
-    fn check_time(&self) -> Result<(), Failure> {
+    pub(super) fn check_time(&self) -> Result<(), Failure> {
         if (self.elapsed_us)().saturating_sub(self.started_us) <= self.limits.time_us {
             return Ok(());
         }

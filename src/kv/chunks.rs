@@ -4,6 +4,7 @@
 //! as *garbage*. The cleanup deletes them later, a few thousand at a time, unless a reader on the leader has
 //! *pinned* them.
 
+use super::collection::DroppedMembers;
 use super::entry::encoding_error;
 use super::{ChunkLayout, Failure, Snapshot, Txn};
 use crate::error::{Error, ErrorCode, Result};
@@ -61,7 +62,7 @@ impl PartialEq for ChunkedValue {
     }
 }
 
-/// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. Blocks.
+/// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. This is a blocking call.
 ///
 /// # Errors
 ///
@@ -75,7 +76,7 @@ pub fn read_chunk(
     range: Option<Range<usize>>,
 ) -> Result<Bytes> {
     let (view, row) = (&snapshot.view, keys::chunk(value.slot, value.layout.upload, number));
-    // This needs no buffer for the whole chunk. Errors are reported by the full read below.
+    // This fast path avoids buffering the whole chunk. Errors are reported by the full read below.
     if let Some(range) = &range
         && let Some(record) = view.get(&row)?
         && let Ok(Some(bytes)) = view.value_log().read_range(&row, &record, range)
@@ -206,8 +207,8 @@ impl Upload {
     }
 }
 
-/// The row that marks chunks for deletion.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The row that marks chunks, or the rows of a collection, for deletion.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Garbage {
     /// The version of the write that removed the last reference to the chunks.
     pub(super) unreferenced_since: u64,
@@ -216,6 +217,8 @@ pub(super) struct Garbage {
     pub(super) end: u32,
     /// Their approximate size.
     pub(super) bytes: u64,
+    /// Set for a collection, whose ID takes the place of the upload number.
+    pub(super) members: Option<DroppedMembers>,
 }
 
 impl Garbage {
@@ -230,8 +233,8 @@ impl Garbage {
     /// Writes and counts a new garbage row.
     pub(super) fn create(&self, txn: &mut Txn<'_>, slot: u16, upload: u64) -> Result<(), Failure> {
         let counters = txn.counters_mut();
-        counters.loose += 1;
-        counters.loose_bytes += self.bytes;
+        counters.unreferenced += 1;
+        counters.unreferenced_bytes += self.bytes;
         txn.put(&keys::garbage(slot, upload), self.encode()?)
     }
 }

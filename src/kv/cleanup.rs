@@ -1,9 +1,10 @@
-//! Removes expired keys, idle sessions and uploads, and unreferenced chunks, a bounded number per log entry.
+//! Removes expired keys, idle sessions and uploads, and unreferenced chunks and members, a bounded number
+//! per log entry.
 //!
 //! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
 //! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
 //! the rows of a slot that was given away are removed by the migration's purge. Each scan resumes from a
-//! cursor, so that rows that must stay cannot hide the ones after them.
+//! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
 use super::chunks::{Garbage, Upload};
 use super::entry::{Change, Instruction};
@@ -12,11 +13,15 @@ use super::{Failure, Txn, UploadId, sessions};
 use crate::cluster::slots::slot;
 use crate::store::keys::{self, RowRange};
 
+/// The ratio of a step's limit for members to its limit for other rows. Members need only one scan rather than a
+/// lookup each, and a client can drop millions of them with one command.
+const MEMBERS_PER_STEP_ROW: u32 = 4;
+
 /// Executes [`super::InternalCommand::Cleanup`].
 pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let mut more = txn.expire_keys()?;
     more |= sessions::expire(txn)?;
-    if txn.counters().loose > 0 {
+    if txn.counters().unreferenced > 0 {
         expire_uploads(txn)?;
         more |= collect_garbage(txn)?;
     }
@@ -64,7 +69,7 @@ impl Txn<'_> {
 
 /// Returns the next rows of `range`. Successive calls cycle through all of them.
 fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure> {
-    let (cursor_row, limit) = (keys::sweep_cursor(range), txn.config().step_rows);
+    let (cursor_row, limit) = (keys::cleanup_cursor(range), txn.config().step_rows);
     let cursor = txn.get(&cursor_row)?;
     let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
     match rows.last().filter(|_| rows.len() >= limit) {
@@ -86,15 +91,33 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deletes a bounded number of chunks. Returns whether it stopped at the limit.
+/// Deletes a bounded number of chunks and members. Returns whether it stopped at the limit.
 fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let applied = txn.environment.applied;
     let mut allowance = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
+    let mut member_allowance = allowance.saturating_mul(MEMBERS_PER_STEP_ROW);
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
         let Some((slot, upload)) = keys::decode_garbage(&row) else { continue };
         let Some(mut garbage) = txn.get(&row)?.map(|row| Garbage::decode(&row)).transpose()? else {
             continue;
         };
+        // Members need no pin, because they are only read from the snapshot in which their header was found.
+        if let Some(members) = garbage.members.as_mut().filter(|_| txn.serves(slot)) {
+            let before = members.clone();
+            let freed = members.delete_some(txn, (slot, upload), &mut member_allowance)?.min(garbage.bytes);
+            if members.is_done() {
+                txn.counters_mut().remove_unreferenced(1, garbage.bytes);
+                txn.delete_row(&row)?;
+            } else if *members != before {
+                txn.counters_mut().remove_unreferenced(0, freed);
+                garbage.bytes -= freed;
+                txn.put(&row, garbage.encode()?)?;
+            }
+            if member_allowance == 0 {
+                return Ok(true);
+            }
+            continue;
+        }
         // Garbage of the current batch is still referenced in the latest snapshot.
         let is_unreferenced = garbage.unreferenced_since <= applied.counters.version;
         if !txn.serves(slot) || !is_unreferenced || !applied.pins.try_collect(slot, upload, &garbage) {
@@ -106,11 +129,11 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             txn.delete_row(&keys::chunk(slot, upload, number))?;
         }
         if count == remaining {
-            txn.counters_mut().remove_loose(1, garbage.bytes);
+            txn.counters_mut().remove_unreferenced(1, garbage.bytes);
             txn.delete_row(&row)?;
         } else {
             let bytes = garbage.bytes / u64::from(remaining) * u64::from(count);
-            txn.counters_mut().remove_loose(0, bytes);
+            txn.counters_mut().remove_unreferenced(0, bytes);
             garbage.next += count;
             garbage.bytes -= bytes;
             txn.put(&row, garbage.encode()?)?;

@@ -1,9 +1,12 @@
 //! The command type, which dispatches to the data types in [`super::types`].
 
+use super::types::list::ListCommand;
+use super::types::sorted_set::SortedSetCommand;
 use super::{
-    Failure, InternalCommand, Key, KeyCommand, KeyspaceCommand, LockCommand, Reply, Set, StringCommand, Txn,
-    UploadCommand,
+    BitmapCommand, Failure, InternalCommand, Key, KeyCommand, KeyspaceCommand, Reply, Set, StreamCommand,
+    StringCommand, Txn, UploadCommand,
 };
+use super::{HashCommand, SetCommand};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -15,16 +18,30 @@ pub type Keys<'a> = SmallVec<[&'a Key; 2]>;
 pub enum Command {
     /// A command on string values.
     String(StringCommand),
+    /// A command on hashes.
+    Hash(HashCommand),
+    /// A command on sets.
+    Set(SetCommand),
+    /// A command on lists.
+    List(ListCommand),
+    /// A command on sorted sets.
+    SortedSet(SortedSetCommand),
+    /// A command on streams.
+    Stream(StreamCommand),
+    /// A command on the bits of a string.
+    Bitmap(BitmapCommand),
     /// A command on keys of any type.
     Key(KeyCommand),
     /// A step of a chunked upload.
     Upload(UploadCommand),
-    /// The equivalent of a well-known lock script.
-    Lock(LockCommand),
+    /// A Lua script.
+    Script(Box<super::ScriptCommand>),
     /// A command that is addressed to a group rather than to keys.
     Keyspace(KeyspaceCommand),
     /// A command that only nodes issue.
     Internal(InternalCommand),
+    /// Publishes a message once the transaction has committed.
+    Publish(super::Message),
 }
 
 impl Command {
@@ -32,21 +49,40 @@ impl Command {
     pub fn keys(&self) -> Keys<'_> {
         match self {
             Command::String(command) => command.keys(),
+            Command::Hash(command) => command.keys(),
+            Command::Set(command) => command.keys(),
+            Command::List(command) => command.keys(),
+            Command::SortedSet(command) => command.keys(),
+            Command::Stream(command) => command.keys(),
+            Command::Bitmap(command) => command.keys(),
             Command::Key(command) => command.keys(),
             Command::Upload(command) => command.keys(),
-            Command::Lock(command) => command.keys(),
-            Command::Keyspace(_) | Command::Internal(_) => Keys::new(),
+            Command::Script(command) => command.keys(),
+            Command::Keyspace(_) | Command::Internal(_) | Command::Publish(_) => Keys::new(),
         }
+    }
+
+    /// The slots that determine the command's group: those of its keys, and that of a script's database.
+    pub fn slots(&self) -> impl Iterator<Item = u16> {
+        let database = if let Command::Script(script) = self { script.database_slot() } else { None };
+        self.keys().into_iter().map(Key::slot).chain(database)
     }
 
     /// Whether the command never writes.
     pub fn is_read(&self) -> bool {
         match self {
             Command::String(command) => command.is_read(),
+            Command::Hash(command) => command.is_read(),
+            Command::Set(command) => command.is_read(),
+            Command::List(command) => command.is_read(),
+            Command::SortedSet(command) => command.is_read(),
+            Command::Stream(command) => command.is_read(),
+            Command::Bitmap(command) => command.is_read(),
             Command::Key(command) => command.is_read(),
             Command::Upload(command) => command.is_read(),
             Command::Keyspace(command) => command.is_read(),
-            Command::Lock(_) | Command::Internal(_) => false,
+            Command::Script(command) => command.is_read(),
+            Command::Internal(_) | Command::Publish(_) => false,
         }
     }
 
@@ -70,7 +106,6 @@ impl Command {
         match self {
             Command::String(command) => command.gather().is_some(),
             Command::Key(command) => command.gather().is_some(),
-            Command::Lock(command) => command.gather().is_some(),
             _ => false,
         }
     }
@@ -80,16 +115,7 @@ impl Command {
         match self {
             Command::String(command) => command.gather().map(|gather| (command.split(), gather)),
             Command::Key(command) => command.gather().map(|gather| (command.split(), gather)),
-            Command::Lock(command) => command.gather().map(|gather| (command.split(), gather)),
             _ => None,
-        }
-    }
-
-    /// The bytes that [`Command::scatter`] adds by repeating an argument for each key.
-    pub(super) fn repeated_bytes(&self) -> usize {
-        match self {
-            Command::Lock(LockCommand::Release { keys, owner }) => keys.len().saturating_sub(1) * owner.len(),
-            _ => 0,
         }
     }
 
@@ -105,11 +131,18 @@ impl Command {
     pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Command::String(command) => command.execute(txn),
+            Command::Hash(command) => command.execute(txn),
+            Command::Set(command) => command.execute(txn),
+            Command::List(command) => command.execute(txn),
+            Command::SortedSet(command) => command.execute(txn),
+            Command::Stream(command) => command.execute(txn),
+            Command::Bitmap(command) => command.execute(txn),
             Command::Key(command) => command.execute(txn),
             Command::Upload(command) => command.execute(txn),
-            Command::Lock(command) => command.execute(txn),
+            Command::Script(command) => command.execute(txn),
             Command::Keyspace(command) => command.execute(txn),
             Command::Internal(command) => command.execute(txn),
+            Command::Publish(message) => message.execute(txn),
         }
     }
 }
@@ -125,10 +158,15 @@ macro_rules! impl_from {
 }
 
 impl_from!(
+    List(ListCommand),
+    SortedSet(SortedSetCommand),
+    Hash(HashCommand),
+    Set(SetCommand),
     String(StringCommand),
+    Stream(StreamCommand),
+    Bitmap(BitmapCommand),
     Key(KeyCommand),
     Upload(UploadCommand),
-    Lock(LockCommand),
     Keyspace(KeyspaceCommand),
     Internal(InternalCommand)
 );

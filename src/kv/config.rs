@@ -1,5 +1,8 @@
 //! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
 
+use crate::limits::MemoryBudget;
+use std::sync::Arc;
+
 /// The budget of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
@@ -11,12 +14,12 @@ pub struct Limits {
     pub written_bytes: u64,
     /// Bytes of values that may be returned.
     pub reply_bytes: u64,
-    /// Microseconds that evaluation on the leader's replica thread may take.
+    /// Microseconds that evaluation may take.
     pub time_us: u64,
 }
 
 /// The settings of a keyspace replica.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Config {
     /// Maximum size of a value in bytes (`--max-value`).
     pub max_value: u64,
@@ -28,9 +31,9 @@ pub struct Config {
     pub light: Limits,
     /// The budget for each transaction that goes through the log.
     pub full: Limits,
-    /// The budget for a whole request that is read on a network thread.
+    /// The budget for a whole read-only request that runs on a network thread.
     pub small_read: Limits,
-    /// The budget for each transaction that is read on the blocking pool.
+    /// The budget for each read-only transaction that runs on the blocking pool.
     pub large_read: Limits,
     /// A batch is closed once its log entry has this many bytes.
     pub batch_bytes: usize,
@@ -40,8 +43,22 @@ pub struct Config {
     pub batch_time_us: u64,
     /// The number of rows of one kind that a cleanup or migration step visits.
     pub step_rows: usize,
+    /// Maximum size of the fields that a hash or set keeps in its header. Every write puts all of them into the log.
+    pub max_packed_bytes: usize,
+    /// A collection is deleted inline if it has never had more rows than this, which also bounds its tombstones.
+    pub max_inline_delete_rows: u64,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
+    /// The same for a blocking command, whose reply is the only copy of a popped element.
+    pub max_remembered_pop_bytes: usize,
+    /// The same for a script, whose reply often contains a job taken from a queue.
+    pub max_remembered_script_bytes: usize,
+    /// Maximum memory of the parked blocking commands, in bytes.
+    pub waiter_bytes: usize,
+    /// The node's memory for unsent replies. A write whose reply does not fit is rolled back and retried.
+    pub reply_memory: Arc<MemoryBudget>,
+    /// How scripts are run.
+    pub scripts: super::ScriptConfig,
 }
 
 impl Default for Config {
@@ -66,12 +83,19 @@ impl Default for Config {
             light,
             full,
             small_read: Limits { rows: 1024, work_bytes: 1 << 20, reply_bytes: 1 << 20, ..light },
-            large_read: Limits { work_bytes: 64 << 20, ..full },
+            large_read: Limits { work_bytes: 64 << 20, time_us: 1_500_000, ..full },
             batch_bytes: 4 << 20,
             batch_work_bytes: 8 << 20,
             batch_time_us: 20_000,
             step_rows: 4000,
+            max_packed_bytes: 1024,
+            max_inline_delete_rows: 128,
             max_remembered_bytes: 256,
+            max_remembered_pop_bytes: 1 << 20,
+            max_remembered_script_bytes: 16 << 10,
+            waiter_bytes: 64 << 20,
+            reply_memory: Arc::default(),
+            scripts: super::ScriptConfig::default(),
         }
     }
 }

@@ -23,16 +23,18 @@ pub struct Counters {
     pub clock: u64,
     /// The number of records, including those of slots that are being imported or purged.
     pub keys: u64,
-    /// The bytes of their keys and values.
+    /// The bytes of their keys and values, as they are stored.
     pub bytes: u64,
     /// The number of records with a TTL.
     pub expiring: u64,
     /// The number of sessions.
     pub requests: u64,
     /// The number of chunk sequences that belong to no key: unfinished uploads and garbage.
-    pub loose: u64,
+    pub unreferenced: u64,
     /// The approximate bytes of their chunks.
-    pub loose_bytes: u64,
+    pub unreferenced_bytes: u64,
+    /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it never jumps.
+    pub session_clock: u64,
 }
 
 impl Counters {
@@ -50,7 +52,7 @@ impl Counters {
         let mut counters = Counters::default();
         let fields = counters.fields();
         if row.len() != 8 * fields.len() {
-            return Err(Error::new(ErrorCode::Corrupt, "the counters row is not 80 bytes long"));
+            return Err(Error::new(ErrorCode::Corrupt, "the counters row is not 88 bytes long"));
         }
         for (field, bytes) in fields.into_iter().zip(row.as_chunks().0) {
             *field = u64::from_le_bytes(*bytes);
@@ -58,15 +60,46 @@ impl Counters {
         Ok(counters)
     }
 
-    pub(super) fn remove_loose(&mut self, sequences: u64, bytes: u64) {
-        self.loose = self.loose.saturating_sub(sequences);
-        self.loose_bytes = self.loose_bytes.saturating_sub(bytes);
+    /// Sets the group clock, and advances the session clock by the same amount unless the group clock jumped.
+    pub(super) fn set_clock(&mut self, clock: u64) {
+        let elapsed = clock.saturating_sub(std::mem::replace(&mut self.clock, clock));
+        if elapsed <= super::sessions::MAX_CLOCK_STEP_MS {
+            self.session_clock += elapsed;
+        }
     }
 
-    fn fields(&mut self) -> [&mut u64; 10] {
-        let Counters { index, term, version, clock, keys, bytes, expiring, requests, loose, loose_bytes } =
-            self;
-        [index, term, version, clock, keys, bytes, expiring, requests, loose, loose_bytes]
+    pub(super) fn remove_unreferenced(&mut self, sequences: u64, bytes: u64) {
+        self.unreferenced = self.unreferenced.saturating_sub(sequences);
+        self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
+    }
+
+    fn fields(&mut self) -> [&mut u64; 11] {
+        let Counters {
+            index,
+            term,
+            version,
+            clock,
+            keys,
+            bytes,
+            expiring,
+            requests,
+            unreferenced,
+            unreferenced_bytes,
+            session_clock,
+        } = self;
+        [
+            index,
+            term,
+            version,
+            clock,
+            keys,
+            bytes,
+            expiring,
+            requests,
+            unreferenced,
+            unreferenced_bytes,
+            session_clock,
+        ]
     }
 }
 
@@ -92,7 +125,7 @@ pub type DatabaseCounts = [KeyCount; DATABASE_COUNT as usize];
 /// A slot and a database.
 pub(super) type Bucket = (u16, u8);
 
-/// The in-memory copy of the key count rows, which spare `DBSIZE` and `INFO` a scan.
+/// The in-memory copy of the key count rows, which lets `DBSIZE` and `INFO` avoid a scan.
 ///
 /// A group also stores records of slots that it does not own: those being imported, and those waiting to be
 /// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.

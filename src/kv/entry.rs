@@ -4,6 +4,8 @@
 //! wrote something starts with [`Item::Transaction`]. The counters and other rows that are derived from the
 //! whole batch come last.
 
+use super::ValueType;
+use super::changes::Source;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,16 @@ pub(super) enum Change {
     RenamedFrom,
     RenamedTo,
     CopiedTo,
+    /// How the log records a removal, which has no header that could describe it.
+    Removed {
+        expired: bool,
+        value_type: ValueType,
+        version: u64,
+    },
+    /// How the log records a [`Mutation::LinkValue`], whose header does not include the size.
+    Linked {
+        size: u64,
+    },
 }
 
 /// An effect other than a row change.
@@ -39,6 +51,12 @@ pub(super) enum Instruction {
     AdvanceExpiryCursor(Blob),
     /// The cleanup stopped at its limit and should run again immediately.
     ContinueCleanup,
+    /// Notifies watchers that the group has taken over slots.
+    Acquired { migration: u64, source: Source },
+    /// Notifies watchers that the group has given slots away, and whether they were its last.
+    Released { migration: u64, to: u32, is_empty: bool },
+    /// Notifies watchers that the group has been promoted.
+    Adopted,
 }
 
 /// An element of a log entry.
@@ -82,8 +100,10 @@ impl Mutation<'_> {
     /// An upper bound of the encoded size of an [`Item::Write`] of this mutation to `row`.
     pub(super) fn encoded_size(&self, row: &[u8]) -> u64 {
         const OVERHEAD: usize = 12;
+        // `Change::Removed` also has a type and a version, which takes up to ten bytes.
+        const REMOVAL_OVERHEAD: usize = 7;
         let contents = match self {
-            Mutation::Delete => 0,
+            Mutation::Delete => REMOVAL_OVERHEAD,
             Mutation::Put(value) => value.len(),
             Mutation::PutValue { header, value: body } | Mutation::LinkValue { header, source: body } => {
                 header.len() + body.len()

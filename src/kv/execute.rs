@@ -8,8 +8,8 @@ use crate::error::{Error, ErrorCode, Result};
 use smallvec::SmallVec;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Turns a panic in `evaluate` into a failure. That is safe because evaluation changes nothing but the
-/// overlay, which the caller rolls back, and hints.
+/// Turns a panic in `evaluate` into a failure. That is safe because evaluation changes only hints and the
+/// overlay, and the caller rolls back the overlay.
 pub(super) fn catch_panic<T>(evaluate: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(evaluate)).unwrap_or_else(|_| {
         let error = Error::new(ErrorCode::Internal, "the request caused a panic; nothing was written");
@@ -41,7 +41,7 @@ pub(super) fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcom
             Expected::Absent => !entry.exists(),
             Expected::AbsentSince(version) => {
                 let deletions = txn.deletions.as_ref().ok_or(Failure::NeedsLog)?;
-                // A record that had already expired when it was watched is no change.
+                // A record that had already expired when it was watched does not count as a change.
                 !entry.exists()
                     && entry.stored_meta().is_none_or(|meta| meta.version <= version)
                     && !deletions.may_have_existed_since(key, version)
@@ -62,7 +62,7 @@ pub(super) fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcom
 }
 
 impl Response {
-    /// Adds the result of the next transaction, or the reason to stop before it. Passes on the failures that
+    /// Adds the result of the next transaction, or the reason to stop before it. Propagates failures that
     /// depend on how the transaction was run.
     pub(super) fn add(
         &mut self,
@@ -71,7 +71,13 @@ impl Response {
     ) -> Result<(), Failure> {
         match result {
             Ok(outcome) => self.results.push(Ok(outcome)),
-            Err(Failure::Abort(error) | Failure::AbortAfterCleanup(error)) => self.results.push(Err(error)),
+            Err(Failure::Abort(error) | Failure::AbortAfterCleanup(error)) => {
+                // The client may retry it, so later transactions must not overtake it. The router rejects them.
+                if error.code() == ErrorCode::Overloaded {
+                    self.stop = Some(Stop::Yield);
+                }
+                self.results.push(Err(error));
+            }
             Err(Failure::Command(error)) => {
                 self.results.push(Err(Error::new(ErrorCode::BadRequest, error.0)))
             }

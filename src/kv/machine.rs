@@ -4,7 +4,9 @@ use super::chunks::ChunkPins;
 use super::counters::{KeyCounts, add_owned};
 use super::entry::{self, Instruction, Item, Mutation};
 use super::migration::Migrations;
+use super::sessions::ClearAllowance;
 use super::txn::Environment;
+use super::waiters::Waiters;
 use super::watch::DeletionHistory;
 use super::{
     Batch, Command, Config, Counters, DatabaseCounts, InternalCommand, Request, Response, Stop, Transaction,
@@ -14,7 +16,8 @@ use crate::cluster::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
-    Applied, BatchContext, DigestOrder, Effect, Payload, Position, RequestClass, StateMachine, open_payload,
+    Applied, BatchContext, DigestInstruction, Effect, Payload, Position, RequestClass, StateMachine, Ticket,
+    open_payload,
 };
 use crate::store::state::{self, State, View};
 use crate::store::value_log::ValuePointer;
@@ -22,11 +25,12 @@ use crate::store::{keys, record};
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// The interval of cleanups, and thus of the logged clock, while keys or uploads can expire. In milliseconds.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
-/// The interval of cleanups while only sessions can expire.
-const SESSION_CLEANUP_INTERVAL_MS: u64 = 60_000;
+/// The interval of cleanups while only sessions can expire. A longer one would stop the session clock.
+const SESSION_CLEANUP_INTERVAL_MS: u64 = super::sessions::MAX_CLOCK_STEP_MS / 2;
 
 /// Returns the rows of a new group that owns `slots`.
 ///
@@ -74,6 +78,8 @@ pub struct Published {
     /// The replica's settings.
     pub config: Arc<Config>,
     pub(super) pins: Arc<ChunkPins>,
+    /// The number of calls of [`super::Txn::random`] on this replica.
+    pub(super) random_draws: Arc<AtomicU64>,
 }
 
 impl Published {
@@ -116,6 +122,7 @@ pub(super) struct Hints {
     /// The term in which this replica last evaluated a batch.
     term: u64,
     pub(super) deletions: DeletionHistory,
+    pub(super) waiters: Waiters,
     /// The group clock at the last cleanup.
     last_cleanup: u64,
     cleanup_incomplete: bool,
@@ -161,6 +168,7 @@ impl StateMachine for Keyspace {
             migrations: Arc::new(migrations.unwrap_or_default()),
             config: Arc::new(config.clone()),
             pins: Arc::default(),
+            random_draws: Arc::default(),
         };
         Ok(Keyspace { applied, key_counts, expiry_cursor: Blob::default(), hints: Hints::default() })
     }
@@ -174,8 +182,8 @@ impl StateMachine for Keyspace {
     }
 
     fn uses_clock(&self) -> bool {
-        let Counters { expiring, requests, loose, .. } = self.applied.counters;
-        expiring > 0 || requests > 0 || loose > 0 || self.applied.migrations.touches().is_some()
+        let Counters { expiring, requests, unreferenced, .. } = self.applied.counters;
+        expiring > 0 || requests > 0 || unreferenced > 0 || self.applied.migrations.active_id().is_some()
     }
 
     fn classify(request: &Request) -> RequestClass {
@@ -185,6 +193,7 @@ impl StateMachine for Keyspace {
             bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
                 + commands.clone().count() * size_of::<Command>(),
             exclusive: commands.any(Command::is_exclusive),
+            runs_code: request.transactions.iter().any(Transaction::has_script),
             internal: request.transactions.first().is_some_and(execute::is_internal),
         }
     }
@@ -197,7 +206,7 @@ impl StateMachine for Keyspace {
         let environment = Environment {
             view,
             applied: &self.applied,
-            // While nothing depends on the clock, it may go back to the correct time.
+            // The clock may move backwards to the correct time only while nothing depends on it.
             now: if self.uses_clock() { context.clock.max(self.clock()) } else { context.clock },
             wall_clock: context.wall_clock,
             stale: false,
@@ -212,10 +221,13 @@ impl StateMachine for Keyspace {
             if payload.bytes.is_empty() { &[][..] } else { open_payload(&payload.bytes, entry::FORMAT)?.1 };
         let (before, was_frozen) = (self.applied.counters, self.applied.migrations.freezes_any());
         let mut rows = state::Batch::default();
-        let (mut cleared, mut slots_changed, mut frees, mut digest) = (false, false, false, None);
+        let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
         for item in entry::items(body) {
             match item? {
-                Item::Transaction => {}
+                Item::Transaction
+                | Item::Instruction(
+                    Instruction::Acquired { .. } | Instruction::Released { .. } | Instruction::Adopted,
+                ) => {}
                 Item::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
                     self.applied.counters = Counters::decode(value)?;
                 }
@@ -230,17 +242,21 @@ impl StateMachine for Keyspace {
                     self.hints.deletions.raise_floor(before.version);
                 }
                 Item::Instruction(Instruction::Digest { id, members }) => {
-                    digest = Some(DigestOrder { id, members })
+                    digest = Some(DigestInstruction { id, members })
                 }
-                Item::Instruction(Instruction::Compact) => frees = true,
+                Item::Instruction(Instruction::Compact) => needs_compaction = true,
                 Item::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => self.expiry_cursor = cursor,
                 Item::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
             }
         }
         if slots_changed {
             self.applied.databases = self.key_counts.totals(&self.applied.slots);
-            // Their previous owner may have deleted keys of the new slots.
+            // The previous owner of the new slots may have deleted keys in them.
             self.hints.deletions.raise_floor(self.applied.counters.version);
+        }
+        // Waiters are released if their slot is no longer served, or their consumer group is gone.
+        if cleared || slots_changed || !was_frozen && self.applied.migrations.freezes_any() {
+            self.hints.waiters.signal_all();
         }
         // The cursor may have skipped rows that are served now, or be ahead of the clock.
         let unfrozen = was_frozen && !self.applied.migrations.freezes_any();
@@ -252,27 +268,36 @@ impl StateMachine for Keyspace {
         Ok(Applied {
             effect: if cleared { Effect::Replace(rows) } else { Effect::Write(rows) },
             digest,
-            frees,
+            needs_compaction,
         })
     }
 
     fn due(&self, clock: u64) -> Option<Request> {
-        let Counters { expiring, requests, loose, .. } = self.applied.counters;
-        // The target of a migration converts expiry times by the source's logged clock.
-        let interval = if expiring > 0 || loose > 0 || self.applied.migrations.giving().is_some() {
-            CLEANUP_INTERVAL_MS
-        } else if requests > 0 {
-            SESSION_CLEANUP_INTERVAL_MS
-        } else {
-            return None;
-        };
+        let Counters { expiring, requests, unreferenced, .. } = self.applied.counters;
+        // The target of a migration converts expiry times using the source's logged clock.
+        let interval =
+            if expiring > 0 || unreferenced > 0 || self.applied.migrations.active_outgoing().is_some() {
+                CLEANUP_INTERVAL_MS
+            } else if requests > 0 {
+                SESSION_CLEANUP_INTERVAL_MS
+            } else {
+                return None;
+            };
         let is_due = self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= interval;
         // A promoted group may hold rows of slots that are no longer its own.
         (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
     }
 
+    fn parked_due(&self) -> Option<u64> {
+        self.hints.waiters.due()
+    }
+
+    fn release_parked(&mut self) -> Vec<Ticket> {
+        self.hints.waiters.take_all()
+    }
+
     fn size_of_state(&self) -> u64 {
-        self.applied.counters.bytes + self.applied.counters.loose_bytes
+        self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
     }
 
     fn succeed(&mut self, former: &Keyspace) {
@@ -300,7 +325,7 @@ impl Keyspace {
     }
 }
 
-/// Returns the contents that a mutation gives its row on this replica.
+/// Returns the contents of a row on this replica after `mutation` is applied.
 fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
     let corrupt = |detail: &str| Error::new(ErrorCode::Corrupt, detail);
     Ok(Some(match mutation {
@@ -332,12 +357,14 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
 }
 
 fn rows_kept_on_clear(state: &dyn State) -> Result<state::Batch> {
-    let mut rows = state::Batch::default();
+    let (mut rows, mut allowance) = (state::Batch::default(), ClearAllowance::default());
     for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
-        state.scan(from, to, &mut |row, value| {
-            rows.put(row.to_vec(), value.to_vec());
-            ControlFlow::Continue(())
-        })?;
+        let visit = |row: &[u8], value: &[u8]| {
+            let is_session = keys::decode_session(row).is_some();
+            rows.put(row.to_vec(), if is_session { allowance.keep(value)? } else { value.to_vec() });
+            Ok(ControlFlow::Continue(()))
+        };
+        state::try_scan(|scan| state.scan(from, to, scan), visit)?;
     }
     Ok(rows)
 }

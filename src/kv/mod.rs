@@ -28,55 +28,75 @@
 
 pub mod backup;
 mod batch;
+mod blocking;
 mod budget;
+pub mod changes;
 pub mod chunks;
 mod cleanup;
+pub mod collection;
 mod command;
 mod config;
 mod counters;
 mod entry;
 mod execute;
+pub mod export;
 mod failure;
+pub mod glob;
+pub mod hashed;
 mod key;
 mod machine;
 pub mod migration;
 mod overlay;
+mod publish;
 mod read;
 mod records;
 mod reply;
 mod request;
 pub mod rows;
+mod script;
 pub mod sessions;
 #[cfg(test)]
 mod tests;
 mod txn;
 pub mod types;
 pub mod verify;
+mod waiters;
 mod watch;
 
 pub use crate::cluster::view::Condition;
 pub use crate::store::clock::wall_clock_ms;
-pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, ValueType, checksum};
+pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, CollectionMeta, Meta, ValueType, checksum};
 pub use batch::Batch;
+pub use blocking::Wait;
 pub use chunks::{ChunkLease, ChunkPin, ChunkedValue};
 pub use command::{Command, Gather, Keys};
 pub use config::{Config, Limits};
 pub use counters::{Counters, DatabaseCounts, KeyCount};
 pub use failure::Failure;
+pub use hashed::ScanOptions;
 pub use key::{Key, MAX_KEY_LEN};
 pub use machine::{Keyspace, Published, initial_rows};
+pub use publish::{MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, Message, Publications, check_channel};
 pub use read::{ReadBudget, ReadProgress, read};
 pub use reply::{CommandError, Outcome, Reply, Response, Stop, Value, ValueData};
 pub use request::{
     Atomicity, Expected, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Precondition, Request,
-    Transaction, check_value_size, too_many_bytes, too_many_keys,
+    SMALL_REPLY_BYTES, Transaction, check_value_size, too_many_bytes, too_many_keys,
+};
+pub use script::{
+    SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptConfig, ScriptDigest, ScriptParser,
 };
 pub use txn::Txn;
+pub use types::bitmap::BitmapCommand;
+pub use types::hash::HashCommand;
 pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
 pub use types::keyspace::{GroupCounts, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page};
-pub use types::lock::LockCommand;
-pub use types::number::parse_integer;
+pub use types::list::ListCommand;
+pub use types::number::{format_double, parse_double, parse_double_leniently, parse_integer};
+pub use types::set::SetCommand;
+pub use types::sorted_set::SortedSetCommand;
+pub use types::stream::StreamCommand;
 pub use types::string::{Set, StringCommand};
 pub use types::ttl::{Expiry, Ttl};
 pub use types::upload::{FinishUpload, UploadCommand, UploadId};

@@ -1,6 +1,6 @@
 //! The uncommitted writes of a batch, with savepoints.
 //!
-//! Writes are appended to a list, and an ordered index names the latest one for each row. Rolling back pops
+//! Writes are appended to a list, and an ordered index points to the latest one for each row. Rolling back pops
 //! writes off the list.
 
 use super::KeyCount;
@@ -75,6 +75,7 @@ pub(super) struct Savepoint {
     writes: usize,
     count_deltas: usize,
     instructions: usize,
+    messages: usize,
     pending_bytes: u64,
 }
 
@@ -86,6 +87,8 @@ pub(super) struct Overlay {
     /// Changes to the key counts, which are added up when the batch is closed.
     pub(super) count_deltas: Vec<(Bucket, KeyCount)>,
     pub(super) instructions: Vec<Instruction>,
+    /// The pub/sub messages of the current transaction.
+    pub(super) messages: Vec<super::Message>,
     /// Where the current transaction began.
     committed: Savepoint,
     /// The encoded size of the current transaction's writes.
@@ -107,15 +110,18 @@ impl Overlay {
         rows.map(|(row, position)| (&row[..], &self.writes[*position].contents))
     }
 
-    pub(super) fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) {
+    /// Returns whether the write supersedes an earlier write in the same transaction.
+    pub(super) fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) -> bool {
         let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
-        if let Some(position) = previous.filter(|position| *position >= self.committed.writes) {
+        let superseded = previous.filter(|position| *position >= self.committed.writes);
+        if let Some(position) = superseded {
             self.writes[position].superseded = true;
             self.pending_bytes -= self.writes[position].encoded_size();
         }
         let write = Write { row: RowKey::from_slice(row), contents, change, previous, superseded: false };
         self.pending_bytes += write.encoded_size();
         self.writes.push(write);
+        superseded.is_some()
     }
 
     /// The bytes that the current transaction adds to the log entry.
@@ -137,11 +143,17 @@ impl Overlay {
             .map(|write| &write.row[..])
     }
 
+    /// The rows that the current transaction has written, without duplicates.
+    pub(super) fn pending_rows(&self) -> impl Iterator<Item = &[u8]> {
+        self.rows_since(self.committed)
+    }
+
     pub(super) fn savepoint(&self) -> Savepoint {
         Savepoint {
             writes: self.writes.len(),
             count_deltas: self.count_deltas.len(),
             instructions: self.instructions.len(),
+            messages: self.messages.len(),
             pending_bytes: self.pending_bytes,
         }
     }
@@ -161,6 +173,7 @@ impl Overlay {
         }
         self.count_deltas.truncate(savepoint.count_deltas);
         self.instructions.truncate(savepoint.instructions);
+        self.messages.truncate(savepoint.messages);
         self.pending_bytes = savepoint.pending_bytes;
     }
 
@@ -172,7 +185,7 @@ impl Overlay {
     /// Appends the current transaction to `payload`, and starts the next one.
     pub(super) fn commit(&mut self, payload: &mut Vec<u8>) -> Result<()> {
         if self.has_pending() {
-            // The extra capacity keeps the end of the entry from reallocating a large payload.
+            // Reserve extra capacity so that appending the rest of the entry does not reallocate a large payload.
             payload.reserve(self.pending_bytes as usize + 256);
             Item::Transaction.append_to(payload)?;
         }

@@ -3,17 +3,30 @@
 use super::budget::Budget;
 use super::overlay::Overlay;
 use super::txn::{Environment, GroupState};
-use super::{Failure, Outcome, Request, Response, Snapshot, Stop, Txn, execute};
+use super::{
+    Command, Config, Failure, Outcome, Request, Response, Snapshot, Stop, Transaction, Txn, execute,
+};
 use crate::error::Result;
 use std::cell::Cell;
 
 /// How much one call of [`read`] may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadBudget {
-    /// What a network thread can read without delaying other connections.
+    /// The budget on a network thread, which is small enough not to delay other connections.
     Small,
     /// The budget on the blocking pool. A transaction that exceeds it fails.
     Large,
+    /// Like `Large`, but also runs a script, after which the call returns. Virtual machines are cached per thread,
+    /// so use a small pool of long-lived threads.
+    Script,
+}
+
+impl ReadBudget {
+    /// The budget that the first transaction of `request` needs if `Small` is not enough.
+    pub fn escalated(request: &Request) -> ReadBudget {
+        let has_script = request.transactions.first().is_some_and(Transaction::has_script);
+        if has_script { ReadBudget::Script } else { ReadBudget::Large }
+    }
 }
 
 /// Why [`read`] returned.
@@ -21,15 +34,17 @@ pub enum ReadBudget {
 pub enum ReadProgress {
     /// The response is complete: it has all results, or a reason to stop.
     Done,
-    /// The next transaction needs [`ReadBudget::Large`].
+    /// The next transaction needs another call, with [`ReadBudget::escalated`].
     OutOfBudget,
-    /// The next transaction must be submitted to the leader's log: it writes, has a request ID, watches an
-    /// absent key, or found a key whose expiry the log does not show yet.
+    /// The next transaction must be submitted to the leader's log: it writes, has a request ID, watches an absent
+    /// key, or found a key whose expiry has not been logged yet.
     NeedsLog,
 }
 
 /// Runs those transactions of `request` that have no result in `response` yet, and appends their results.
-/// `clock` is the current time on the group clock. Both clocks are ignored for a stale read.
+/// `clock` is the current time on the group clock. A stale read ignores both
+/// `clock` and `wall_clock`. `elapsed_us` returns the
+/// microseconds since the call began, which the time limits apply to.
 ///
 /// # Errors
 ///
@@ -41,6 +56,7 @@ pub fn read(
     clock: u64,
     wall_clock: u64,
     budget: ReadBudget,
+    elapsed_us: &dyn Fn() -> u64,
 ) -> Result<ReadProgress> {
     let applied = &snapshot.published;
     let logged_clock = applied.counters.clock;
@@ -56,12 +72,12 @@ pub fn read(
     };
     let state = GroupState::of(applied);
     let (config, mut overlay) = (&applied.config, Overlay::default());
-    let small = Budget::reduced(config.small_read, &|| 0);
+    let small = Budget::reduced(config.small_read, elapsed_us);
     let reply_target = request.reply_target_bytes.min(config.large_read.reply_bytes as usize);
     let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
-    let mut work_bytes = 0;
+    let (mut work_bytes, mut has_run_script, mut is_late) = (0, false, false);
     for transaction in request.transactions.iter().skip(response.results.len()) {
-        if reply_bytes > reply_target || work_bytes > config.large_read.work_bytes {
+        if reply_bytes > reply_target || work_bytes > config.large_read.work_bytes || is_late {
             response.stop = Some(Stop::Yield);
         }
         if response.stop.is_some() {
@@ -70,8 +86,12 @@ pub fn read(
         if transaction.id.is_some() || !transaction.is_read_only() {
             return Ok(ReadProgress::NeedsLog);
         }
-        let large = Budget::full(config.large_read, &|| 0);
-        let budget = if budget == ReadBudget::Small { &small } else { &large };
+        if has_run_script || transaction.has_script() && budget != ReadBudget::Script {
+            return Ok(ReadProgress::OutOfBudget);
+        }
+        has_run_script = transaction.has_script();
+        let large = (budget != ReadBudget::Small).then(|| large_budget(config, transaction, elapsed_us));
+        let budget = large.as_ref().unwrap_or(&small);
         let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
         let result = execute::catch_panic(|| {
             execute::admit(&txn, transaction)?;
@@ -81,7 +101,10 @@ pub fn read(
             return Ok(ReadProgress::NeedsLog);
         }
         reply_bytes += result.as_ref().map_or(0, Outcome::size);
-        work_bytes += large.work_bytes();
+        if let Some(large) = &large {
+            work_bytes += large.work_bytes();
+            is_late = elapsed_us() > config.large_read.time_us;
+        }
         match response.add(result, applied) {
             Ok(()) => {}
             Err(Failure::Storage(error)) => return Err(error),
@@ -90,4 +113,18 @@ pub fn read(
         }
     }
     Ok(ReadProgress::Done)
+}
+
+fn large_budget<'a>(
+    config: &Config,
+    transaction: &Transaction,
+    elapsed_us: &'a dyn Fn() -> u64,
+) -> Budget<'a> {
+    // Listings have no time limit: they seek at most twice and limit their own page size, so a client would have no
+    // way to avoid a timeout.
+    let is_listing = matches!(transaction.commands[..], [Command::Keyspace(_)]);
+    let budget = Budget::full(config.large_read, if is_listing { &|| 0 } else { elapsed_us });
+    // A script has the same time limit whether or not it writes.
+    budget.limit_remaining_us(config.full.time_us);
+    budget
 }

@@ -4,9 +4,10 @@
 use super::chunks::Garbage;
 use super::entry::Change;
 use super::overlay::Contents;
+use super::types::blocks;
 use super::{
-    CHUNK_SIZE, ChunkLayout, ChunkedValue, Condition, Failure, Key, KeyCount, Meta, Reply, Txn, Value,
-    ValueData, check_value_size, checksum,
+    CHUNK_SIZE, ChunkLayout, ChunkedValue, CommandError, Condition, Failure, Key, KeyCount, Meta, Reply, Txn,
+    Value, ValueData, check_value_size, checksum,
 };
 use crate::cluster::slots::split_database;
 use crate::codec::Blob;
@@ -78,6 +79,34 @@ impl Entry<'_> {
         self.stored.as_ref().map(|stored| &stored.meta)
     }
 
+    pub(super) fn slot(&self) -> u16 {
+        self.slot
+    }
+
+    /// Whether the key exists and is not a string.
+    pub(super) fn is_other_than_string(&self) -> bool {
+        self.meta().is_some_and(|meta| !meta.value_type.is_string())
+    }
+
+    /// Returns the verified value of a collection's header.
+    pub(super) fn collection_state(&self) -> Result<Blob, Failure> {
+        match self.live() {
+            Some(Stored { meta, body: Body::Inline(state) }) if checksum(state) == meta.checksum => {
+                Ok(state.clone())
+            }
+            _ => {
+                Err(Error::new(ErrorCode::Corrupt, "a collection header does not match its checksum").into())
+            }
+        }
+    }
+
+    /// Makes the caller responsible for releasing the rows of the collection.
+    pub(super) fn forget_members(&mut self) {
+        if let Some(stored) = &mut self.stored {
+            (stored.meta.size, stored.meta.collection) = (stored.meta.stored_size(), None);
+        }
+    }
+
     fn live(&self) -> Option<&Stored> {
         self.stored.as_ref().filter(|_| !self.expired)
     }
@@ -99,6 +128,12 @@ impl Txn<'_> {
             self.environment.saw_unlogged_expiry.set(true);
         }
         Ok(Entry { key, slot, stored, expired })
+    }
+
+    /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
+    pub(super) fn lookup_string<'k>(&mut self, key: &'k Key) -> Result<Entry<'k>, Failure> {
+        let entry = self.lookup(key)?;
+        if entry.is_other_than_string() { Err(CommandError::WRONG_TYPE.into()) } else { Ok(entry) }
     }
 
     /// Reads a record or chunk row.
@@ -155,7 +190,9 @@ impl Txn<'_> {
     /// Reads a whole value into memory. The value of an absent key is empty.
     pub(super) fn read_value(&self, entry: &Entry<'_>) -> Result<Blob, Failure> {
         match entry.live() {
-            Some(Stored { meta, body }) if meta.chunks.is_none() => self.read_body(meta, body.clone()),
+            Some(Stored { meta, body }) if meta.chunks.is_none() && meta.collection.is_none() => {
+                self.read_body(meta, body.clone())
+            }
             _ => self.read_range(entry, 0..entry.size()),
         }
     }
@@ -165,6 +202,9 @@ impl Txn<'_> {
         let Some(Stored { meta, body }) = entry.live().filter(|_| !range.is_empty()) else {
             return Ok(Blob::default());
         };
+        if blocks::is_block_string(entry) {
+            return blocks::read(self, entry, range);
+        }
         let Some(layout) = meta.chunks else {
             // A slice would keep the whole value in memory.
             let value = self.read_body(meta, body.clone())?;
@@ -182,6 +222,16 @@ impl Txn<'_> {
         Ok(bytes.into())
     }
 
+    /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
+    pub(super) fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
+        self.read_value(&Entry {
+            key,
+            slot: key.slot(),
+            stored: self.load(keys::record(key))?,
+            expired: false,
+        })
+    }
+
     /// Whether the key exists and has the value `expected`.
     pub(super) fn value_equals(&self, entry: &Entry<'_>, expected: &[u8]) -> Result<bool, Failure> {
         Ok(entry.exists() && entry.size() == expected.len() as u64 && *self.read_value(entry)? == *expected)
@@ -191,6 +241,13 @@ impl Txn<'_> {
     pub(super) fn value_reply(&mut self, entry: Entry<'_>) -> Result<Reply, Failure> {
         /// A tiny chunk counts as one disk block, because each chunk takes a read.
         const MIN_CHUNK_COST: u64 = 4096;
+        if self.inlines_values && entry.meta().is_some_and(|meta| meta.chunks.is_some()) {
+            self.charge_reply(entry.size())?;
+            return self.read_value(&entry).map(Reply::Bytes);
+        }
+        if blocks::is_block_string(&entry) {
+            return blocks::value_reply(self, &entry, 0..entry.size());
+        }
         let Some(Stored { meta, body }) = entry.stored.filter(|_| !entry.expired) else {
             return Ok(Reply::Nil);
         };
@@ -201,7 +258,8 @@ impl Txn<'_> {
         };
         let pin = self.environment.applied.pins.pin(entry.slot, layout.upload, self.counters().version)?;
         let value = ChunkedValue { slot: entry.slot, layout, size: meta.size, pin: Some(pin), lease: None };
-        // Chunks are streamed, so one value may have any size. Others count, to bound the length of a reply.
+        // Chunks are streamed, so the first chunked value may be of any size. Further values are charged to the
+        // budget, to bound the length of the reply.
         if std::mem::replace(&mut self.has_chunked_reply, true) {
             self.charge_reply(meta.size.max(u64::from(value.chunk_count()) * MIN_CHUNK_COST))?;
         }
@@ -232,7 +290,7 @@ impl Txn<'_> {
         if value.len() <= CHUNK_SIZE {
             return self.replace(entry, meta, Body::Inline(value), change);
         }
-        // The chunks take the number of the version that the record is about to get.
+        // The chunks use the record's upcoming version as their upload number.
         let layout = ChunkLayout { upload: self.counters().version + 1, chunk_size: CHUNK_SIZE as u32 };
         for (number, chunk) in (0..).zip(value.chunks(CHUNK_SIZE)) {
             let meta = Meta { checksum: checksum(chunk), ..Meta::default() };
@@ -250,6 +308,17 @@ impl Txn<'_> {
         self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
     }
 
+    /// Stores the header of a collection. Releases the rows of the previous value, unless the ID is the same.
+    pub(super) fn store_header(
+        &mut self,
+        entry: &Entry<'_>,
+        meta: Meta,
+        state: Blob,
+        change: Change,
+    ) -> Result<(), Failure> {
+        self.replace(entry, meta, Body::Inline(state), change).map(drop)
+    }
+
     /// Changes the expiry time of a key, if it exists. A time that has passed deletes it.
     pub(super) fn set_expiry(&mut self, entry: &Entry<'_>, expires: Option<u64>) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = entry.live().cloned() else { return Ok(()) };
@@ -262,7 +331,9 @@ impl Txn<'_> {
     /// Copies an existing key to a different one.
     pub(super) fn copy(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
         // The copy may share the stored value, but a Raft snapshot or a migration sends it once per key.
-        self.budget.charge_work(source.size())?;
+        if source.meta().is_some_and(|meta| meta.collection.is_none()) {
+            self.budget.charge_work(source.size())?;
+        }
         self.require_disk_space();
         self.duplicate(source, destination, Change::CopiedTo)
     }
@@ -270,8 +341,11 @@ impl Txn<'_> {
     /// Moves an existing key to a different one.
     pub(super) fn rename(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
         match source.live().cloned() {
-            // Within a slot, the chunks can change owner without being rewritten.
-            Some(Stored { meta, body }) if meta.chunks.is_some() && source.slot == destination.slot => {
+            // Within a slot, chunks and members can change owner without being rewritten.
+            Some(Stored { meta, body })
+                if (meta.chunks.is_some() || meta.collection.is_some())
+                    && source.slot == destination.slot =>
+            {
                 self.remove_record(source.key, source.slot, &meta, Some(Change::RenamedFrom))?;
                 self.replace(destination, meta, body, Change::RenamedTo).map(drop)
             }
@@ -289,6 +363,10 @@ impl Txn<'_> {
         change: Change,
     ) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = source.live().cloned() else { return Ok(()) };
+        if let Some(collection) = meta.collection {
+            let collection = Some(self.copy_members(source.slot, collection, destination.slot)?);
+            return self.replace(destination, Meta { collection, ..meta }, body, change).map(drop);
+        }
         if meta.chunks.is_none() {
             return self.replace(destination, meta, body, change).map(drop);
         }
@@ -312,7 +390,7 @@ impl Txn<'_> {
         Ok(entry.exists())
     }
 
-    /// Deletes a record and releases its chunks.
+    /// Deletes a record and releases its chunks or members.
     pub(super) fn delete_record(
         &mut self,
         key: &[u8],
@@ -322,10 +400,13 @@ impl Txn<'_> {
     ) -> Result<(), Failure> {
         self.next_version();
         self.release_chunks(slot, meta)?;
+        if let Some(collection) = meta.collection {
+            self.release_members(slot, collection)?;
+        }
         self.remove_record(key, slot, meta, Some(change))
     }
 
-    /// Deletes a record, but not its chunks.
+    /// Deletes a record, but not its chunks or members.
     pub(super) fn remove_record(
         &mut self,
         key: &[u8],
@@ -337,6 +418,10 @@ impl Txn<'_> {
             deletions.record(key, meta.version);
         }
         self.update_indexes(key, slot, Some(meta), None)?;
+        // A rename within a slot allocates its version afterwards.
+        let (value_type, version) = (meta.value_type, self.counters().version.max(meta.version + 1));
+        let change =
+            change.map(|change| Change::Removed { expired: change == Change::Expired, value_type, version });
         self.write(&keys::record(key), Contents::Deleted, change)
     }
 
@@ -352,10 +437,19 @@ impl Txn<'_> {
         if let Some(old) = entry.stored_meta().filter(|old| old.chunks != meta.chunks) {
             self.release_chunks(entry.slot, old)?;
         }
+        if let Some(old) = entry.stored_meta().and_then(|old| old.collection)
+            && meta.collection.is_none_or(|new| new.id != old.id)
+        {
+            self.release_members(entry.slot, old)?;
+        }
         self.update_indexes(entry.key, entry.slot, entry.stored_meta(), Some(&meta))?;
         let header = record::encode(&meta, &[]);
         let contents = match body {
             Body::Inline(_) if meta.chunks.is_some() => Contents::Row(header),
+            Body::Inline(state) if meta.collection.is_some() => {
+                self.budget.charge_work(state.len() as u64)?;
+                Contents::Row([&header[..], &state[..]].concat())
+            }
             Body::Inline(value) => {
                 // Changing only the metadata of a value that this batch wrote copies nothing.
                 let is_shared = value.len() > 4096
@@ -374,6 +468,8 @@ impl Txn<'_> {
                 }
             }
         };
+        let is_link = matches!(contents, Contents::Link { .. });
+        let change = if is_link { Change::Linked { size: meta.size } } else { change };
         self.write(&keys::record(entry.key), contents, Some(change))?;
         Ok(meta.version)
     }
@@ -382,7 +478,8 @@ impl Txn<'_> {
     fn release_chunks(&mut self, slot: u16, meta: &Meta) -> Result<(), Failure> {
         let Some(layout) = meta.chunks else { return Ok(()) };
         let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
-        let garbage = Garbage { unreferenced_since: self.counters().version, next: 0, end, bytes: meta.size };
+        let unreferenced_since = self.counters().version;
+        let garbage = Garbage { unreferenced_since, end, bytes: meta.size, ..Garbage::default() };
         garbage.create(self, slot, layout.upload)
     }
 
@@ -395,7 +492,7 @@ impl Txn<'_> {
         new: Option<&Meta>,
     ) -> Result<(), Failure> {
         let expires = |meta: Option<&Meta>| meta?.expires;
-        let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.size);
+        let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
         let delta = KeyCount {
             keys: i64::from(new.is_some()) - i64::from(old.is_some()),
             expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),

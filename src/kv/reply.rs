@@ -32,6 +32,10 @@ pub enum Reply {
     Set(Vec<Reply>),
     /// Key-value pairs.
     Map(Vec<(Reply, Reply)>),
+    /// An ordered list of pairs: a flat array in RESP2, and an array of two-element arrays in RESP3.
+    Pairs(Vec<(Reply, Reply)>),
+    /// Key-value pairs: an array of two-element arrays in RESP2, and a map in RESP3.
+    PairMap(Vec<(Reply, Reply)>),
     /// The command failed and changed nothing. The other commands of the transaction still execute.
     Error(CommandError),
     /// A stored value with its metadata. A bulk string in Redis.
@@ -56,6 +60,12 @@ pub enum Reply {
     Flushed(SlotSet),
     /// The state of a migration at its target.
     Migration(TargetState),
+    /// A boolean from a script. `1` or `0` in RESP2.
+    Boolean(bool),
+    /// The digits of a big number from a script. A bulk string in RESP2.
+    BigNumber(String),
+    /// The end of one group's log.
+    Head(Box<super::changes::Head>),
 }
 
 impl Reply {
@@ -69,8 +79,12 @@ impl Reply {
         size_of::<Reply>()
             + match self {
                 Reply::Bytes(bytes) => bytes.len(),
+                Reply::BigNumber(digits) => digits.len(),
+                Reply::Status(text) | Reply::Error(CommandError(text)) => text.len(),
                 Reply::Array(elements) | Reply::Set(elements) => elements.iter().map(Reply::size).sum(),
-                Reply::Map(pairs) => pairs.iter().map(|(key, value)| key.size() + value.size()).sum(),
+                Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
+                    pairs.iter().map(|(key, value)| key.size() + value.size()).sum()
+                }
                 Reply::Value(value) => {
                     let inline = if let ValueData::Inline(bytes) = &value.data { bytes.len() } else { 0 };
                     size_of::<Value>() + value.meta.content_type.len() + inline
@@ -86,7 +100,9 @@ impl Reply {
             Reply::Array(elements) | Reply::Set(elements) => {
                 elements.iter_mut().for_each(|element| element.for_each_chunked(visit));
             }
-            Reply::Map(pairs) => pairs.iter_mut().for_each(|(_, value)| value.for_each_chunked(visit)),
+            Reply::Map(pairs) | Reply::Pairs(pairs) => {
+                pairs.iter_mut().for_each(|(_, value)| value.for_each_chunked(visit))
+            }
             Reply::Value(value) => {
                 if let ValueData::Chunked(chunked) = &mut value.data {
                     visit(chunked);
@@ -104,7 +120,7 @@ impl Reply {
     }
 }
 
-/// The error of a single command, as Redis words it. The first word is the error class, such as `ERR`.
+/// The error of a single command, with the same text as in Redis. The first word is the error class, such as `ERR`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandError(pub Cow<'static, str>);
 
@@ -119,6 +135,9 @@ impl CommandError {
     pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
     /// A value or an argument is not a number.
     pub const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
+    /// A key has a type that the command does not apply to.
+    pub const WRONG_TYPE: CommandError =
+        CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
 
     /// Creates an error with a fixed text.
     pub const fn new(text: &'static str) -> CommandError {
@@ -141,11 +160,11 @@ pub struct Value {
 /// The contents of a [`Value`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ValueData {
-    /// The bytes, at most [`super::CHUNK_SIZE`] of them.
+    /// The bytes. Only a string that is stored as blocks can have more than [`super::CHUNK_SIZE`] of them.
     Inline(Blob),
     /// A reference to chunks that have yet to be read.
     Chunked(ChunkedValue),
-    /// The command asked only for the metadata.
+    /// The command requested only the metadata.
     Omitted,
 }
 
@@ -192,12 +211,16 @@ impl Outcome {
 /// A group's response to a [`super::Request`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Response {
-    /// The results of a prefix of the transactions. An error is final, and its transaction wrote nothing.
+    /// The results of a prefix of the transactions. An error is final, and its transaction wrote nothing. An
+    /// `Overloaded` error is always the last result.
     pub results: Vec<Result<Outcome>>,
     /// Why the remaining transactions were not executed. `None` if there are none.
     pub stop: Option<Stop>,
     /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
     pub lag_ms: Option<u64>,
+    /// The messages that the transactions published. The router of the leader sends them.
+    #[serde(skip)]
+    pub publications: super::Publications,
 }
 
 impl Response {
@@ -228,6 +251,13 @@ pub enum Stop {
     },
     /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),
+    /// A blocking command found nothing during its [`super::Wait`]. Submit it again to continue waiting.
+    Blocked {
+        /// Its rank among the waiters, for the next attempt.
+        rank: u64,
+        /// The command for the next attempt, if it differs.
+        resolved: Option<Box<super::Command>>,
+    },
 }
 
 impl Stop {
@@ -239,6 +269,9 @@ impl Stop {
                 Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
             }
             Stop::Retry(error) => error,
+            Stop::Blocked { .. } => {
+                Error::new(ErrorCode::DeadlineExceeded, "the blocking command found nothing")
+            }
         }
     }
 }

@@ -13,6 +13,9 @@ pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
 /// Maximum number of keys in a transaction, including those of its preconditions.
 pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
 
+/// Replies of up to this many bytes are never rejected for lack of memory.
+pub const SMALL_REPLY_BYTES: usize = 64 << 10;
+
 /// Transactions for one group, which take effect in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Request {
@@ -22,6 +25,9 @@ pub struct Request {
     pub transactions: Vec<Transaction>,
     /// Execution stops after the transaction whose reply brings the total above this many bytes.
     pub reply_target_bytes: usize,
+    /// Whether the sender is out of memory for replies. A write whose reply would exceed [`SMALL_REPLY_BYTES`] is
+    /// then rolled back, because its reply cannot be dropped after the commit.
+    pub small_replies_only: bool,
     /// Whether a replica may answer reads from its own state, however old that is.
     pub stale: bool,
 }
@@ -29,7 +35,18 @@ pub struct Request {
 impl Request {
     /// Creates a linearizable request with a single transaction.
     pub fn single(caller: Caller, transaction: Transaction) -> Request {
-        Request { caller, transactions: vec![transaction], reply_target_bytes: usize::MAX, stale: false }
+        Request::new(caller, vec![transaction])
+    }
+
+    /// Creates a linearizable request without a reply target.
+    pub fn new(caller: Caller, transactions: Vec<Transaction>) -> Request {
+        Request {
+            caller,
+            transactions,
+            reply_target_bytes: usize::MAX,
+            small_replies_only: false,
+            stale: false,
+        }
     }
 
     /// Creates a request that a node issues itself, such as a migration step.
@@ -54,6 +71,8 @@ pub struct Transaction {
     pub commands: SmallVec<[Command; 1]>,
     /// What the router does if the keys belong to several groups.
     pub atomicity: Atomicity,
+    /// Set by the router for a blocking command outside of `MULTI`.
+    pub wait: Option<super::Wait>,
 }
 
 /// Whether a transaction may be split across groups.
@@ -106,7 +125,7 @@ impl Transaction {
     pub fn single(command: impl Into<Command>) -> Transaction {
         let command = command.into();
         let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
-        Transaction { id: None, preconditions: Vec::new(), commands: smallvec![command], atomicity }
+        Transaction { commands: smallvec![command], atomicity, ..Transaction::default() }
     }
 
     /// Creates an atomic transaction without preconditions.
@@ -125,9 +144,20 @@ impl Transaction {
         guarded.chain(self.commands.iter().flat_map(Command::keys))
     }
 
+    /// The slots that determine the transaction's group, with duplicates.
+    pub fn slots(&self) -> impl Iterator<Item = u16> {
+        let guarded = self.preconditions.iter().map(|precondition| precondition.key.slot());
+        guarded.chain(self.commands.iter().flat_map(Command::slots))
+    }
+
     /// Whether no command can write.
     pub fn is_read_only(&self) -> bool {
         self.commands.iter().all(Command::is_read)
+    }
+
+    /// Whether a command runs a script.
+    pub fn has_script(&self) -> bool {
+        self.commands.iter().any(|command| matches!(command, Command::Script(_)))
     }
 
     /// Whether it is safe to send the transaction again after an unknown outcome.
@@ -159,9 +189,7 @@ impl Transaction {
         if self.commands.len().max(self.keys().count()) > MAX_TRANSACTION_KEYS {
             return Err(too_many_keys());
         }
-        if self.size() + self.commands.iter().map(Command::repeated_bytes).sum::<usize>()
-            > MAX_TRANSACTION_BYTES
-        {
+        if self.size() > MAX_TRANSACTION_BYTES {
             return Err(too_many_bytes());
         }
         Ok(())
@@ -181,9 +209,11 @@ pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
         .hint("raise the limit with the worker's --max-value option"))
 }
 
-/// The error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`].
+/// The error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or a command with twice as many arguments.
 pub fn too_many_keys() -> Error {
-    let detail = format!("a command or transaction is limited to {MAX_TRANSACTION_KEYS} keys");
+    let (keys, arguments) = (MAX_TRANSACTION_KEYS, 2 * MAX_TRANSACTION_KEYS);
+    let detail =
+        format!("a command or transaction is limited to {keys} keys, and a command to {arguments} arguments");
     Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
 }
 

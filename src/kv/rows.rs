@@ -19,13 +19,14 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
         });
     }
     match keys::decode_session(row) {
+        None if keys::decode_member(row).is_some() => true,
         Some(_) => Session::decode(value).is_ok(),
-        None => loose_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
+        None => unreferenced_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
     }
 }
 
-/// The size of the chunks that an upload or garbage row stands for. `None` for other rows.
-fn loose_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
+/// The size of the chunks that an upload or garbage row refers to. `None` for other rows.
+fn unreferenced_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
     if keys::is_upload(row) {
         return Ok(Some(Upload::decode(value)?.bytes()));
     }
@@ -53,14 +54,18 @@ impl Txn<'_> {
             }
             return match meta.chunks {
                 Some(_) => self.put(row, record::encode(&meta, &[])),
+                None if meta.collection.is_some() => self.put(row, record::encode(&meta, &value[offset..])),
                 None => self.put_value(row, &meta, Blob(value.0.slice(offset..))),
             };
         }
+        if keys::decode_member(row).is_some() {
+            return self.put(row, value.to_vec());
+        }
         self.purge_row(row)?;
-        if let Some(bytes) = loose_bytes(row, value)? {
+        if let Some(bytes) = unreferenced_bytes(row, value)? {
             let counters = self.counters_mut();
-            counters.loose += 1;
-            counters.loose_bytes += bytes;
+            counters.unreferenced += 1;
+            counters.unreferenced_bytes += bytes;
         }
         let Some(id) = keys::upload_name(row) else { return self.put(row, value.to_vec()) };
         adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), 1)?;
@@ -69,8 +74,8 @@ impl Txn<'_> {
         self.put(row, upload.encode()?)
     }
 
-    /// Removes a row of a slot that the group does not serve. The chunks of a record are rows of the same slot,
-    /// and are purged separately. Sessions belong to no slot and are left alone.
+    /// Removes a row of a slot that the group does not serve. The chunks and members of a record are rows of the
+    /// same slot, and are purged separately. Sessions belong to no slot and are left alone.
     pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
         if let Some(key) = keys::record_key(row) {
             let stored = self.load(row.to_vec())?;
@@ -79,8 +84,8 @@ impl Txn<'_> {
         let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {
             return Ok(());
         };
-        if let Some(bytes) = loose_bytes(row, &value)? {
-            self.counters_mut().remove_loose(1, bytes);
+        if let Some(bytes) = unreferenced_bytes(row, &value)? {
+            self.counters_mut().remove_unreferenced(1, bytes);
         }
         if let Some(id) = keys::upload_name(row) {
             adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), -1)?;

@@ -18,9 +18,22 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
-/// A session is remembered for this many milliseconds of the group clock after its last request.
+/// A session is remembered for this many milliseconds of the session clock after its last request.
 pub const RETENTION_MS: u64 = 10 * 60 * 1000;
+
+/// A longer gap between two log entries does not age sessions. It is either downtime, during which no retry could
+/// succeed, or a wrong wall clock, which must not make a retry execute twice.
+pub(super) const MAX_CLOCK_STEP_MS: u64 = 2 * 60 * 1000;
+
+/// An expiry step ends once it has read this many bytes of remembered replies.
+const MAX_EXPIRY_BYTES: usize = 8 << 20;
+
+/// A clear copies every session, but at most this many bytes of rows larger than [`SMALL_ROW_BYTES`]. Both limits
+/// take effect when an entry is applied, so all replicas must agree on them.
+const MAX_BYTES_KEPT_ON_CLEAR: usize = 4 << 20;
+const SMALL_ROW_BYTES: usize = 512;
 
 type SessionId = [u8; 16];
 
@@ -29,7 +42,7 @@ type SessionId = [u8; 16];
 pub struct Session {
     /// The number of the last request.
     pub number: u64,
-    /// When it was executed, on the group clock.
+    /// When it was executed, on the session clock.
     pub time: u64,
     /// The tenant whose quota the session counts against.
     pub tenant: Tenant,
@@ -37,7 +50,7 @@ pub struct Session {
     reply: Remembered,
 }
 
-/// An outcome in a form that keeps every session row small.
+/// A compact representation of an outcome, which keeps session rows small.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Remembered {
     Outcome(Outcome),
@@ -137,7 +150,15 @@ impl NewRequest {
         let mut has_chunks = false;
         outcome.for_each_chunked(&mut |_| has_chunks = true);
         let size = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
-        let reply = if size <= txn.config().max_remembered_bytes && !has_chunks {
+        let config = txn.config();
+        let limit = if transaction.wait.is_some() {
+            config.max_remembered_pop_bytes
+        } else if transaction.has_script() {
+            config.max_remembered_script_bytes
+        } else {
+            config.max_remembered_bytes
+        };
+        let reply = if size <= limit && !has_chunks {
             Remembered::Outcome(outcome.clone())
         } else if is_batch_outcome(transaction, outcome, self.version_before) {
             Remembered::Batch { version_before: self.version_before }
@@ -145,7 +166,7 @@ impl NewRequest {
             Remembered::TooLarge
         };
         let session =
-            Session { number: self.number, time: txn.now(), tenant, fingerprint: self.fingerprint, reply };
+            Session { number: self.number, time: now(txn), tenant, fingerprint: self.fingerprint, reply };
         session.save(txn, &self.session)
     }
 }
@@ -171,10 +192,14 @@ fn is_batch_outcome(transaction: &Transaction, outcome: &Outcome, version_before
     })
 }
 
+fn now(txn: &Txn<'_>) -> u64 {
+    txn.counters().session_clock
+}
+
 /// Counts a new session and schedules its expiry. Returns the number of sessions of `tenant`.
 fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
     txn.counters_mut().requests += 1;
-    txn.put(&keys::session_age(txn.now(), id), Vec::new())?;
+    txn.put(&keys::session_age(now(txn), id), Vec::new())?;
     adjust_quota(txn, Quota::Sessions, tenant, 1)
 }
 
@@ -187,20 +212,28 @@ pub(super) fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<()
         None => drop(open(txn, id, imported.tenant)?),
     }
     // The clocks of the two groups may differ. Restarting the retention period never forgets a session early.
-    Session { time: txn.now(), ..imported }.save(txn, id)
+    Session { time: now(txn), ..imported }.save(txn, id)
 }
 
 /// Forgets a bounded number of idle sessions. Returns whether more may be due.
 pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
-    let Some(cutoff) = txn.now().checked_sub(RETENTION_MS).filter(|_| txn.counters().requests > 0) else {
+    let Some(cutoff) = now(txn).checked_sub(RETENTION_MS).filter(|_| txn.counters().requests > 0) else {
         return Ok(false);
     };
     let (from, to) = keys::session_ages_until(cutoff);
     let rows = txn.scan_keys(&from, &to, txn.config().step_rows)?;
+    let mut reply_bytes = 0;
     for row in &rows {
+        if reply_bytes > MAX_EXPIRY_BYTES {
+            return Ok(true);
+        }
         txn.delete_row(row)?;
         let Some((_, id)) = keys::decode_session_age(row) else { continue };
-        match Session::load(txn, &id)? {
+        let session = Session::load(txn, &id)?;
+        if let Some(Session { reply: Remembered::Outcome(outcome), .. }) = &session {
+            reply_bytes += outcome.size();
+        }
+        match session {
             Some(session) if session.time > cutoff => {
                 txn.put(&keys::session_age(session.time, &id), Vec::new())?
             }
@@ -213,6 +246,47 @@ pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
         }
     }
     Ok(rows.len() >= txn.config().step_rows)
+}
+
+/// Counts the large session rows that a clear has to copy.
+#[derive(Default)]
+pub(super) struct ClearAllowance {
+    bytes: usize,
+}
+
+impl ClearAllowance {
+    fn admits(&mut self, row: &[u8]) -> bool {
+        if row.len() <= SMALL_ROW_BYTES {
+            return true;
+        }
+        self.bytes += row.len();
+        self.bytes <= MAX_BYTES_KEPT_ON_CLEAR
+    }
+
+    /// Returns the session row to keep, without its reply if the allowance is exhausted. Such a row still prevents
+    /// the request from running twice.
+    pub(super) fn keep(&mut self, row: &[u8]) -> Result<Vec<u8>> {
+        if self.admits(row) {
+            return Ok(row.to_vec());
+        }
+        postcard::to_allocvec(&Session { reply: Remembered::TooLarge, ..Session::decode(row)? })
+            .map_err(encoding_error)
+    }
+}
+
+/// Whether a clear would keep every remembered reply. The caller limits the number of sessions.
+pub(super) fn survive_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
+    if txn.counters().requests == 0 {
+        return Ok(true);
+    }
+    txn.require_full_budget()?;
+    let (mut allowance, mut fits) = (ClearAllowance::default(), true);
+    // A clear has a batch to itself, so the view is current.
+    txn.view().scan(keys::SESSIONS.0, keys::SESSIONS.1, &mut |_, row| {
+        fits = allowance.admits(row);
+        if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(fits)
 }
 
 /// Splits a request ID into its session and number. The same ID names different sessions for different
@@ -245,7 +319,7 @@ fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
     Some((session.to_be_bytes(), number.parse().ok()?))
 }
 
-/// A checksum that tells a repeat from a different transaction with the same request ID.
+/// A checksum that distinguishes a retry from a different transaction with the same request ID.
 fn fingerprint(transaction: &Transaction) -> Result<u32> {
     struct Crc(crc32fast::Hasher);
     impl std::io::Write for Crc {

@@ -1,3 +1,7 @@
+mod bounded_work;
+mod collections;
+mod scripts;
+
 use super::budget::Budget;
 use super::overlay::Overlay;
 use super::txn::{Environment, GroupState};
@@ -109,7 +113,10 @@ impl Group {
 
     fn read(&self, command: impl Into<Command>, budget: ReadBudget) -> (ReadProgress, Response) {
         let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
-        (read(&self.snapshot(), &request, &mut response, self.clock, self.clock, budget).unwrap(), response)
+        (
+            read(&self.snapshot(), &request, &mut response, self.clock, self.clock, budget, &|| 0).unwrap(),
+            response,
+        )
     }
 
     fn value(&mut self, name: &str) -> Option<Vec<u8>> {
@@ -164,11 +171,11 @@ impl Group {
     fn check_counts(&self) {
         let (rows, published) = (self.rows(), self.machine.publish());
         let count = |filter: fn(&[u8]) -> bool| rows.keys().filter(|row| filter(row)).count() as u64;
-        let Counters { keys: records, expiring, requests, loose, .. } = published.counters;
+        let Counters { keys: records, expiring, requests, unreferenced, .. } = published.counters;
         assert_eq!(records, count(|row| keys::record_key(row).is_some()));
         assert_eq!(expiring, count(|row| keys::decode_expiry(row).is_some()));
         assert_eq!(requests, count(|row| keys::decode_session(row).is_some()));
-        assert_eq!(loose, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
+        assert_eq!(unreferenced, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
         assert_eq!(published.databases.iter().map(|count| count.keys).sum::<i64>(), records as i64);
         assert_eq!(published.databases.iter().map(|count| count.expiring).sum::<i64>(), expiring as i64);
         let loaded = Keyspace::load(&*self.generations.live(), &published.config).unwrap().publish();
@@ -182,7 +189,7 @@ fn key(name: &str) -> Key {
 
 fn pipeline(transactions: impl IntoIterator<Item = Transaction>) -> Request {
     let transactions = transactions.into_iter().collect();
-    Request { caller: Caller::admin(), transactions, reply_target_bytes: usize::MAX, stale: false }
+    Request::new(Caller::admin(), transactions)
 }
 
 fn get(name: &str) -> Command {
@@ -191,16 +198,6 @@ fn get(name: &str) -> Command {
 
 fn set(name: &str, value: impl Into<Blob>) -> Command {
     Set::new(key(name), value.into()).into()
-}
-
-#[test]
-fn size_limit_covers_arguments_that_scattering_repeats() {
-    let release = |count: usize| {
-        let keys = (0..count).map(|number| key(&number.to_string())).collect();
-        Transaction::single(LockCommand::Release { keys, owner: vec![0; MIB].into() }).check_limits(u64::MAX)
-    };
-    assert!(release(7).is_ok());
-    assert_eq!(release(9).unwrap_err().code(), ErrorCode::RequestTooLarge);
 }
 
 fn set_expiring(name: &str, ttl_ms: u64) -> Command {
@@ -240,7 +237,7 @@ fn with_id(id: &str, commands: impl IntoIterator<Item = Command>) -> Transaction
 }
 
 #[test]
-fn command_error_leaves_the_rest_of_the_transaction() {
+fn command_error_does_not_abort_the_transaction() {
     let mut group = Group::new();
     let replies = group.multi([set("a", "cat"), increment("a"), increment("b"), get("b")]).unwrap();
     assert_eq!(replies[1..3], [Reply::Error(CommandError::NOT_AN_INTEGER), Reply::Integer(1)]);
@@ -251,11 +248,9 @@ fn command_error_leaves_the_rest_of_the_transaction() {
 #[test]
 fn exceeded_budget_fails_only_its_transaction() {
     let mut group = Group::new();
-    let expand = |number| StringCommand::SetRange {
-        key: key(&format!("k{number}")),
-        offset: MIB as u64 - 1,
-        value: "x".into(),
-    };
+    group.run(set("large", vec![1; MIB]));
+    let expand =
+        |number| KeyCommand::Copy { from: key("large"), to: key(&format!("k{number}")), replace: true };
     let heavy =
         Transaction::atomic([set("a", "2")].into_iter().chain((0..100).map(|number| expand(number).into())));
     let response = group.submit(&pipeline([Transaction::single(set("a", "1")), heavy]));
@@ -268,15 +263,24 @@ fn exceeded_budget_fails_only_its_transaction() {
 #[test]
 fn expensive_requests_are_deferred_and_spread_over_entries() {
     let mut group = Group::new();
-    group.run(set("log", vec![0; MIB / 2]));
-    let request = pipeline(vec![Transaction::single(append("log")); 100]);
+    group.run(set("log", vec![1; MIB]));
+    let copy = KeyCommand::Copy { from: key("log"), to: key("copy"), replace: true };
+    let request = pipeline(vec![Transaction::single(copy); 100]);
     assert!(group.evaluate_on(&*group.snapshot().view, &request, Effort::Light).is_none());
     assert_eq!(group.entry_bytes, 0);
     let response = group.submit(&request);
     assert!(matches!(response.stop, Some(Stop::Yield)) && response.results.len() < 10);
-    // Within one transaction, only the last value reaches the log.
-    group.multi(vec![append("log"); 20]).unwrap();
-    assert!(group.entry_bytes < MIB);
+}
+
+#[test]
+fn appends_log_only_the_last_block() {
+    let mut group = Group::new();
+    group.run(set("log", vec![1; MIB / 2]));
+    group.run(append("log"));
+    group.multi(vec![append("log"); 2000]).unwrap();
+    assert!(group.entry_bytes < 4096);
+    assert_eq!(group.value("log").unwrap(), [vec![1; MIB / 2], vec![b'x'; 2001]].concat());
+    group.check_counts();
 }
 
 #[test]
@@ -380,7 +384,7 @@ fn cleanup_is_bounded_and_skips_frozen_slots() {
 }
 
 #[test]
-fn watch_notices_a_key_that_came_and_went() {
+fn watch_detects_a_key_that_was_created_and_deleted() {
     let mut group = Group::new();
     group.run(set_expiring("expired", 10));
     group.clock += 10;
@@ -413,13 +417,17 @@ fn repeated_request_gets_the_first_reply_for_ten_minutes() {
     assert_eq!(reply(&mut group, numbered(1)), Err(ErrorCode::UnknownOutcome));
     assert_eq!(reply(&mut group, with_id(&numbered(2).id.unwrap(), [delete("n")])), Err(ErrorCode::Conflict));
     group.run(KeyspaceCommand::Clear);
-    group.clean_up_after(sessions::RETENTION_MS - 1);
+    // A jump of the clock does not count.
+    group.clean_up_after(20 * 24 * 3600 * 1000);
+    for _ in 1..sessions::RETENTION_MS / 60_000 {
+        group.clean_up_after(60_000);
+    }
     assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(2)));
     group.clean_up_after(60_000);
     assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(1)));
     group.check_counts();
 
-    // The reply is still available after the slot has left.
+    // The reply is still available after the slot has migrated.
     group.run(migrate(migration::Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }));
     group.run(migrate(migration::Step::Freeze(1)));
     group.run(migrate(migration::Step::Finish(1)));
@@ -466,12 +474,12 @@ fn pinned_chunks_outlive_their_key() {
     assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0), "only the slots row is left");
 
     let (request, mut response) = (pipeline([Transaction::single(get("{a}2"))]), Response::default());
-    read(&old_snapshot, &request, &mut response, group.clock, group.clock, ReadBudget::Small).unwrap();
+    read(&old_snapshot, &request, &mut response, group.clock, group.clock, ReadBudget::Small, &|| 0).unwrap();
     assert!(matches!(response.stop, Some(Stop::Retry(_))), "it is too late to pin the chunks");
 }
 
 #[test]
-fn upload_becomes_a_value_or_leaves_nothing() {
+fn upload_either_stores_a_value_or_leaves_no_rows() {
     let mut group = Group::new();
     let id = |name| UploadId::new(Tenant::ADMIN, b"k", name);
     let chunk = |name, number, bytes: &'static str| {
@@ -529,6 +537,20 @@ fn listing_pages_through_database_zero() {
     assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(3) }), Reply::Flushed(SlotSet::default()));
     assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(4) }), Reply::Flushed(SlotSet::all()));
     assert_eq!(group.machine.publish().counters.keys, 4);
+}
+
+#[test]
+fn overloaded_transaction_ends_its_request() {
+    let (mut group, elapsed) = (Group::new(), std::cell::Cell::new(0));
+    let (snapshot, config) = (group.snapshot(), Config { batch_time_us: u64::MAX, ..Config::default() });
+    group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
+    let elapsed_us = &|| elapsed.replace(elapsed.get() + 1_000_000);
+    let context = BatchContext { term: 1, clock: 1, wall_clock: 1, space: group.space, elapsed_us };
+    let request =
+        pipeline([Transaction::atomic(vec![increment("a"); 100]), Transaction::single(set("a", "v"))]);
+    let response =
+        group.machine.begin_batch(&*snapshot.view, context).evaluate(&request, Effort::Full).unwrap();
+    assert!(matches!(&response.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded));
 }
 
 fn any_command() -> impl Strategy<Value = Command> {

@@ -16,6 +16,7 @@ use crate::store::state::View;
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 /// A group clock that is within this many milliseconds of the wall clock counts as equal to it, so that an
 /// absolute expiry time reads back exactly as it was set.
@@ -83,6 +84,8 @@ pub struct Txn<'a> {
     /// See [`Txn::take_written_rows`].
     rows_taken: Savepoint,
     pub(super) has_chunked_reply: bool,
+    /// Whether replies hold the bytes of chunked values, which a script needs, instead of a reference.
+    pub(super) inlines_values: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
 }
@@ -112,6 +115,7 @@ impl<'a> Txn<'a> {
             may_throttle: false,
             touched_migrating_slot: false,
             has_chunked_reply: false,
+            inlines_values: false,
             grows: false,
         }
     }
@@ -167,6 +171,15 @@ impl<'a> Txn<'a> {
     pub fn wall_clock_offset(&self) -> i64 {
         let offset = self.environment.wall_clock as i64 - self.now() as i64;
         if offset.abs() <= CLOCK_TOLERANCE_MS { 0 } else { offset }
+    }
+
+    /// A pseudo-random number (SplitMix64), which is reproducible in the simulator and unsuitable for secrets.
+    pub fn random(&self) -> u64 {
+        let draw = self.environment.applied.random_draws.fetch_add(1, Ordering::Relaxed);
+        let mut bits = draw.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.now());
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
     }
 
     /// The group's counters, including the changes of this transaction.
@@ -297,6 +310,8 @@ impl<'a> Txn<'a> {
         if from >= to {
             return Ok(());
         }
+        // The store does not report the tombstones that a scan skips, so only the clock limits that work.
+        self.budget.check_time()?;
         let mut written = self.overlay.range(from, to);
         let mut written =
             std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
@@ -354,7 +369,10 @@ impl<'a> Txn<'a> {
         contents: Contents,
         change: Option<Change>,
     ) -> Result<(), Failure> {
-        self.overlay.write(row, contents, change);
+        // A superseded write is omitted from the log entry, but stays in memory.
+        if self.overlay.write(row, contents, change) {
+            self.budget.charge_work(row.len() as u64)?;
+        }
         if self.overlay.pending_bytes() > self.max_written_bytes {
             Err(self.budget.too_much_data())
         } else {
@@ -378,14 +396,22 @@ impl<'a> Txn<'a> {
 
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub(super) fn clear(&mut self) {
-        let Counters { index, term, version, clock, requests, .. } = *self.counters();
-        *self.counters_mut() =
-            Counters { index, term, version: version + 1, clock, requests, ..Counters::default() };
+        let Counters { index, term, version, clock, requests, session_clock, .. } = *self.counters();
+        *self.counters_mut() = Counters {
+            index,
+            term,
+            version: version + 1,
+            clock,
+            requests,
+            session_clock,
+            ..Counters::default()
+        };
         self.migrations_mut().forget_leftovers();
+        self.migrations_mut().cleared_at = index + 1;
         self.instruct(Instruction::Clear);
     }
 
-    /// Whether a step that can be resumed later should stop now.
+    /// Whether half of the budget has been spent, in which case a resumable step should stop.
     pub fn is_half_spent(&self) -> bool {
         self.budget.is_half_spent(self.overlay.pending_bytes())
     }

@@ -10,7 +10,7 @@ use crate::system::lower_thread_priority;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// Keys listed from one snapshot. No snapshot is held for long, because it delays value-log GC and shutdown.
+/// The number of keys listed per snapshot. Holding a snapshot for long would delay value-log GC and shutdown.
 const PAGE_ROWS: usize = 2000;
 /// How long to wait for a corrupt value to be repaired from another replica, and how often to check.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,10 +28,11 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
     replica.snapshot()?.state.value_log().clear_unrecoverable();
     let (first, to) = keys::RECORDS;
     let mut from = first.to_vec();
+    let list = |from: &[u8], to: &[u8], limit| replica.snapshot()?.view.scan_keys(from, to, limit);
     loop {
-        let rows = replica.snapshot()?.view.scan_keys(&from, to, PAGE_ROWS)?;
+        let rows = list(&from, to, PAGE_ROWS)?;
         for key in rows.iter().filter_map(|row| keys::record_key(row)) {
-            inspect::verify_value(key, &mut |row| read_repaired(replica, row, stats), stats)?;
+            inspect::verify_value(key, &mut |row| read_repaired(replica, row, stats), &list, stats)?;
         }
         let Some(last) = rows.last() else { return Ok(()) };
         from = [&last[..], &[0]].concat();
@@ -46,7 +47,7 @@ fn read_repaired(
 ) -> Result<Option<Record>> {
     let (started, mut waited) = (Instant::now(), false);
     loop {
-        // Not the snapshot's view: a repair changes the row without a log entry.
+        // Bypass the snapshot's view, because a repair changes the row without a log entry.
         let read = replica.snapshot()?.state.record_at(row);
         let is_repairing = read.as_ref().is_err_and(|error| error.code().is_data_in_transit());
         if !is_repairing || started.elapsed() > REPAIR_TIMEOUT {

@@ -1,7 +1,7 @@
 //! Decides what a group's leader does next about migrations.
 //!
 //! The [`Migrator`] does no I/O: its driver carries out each [`Action`] and reports the result. It holds no durable
-//! state. A new leader starts with an empty one and asks the target where to continue.
+//! state. A new leader starts with an empty one and learns the transfer position from the target.
 //!
 //! It never cancels before the target has reported an abort, and never finishes before the target has reported that
 //! it owns the slots.
@@ -11,12 +11,13 @@ use super::{
 };
 use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
 use crate::cluster::slots::SlotTable;
+use crate::kv::changes::Source;
 
 /// The slots are frozen only if at most this many changes are left to send.
 const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
 /// The slots are frozen only if the target's last reply took at most this long.
 const MAX_LATENCY_TO_FREEZE_MS: u64 = 100;
-/// The target is asked to abort after the slots have been frozen for this long.
+/// The source requests an abort after the slots have been frozen for this long.
 pub(super) const FREEZE_TIMEOUT_MS: u64 = 5000;
 /// Backoff after failures. The maximum is lower while requests are waiting.
 const BASE_BACKOFF_MS: u64 = 20;
@@ -30,6 +31,8 @@ const MAX_RATE_PAUSE_MS: u64 = 10_000;
 const RATE_WINDOW_MS: u64 = 3000;
 /// Writes are throttled if the backlog does not shrink by a tenth in this time.
 const BACKLOG_WINDOW_MS: u64 = 2000;
+/// The copy is not throttled until this many changes are waiting.
+pub(super) const MIN_BACKLOG_TO_THROTTLE_COPY: u64 = 1 << 20;
 /// Bounds on how long a throttle holds unless it is renewed.
 const MIN_THROTTLE_MS: u64 = 1000;
 const MAX_THROTTLE_MS: u64 = 5000;
@@ -49,6 +52,8 @@ pub struct Inputs<'a> {
     pub migrations: &'a Migrations,
     /// The group's version counter at the same applied index.
     pub version: u64,
+    /// The approximate size of the group's data, in bytes.
+    pub bytes: u64,
     /// The unfinished migration that the masters list with this group as the source.
     pub outgoing_task: Option<&'a MigrationTask>,
     /// The unfinished migration that the masters list with this group as the target.
@@ -94,20 +99,25 @@ pub struct Migrator {
     frozen_since: Option<u64>,
     /// The size of the chunk in flight if it is part of the copy, and 0 otherwise.
     copy_bytes: u64,
+    /// The pause that followed the last reply.
+    pause: u64,
+    /// The size of the group when this leader took on the migration.
+    initial_bytes: u64,
     catch_up: CatchUp,
     sent_rows: u64,
     sent_bytes: u64,
     rate: RateMeter,
 }
 
-/// Whether the target is gaining on the outbox.
+/// Whether the target is catching up with the outbox.
 #[derive(Debug, Default)]
 enum CatchUp {
     #[default]
     Unknown,
     /// The backlog had this size at this time.
     Watching { since: u64, backlog: u64 },
-    /// Clients may add one change for every two that the target receives, counted from these positions.
+    /// Clients may add one change for every two that the target receives, counted from these positions. During
+    /// the copy, `received` counts its rows instead.
     Throttling { outbox_end: u64, received: u64, needs_renewal: bool },
 }
 
@@ -131,10 +141,10 @@ impl RateMeter {
 impl Migrator {
     /// Returns the next action.
     pub fn next(&mut self, inputs: &Inputs<'_>) -> Action {
-        let out = inputs.migrations.giving();
+        let out = inputs.migrations.active_outgoing();
         if let Some(out) = out.filter(|out| out.id != self.id) {
             let rate = RateMeter { since: inputs.now, ..RateMeter::default() };
-            *self = Migrator { id: out.id, rate, ..Migrator::default() };
+            *self = Migrator { id: out.id, rate, initial_bytes: inputs.bytes, ..Migrator::default() };
         }
         if inputs.now < self.wait_until {
             return Action::WaitUntil(self.wait_until);
@@ -147,7 +157,7 @@ impl Migrator {
             None => begin(inputs),
         };
         match &action {
-            // Follows a reply from the target, so it cannot spin.
+            // A throttle is only proposed after a reply from the target, so this cannot cause a busy loop.
             Action::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
             // The last proposal changed nothing, so something else has to happen first.
             Action::Propose(_) if self.proposed_on.as_ref() == Some(inputs.migrations) => {
@@ -168,7 +178,7 @@ impl Migrator {
         at: TransferPosition,
         chunk: TransferChunk,
     ) -> Step {
-        let TransferChunk { rows, next, bytes, clock } = chunk;
+        let TransferChunk { rows, next, bytes, clock, index } = chunk;
         self.reached_end =
             matches!(next, TransferPosition::Changes(next) if next >= inputs.migrations.outbox_end);
         self.copy_bytes = if matches!(at, TransferPosition::Copy(_)) { bytes as u64 } else { 0 };
@@ -176,23 +186,31 @@ impl Migrator {
         self.sent_bytes += bytes as u64;
         let last = (out.phase == OutPhase::Frozen && self.reached_end).then_some(inputs.version);
         let Outgoing { id, slots, to, .. } = out;
-        Step::Import(Import { id, slots, to, at, next, rows, clock, last })
+        let source = Source { group: inputs.group, incarnation: inputs.migrations.incarnation(), index };
+        Step::Import(Import { id, slots, to, at, next, rows, clock, last, source })
     }
 
     /// Records the target's reply.
     pub fn on_reply(&mut self, inputs: &Inputs<'_>, state: TargetState) {
         self.latency = inputs.now.saturating_sub(self.sent_at);
         self.rate.update(inputs.now, self.sent_bytes);
-        if self.target.replace(state) == self.target {
+        let previous = self.target.replace(state);
+        if previous == self.target {
             return self.back_off(inputs);
         }
-        self.failures = 0;
+        let is_copying =
+            |state: &_| matches!(state, &Some(TargetState::Receiving(TransferPosition::Copy(_))));
+        if is_copying(&previous) != is_copying(&self.target) {
+            self.catch_up = CatchUp::Unknown;
+        }
+        (self.failures, self.pause) = (0, 0);
         if let CatchUp::Throttling { needs_renewal, .. } = &mut self.catch_up {
             *needs_renewal = true;
         }
         if self.copy_bytes > 0 {
             let at_rate = |rate: u64| (self.copy_bytes * 1000 / rate.max(1)).saturating_sub(self.latency);
-            self.wait_until = inputs.now + inputs.rate.map_or(self.latency, at_rate).min(MAX_RATE_PAUSE_MS);
+            self.pause = inputs.rate.map_or(self.latency, at_rate).min(MAX_RATE_PAUSE_MS);
+            self.wait_until = inputs.now + self.pause;
         }
     }
 
@@ -251,7 +269,7 @@ impl Migrator {
             Some(TargetState::Receiving(TransferPosition::Changes(received))) => {
                 self.send_changes(inputs, out, received)
             }
-            Some(TargetState::Receiving(at)) => Action::Send(out.clone(), at),
+            Some(TargetState::Receiving(at)) => self.send_copy(inputs, out, at),
             _ => Action::Send(out.clone(), TransferPosition::default()),
         };
         // A throttle must not outlast a failure or the leader that set it.
@@ -261,6 +279,29 @@ impl Migrator {
             return Action::Propose(Step::Throttle { id: out.id, limit: 0, duration_ms: 0 });
         }
         action
+    }
+
+    /// Sends the next chunk of the copy.
+    ///
+    /// A long copy should not slow clients down, and its backlog takes only disk space. But it never ends if clients
+    /// keep inserting rows ahead of it, as they do at the tail of a busy queue. That case is detected when the copy
+    /// has sent more than twice the group's initial size.
+    fn send_copy(&mut self, inputs: &Inputs<'_>, out: &Outgoing, at: TransferPosition) -> Action {
+        let backlog = inputs.migrations.outbox_end.saturating_sub(out.first);
+        if backlog >= MIN_BACKLOG_TO_THROTTLE_COPY
+            && self.sent_bytes / 2 > self.initial_bytes
+            && let Some(limit) = self.next_throttle(inputs, self.sent_rows, backlog)
+        {
+            return self.throttle(out, limit);
+        }
+        Action::Send(out.clone(), at)
+    }
+
+    /// Proposes a throttle that holds until the next reply is due.
+    fn throttle(&self, out: &Outgoing, limit: u64) -> Action {
+        let duration_ms = self.latency.saturating_mul(3).saturating_add(self.pause);
+        let duration_ms = duration_ms.clamp(MIN_THROTTLE_MS, MAX_THROTTLE_MS);
+        Action::Propose(Step::Throttle { id: out.id, limit, duration_ms })
     }
 
     /// Sends changes until few enough are left to freeze the slots.
@@ -273,8 +314,7 @@ impl Migrator {
                 return Action::Propose(abandoned_import(inputs).map_or(Step::Freeze(out.id), Step::Abort));
             }
         } else if let Some(limit) = self.next_throttle(inputs, received, backlog) {
-            let duration_ms = self.latency.saturating_mul(3).clamp(MIN_THROTTLE_MS, MAX_THROTTLE_MS);
-            return Action::Propose(Step::Throttle { id: out.id, limit, duration_ms });
+            return self.throttle(out, limit);
         }
         Action::Send(out.clone(), TransferPosition::Changes(received))
     }
@@ -296,19 +336,21 @@ impl Migrator {
         None
     }
 
-    /// While the slots are frozen, gets the target to take the last changes or to abort.
+    /// While the slots are frozen, sends the last changes to the target or requests an abort.
     fn switch(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
         let frozen_for = inputs.now - *self.frozen_since.get_or_insert(inputs.now);
         match &self.target {
             Some(TargetState::Owned) => Action::Propose(Step::Finish(out.id)),
             Some(TargetState::Aborted) => Action::Propose(Step::Cancel(out.id)),
-            _ if out.revived || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) => abort(out),
+            _ if out.is_source_promoted || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) => {
+                abort(out)
+            }
             // The target may have everything already. If not, it replies with its position.
             None => Action::Send(out.clone(), TransferPosition::Changes(inputs.migrations.outbox_end)),
             Some(TargetState::Receiving(at @ TransferPosition::Changes(_))) => {
                 Action::Send(out.clone(), at.clone())
             }
-            // The target was promoted from a replica that lacks what it had acknowledged.
+            // The target was promoted from a replica that is missing rows the target had acknowledged.
             Some(_) => abort(out),
         }
     }
@@ -349,7 +391,7 @@ fn adopt(inputs: &Inputs<'_>) -> Action {
     }
 }
 
-/// Decides while the group has no outgoing migration.
+/// Returns the next action for a group that has no outgoing migration.
 fn begin(inputs: &Inputs<'_>) -> Action {
     let last_id = inputs.migrations.outgoing.as_ref().map_or(0, |out| out.id);
     match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
@@ -364,6 +406,6 @@ fn begin(inputs: &Inputs<'_>) -> Action {
 
 /// Returns the ID of an unfinished import that the masters no longer list, for example because its source is gone.
 fn abandoned_import(inputs: &Inputs<'_>) -> Option<u64> {
-    let id = inputs.migrations.taking()?.id;
+    let id = inputs.migrations.active_incoming()?.id;
     (id < inputs.next_migration_id && inputs.incoming_task.is_none_or(|task| task.id != id)).then_some(id)
 }

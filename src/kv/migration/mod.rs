@@ -7,8 +7,8 @@
 //! | Step | Group | Effect |
 //! |---|---|---|
 //! | `Begin` | source | From now on, the name of each changed row of these slots is appended to the *outbox*. |
-//! | `Import` | target | Stores a chunk if it starts at the target's transfer position. The initial copy is sent in key order, followed by the rows listed in the outbox. The reply says where to continue, which is all that a new source leader needs. |
-//! | `Throttle` | source | Limits writes to these slots if the target is not catching up with the outbox. |
+//! | `Import` | target | Stores a chunk if it starts at the target's transfer position. The initial copy is sent in key order, followed by the rows listed in the outbox. The reply contains the next position, which is all that a new source leader needs. |
+//! | `Throttle` | source | Limits writes to these slots if they outrun the copy, or if the target is not catching up with the outbox. |
 //! | `Freeze` | source | Requests for these slots wait and cleanup skips them, so the outbox is final. |
 //! | last `Import` | target | Takes ownership, and raises its version counter to the source's. |
 //! | `Finish` | source | Gives up the slots, after the target has reported that it owns them. |
@@ -20,12 +20,11 @@
 //! # The outbox holds names, not contents
 //!
 //! A row is read when it is sent, so it is at least as new as the change that named it. Any later change has a
-//! higher number, and sends the row again. The copy therefore needs no long-lived snapshot: whatever changes after
-//! `Begin` follows it. A chunk from a deposed leader is ignored unless it
-//! starts at the current transfer position, in which case its rows are at least as new as the outbox entries
-//! that it covers.
+//! higher number, and sends the row again. The copy therefore needs no long-lived snapshot: rows that change after
+//! `Begin` are sent after it. A chunk from a deposed leader is ignored unless it starts at the current transfer
+//! position, in which case its rows are at least as new as the outbox entries that it covers.
 //!
-//! # The target's log decides
+//! # The target's log determines the outcome
 //!
 //! The outcome is whichever the target applies first: the last `Import`, or `Abort`. The source stays frozen until
 //! it has learned which, and never decides on a timeout. After five seconds, or if anything is inconsistent, it

@@ -1,4 +1,4 @@
-//! What client transactions do while their slots are migrating: record their changes, and slow down if necessary.
+//! Records the changes that client transactions make to migrating slots, and throttles them if necessary.
 
 use super::OutPhase;
 use crate::error::{Error, ErrorCode};

@@ -3,6 +3,7 @@
 use crate::cluster::slot_migration::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::changes::Tenure;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the encoded row.
@@ -28,6 +29,10 @@ pub struct Migrations {
     pub adopted: u64,
     /// The limit on writes to the outgoing slots.
     pub throttle: Option<Throttle>,
+    /// The start of the group's current period of slot ownership. A watcher that learns of the group starts there.
+    pub tenure: Tenure,
+    /// The index of the entry that last cleared the group, or 0.
+    pub cleared_at: u64,
 }
 
 /// A migration at its source.
@@ -45,7 +50,7 @@ pub struct Outgoing {
     pub first: u64,
     /// Whether the source was promoted from an old replica. The target's rows may then come from a history that
     /// has been lost, so nothing may be added to them.
-    pub revived: bool,
+    pub is_source_promoted: bool,
 }
 
 /// The phase of a migration at its source.
@@ -161,12 +166,12 @@ impl Migrations {
     }
 
     /// Returns the unfinished outgoing migration.
-    pub fn giving(&self) -> Option<&Outgoing> {
+    pub fn active_outgoing(&self) -> Option<&Outgoing> {
         self.outgoing.as_ref().filter(|out| !out.is_over())
     }
 
     /// Returns the unfinished incoming migration.
-    pub fn taking(&self) -> Option<&Incoming> {
+    pub fn active_incoming(&self) -> Option<&Incoming> {
         self.incoming.as_ref().filter(|incoming| incoming.phase == InPhase::Receiving)
     }
 
@@ -195,8 +200,8 @@ impl Migrations {
     }
 
     /// Returns the ID of an unfinished migration in either direction. The group must not be cleared during one.
-    pub fn touches(&self) -> Option<u64> {
-        self.giving().map(|out| out.id).or(self.taking().map(|incoming| incoming.id))
+    pub fn active_id(&self) -> Option<u64> {
+        self.active_outgoing().map(|out| out.id).or(self.active_incoming().map(|incoming| incoming.id))
     }
 
     /// Returns `true` if finished migrations have left rows that [`Step::Purge`](super::Step::Purge) must delete.
@@ -212,7 +217,7 @@ impl Migrations {
 
     /// Outbox entries below this number belong to finished migrations.
     pub(super) fn first_needed_change(&self) -> u64 {
-        self.giving().map_or(self.outbox_end, |out| out.first)
+        self.active_outgoing().map_or(self.outbox_end, |out| out.first)
     }
 
     /// Returns `true` if the group has yet to adopt the masters' slot assignment after a forced promotion. Until
@@ -220,6 +225,11 @@ impl Migrations {
     /// started, or 0.
     pub fn awaits(&self, promoted_incarnation: u64) -> bool {
         self.adopted < promoted_incarnation
+    }
+
+    /// Returns the incarnation that the group's keys belong to.
+    pub fn incarnation(&self) -> u64 {
+        self.adopted.max(1)
     }
 
     /// Returns the highest migration ID that the group has seen, or 0.
@@ -261,7 +271,7 @@ mod tests {
         let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, ahead: -2 };
         let phase = OutPhase::Frozen;
         Migrations {
-            outgoing: Some(Outgoing { id: 7, slots, to: 1, phase, first: 4, revived: false }),
+            outgoing: Some(Outgoing { id: 7, slots, to: 1, phase, first: 4, is_source_promoted: false }),
             incoming: Some(incoming),
             purge_cursor: vec![2, 9],
             outbox_end: 6,
@@ -275,7 +285,7 @@ mod tests {
         let row = migrations().encode().unwrap();
         assert_eq!(
             row,
-            [4, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0]
+            [4, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0, 0]
         );
         assert_eq!(Migrations::decode(&row).unwrap(), migrations());
         assert_eq!(Migrations::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
@@ -296,7 +306,7 @@ mod tests {
         assert!(!migrations.freezes(3) && migrations.follows(3) && migrations.given_to(3).is_none());
         set(&mut migrations, OutPhase::Given);
         assert_eq!(
-            (migrations.given_to(3), migrations.given_to(10), migrations.touches()),
+            (migrations.given_to(3), migrations.given_to(10), migrations.active_id()),
             (Some(1), None, Some(8))
         );
         assert!(migrations.has_leftovers());

@@ -1,6 +1,6 @@
 //! The steps of a migration, and their evaluation.
 //!
-//! Each step checks that it fits the group's state. One that does not is late or repeated, and changes nothing.
+//! Each step is checked against the group's state. A step that does not match is late or repeated, and is ignored.
 
 use super::transfer::resume_after;
 use super::{
@@ -10,6 +10,8 @@ use super::{
 use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use crate::cluster::slots::SlotTable;
 use crate::error::{Error, ErrorCode};
+use crate::kv::changes::{Source, Tenure};
+use crate::kv::entry::Instruction;
 use crate::kv::{Failure, Reply, Txn, rows};
 use crate::store::keys;
 use crate::store::state::scan_kinds;
@@ -19,6 +21,8 @@ use std::ops::ControlFlow;
 /// Versions skipped by a forced promotion, so that the version of a lost write is never reused for another value.
 /// A group would need a hundred days to use this many at 100,000 writes a second.
 const SKIPPED_VERSIONS: u64 = 1 << 40;
+/// Maximum total length of the row keys that one purge examines. The keys of members can be long.
+const MAX_PURGE_BYTES: usize = 8 << 20;
 
 /// A change to a group's [`Migrations`]. A bare number is the migration ID. The [module](super) describes the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +80,8 @@ pub struct Import {
     pub clock: u64,
     /// In the last import, which transfers ownership: the source's version counter.
     pub last: Option<u64>,
+    /// The source's last applied entry when the rows were read.
+    pub source: Source,
 }
 
 /// The masters' slot assignment for a promoted group.
@@ -145,7 +151,7 @@ fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
     if owns_all && is_next {
         let migrations = txn.migrations_mut();
         let (slots, phase, first) = (slots.clone(), OutPhase::Following, migrations.outbox_end);
-        migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, revived: false });
+        migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, is_source_promoted: false });
         migrations.throttle = None;
     }
 }
@@ -180,9 +186,11 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     let migrations = txn.migrations_mut();
     let Some(out) = &mut migrations.outgoing else { return Ok(()) };
     out.phase = OutPhase::Given;
-    let slots = out.slots.clone();
+    let (slots, to) = (out.slots.clone(), out.to);
     schedule_purge(migrations, &slots);
-    update_slots(txn, |table| table.unassign(&slots))
+    update_slots(txn, |table| table.unassign(&slots))?;
+    txn.instruct(Instruction::Released { migration: id, to, is_empty: txn.slots().ranges().is_empty() });
+    Ok(())
 }
 
 /// A migration that has not begun is recorded as cancelled too, so that a late `Begin` is ignored.
@@ -192,14 +200,14 @@ fn cancel(migrations: &mut Migrations, id: u64) {
         Some(out) if out.id >= id || !out.is_over() => {}
         outgoing => {
             let (slots, phase) = (SlotSet::default(), OutPhase::Cancelled);
-            *outgoing = Some(Outgoing { id, slots, to: 0, phase, first: 0, revived: false });
+            *outgoing = Some(Outgoing { id, slots, to: 0, phase, first: 0, is_source_promoted: false });
         }
     }
 }
 
 fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
-    let Import { id, slots, to, at, next, rows, clock, last } = import;
-    // The last import may use the reserve, because requests are waiting for it.
+    let Import { id, slots, to, at, next, rows, clock, last, source } = import;
+    // The last import may use the reserved disk space, because requests are waiting for it.
     if last.is_none() {
         txn.require_disk_space();
     }
@@ -209,7 +217,7 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     let fits = |incoming: &Incoming| {
         incoming.id == *id && incoming.at == *at && rows.iter().all(|row| is_valid(&incoming.slots, row))
     };
-    if !txn.migrations().taking().is_some_and(fits) {
+    if !txn.migrations().active_incoming().is_some_and(fits) {
         return Ok(());
     }
     // Each row keeps the TTL that it had left when it was read, so a delay can only make it expire late. The offset
@@ -229,6 +237,10 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     }
     let Some(version) = *last else { return Ok(()) };
     txn.counters_mut().version = txn.counters().version.max(version);
+    if txn.slots().ranges().is_empty() {
+        txn.migrations_mut().tenure = Tenure { migration: *id, index: txn.counters().index + 1 };
+    }
+    txn.instruct(Instruction::Acquired { migration: *id, source: *source });
     update_slots(txn, |table| table.assign(slots, *to))
 }
 
@@ -279,7 +291,8 @@ fn abort(migrations: &mut Migrations, id: u64) {
 }
 
 /// Takes the masters' slot assignment, except for an unfinished migration, which the target's log still decides.
-/// Outgoing slots are frozen until the target has been asked. Incoming slots are owned if this log says so.
+/// Outgoing slots are frozen until the target reports the outcome. Incoming slots are owned if this group's log
+/// contains the last import.
 fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
     let Adopt { group, incarnation, slots, task } = assignment;
     if !txn.migrations().awaits(*incarnation) || slots.validate().is_err() {
@@ -297,7 +310,7 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
         } else {
             let known = migrations.outgoing.take().filter(|out| out.id == task.id && out.is_over());
             let (id, slots, phase) = (task.id, task.slots.clone(), OutPhase::Frozen);
-            let frozen = Outgoing { id, slots, to: task.to, phase, first: 0, revived: true };
+            let frozen = Outgoing { id, slots, to: task.to, phase, first: 0, is_source_promoted: true };
             migrations.outgoing.insert(known.unwrap_or(frozen)).phase != OutPhase::Given
         };
         owned = if owns { owned.union(&task.slots) } else { owned.difference(&task.slots) };
@@ -305,6 +318,7 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
     abandon_import(migrations);
     (migrations.purge, migrations.purge_cursor) = (SlotSet::all().difference(&owned), Vec::new());
     migrations.adopted = *incarnation;
+    txn.instruct(Instruction::Adopted);
     let counters = txn.counters_mut();
     counters.version = counters.version.max(incarnation * SKIPPED_VERSIONS) + SKIPPED_VERSIONS;
     update_slots(txn, |table| {
@@ -342,13 +356,15 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     let (mut examined, mut stopped_at, mut obsolete) = (0, None, Vec::new());
+    let mut examined_bytes = 0;
     let (from, max_rows) = (resume_after(&migrations.purge_cursor), txn.config().step_rows);
     scan_kinds(txn.view(), |kind| kind.purged, &from, &mut |row, _| {
         if keys::slot_of(row).is_some_and(|slot| migrations.purge.contains(slot)) {
             obsolete.push(row.to_vec());
         }
         examined += 1;
-        if examined < max_rows {
+        examined_bytes += row.len();
+        if examined < max_rows && examined_bytes < MAX_PURGE_BYTES {
             return ControlFlow::Continue(());
         }
         stopped_at = Some(row.to_vec());

@@ -4,7 +4,7 @@ mod group;
 mod late;
 mod promoted;
 
-use super::migrator::FREEZE_TIMEOUT_MS;
+use super::migrator::{FREEZE_TIMEOUT_MS, MIN_BACKLOG_TO_THROTTLE_COPY};
 use super::*;
 use crate::cluster::slot_migration::{MigrationTask, SlotSet, SlotSpan};
 use crate::cluster::slots::{SlotTable, slot};
@@ -153,6 +153,7 @@ impl Pair {
             promoted_incarnation: promoted_incarnation(self.incarnation),
             migrations: &published.migrations,
             version: published.counters.version,
+            bytes: published.counters.bytes,
             outgoing_task: task.as_ref(),
             incoming_task: None,
             next_migration_id: 100,
@@ -334,7 +335,7 @@ fn a_migration_can_be_cancelled_until_the_target_owns_the_slots() {
 
 /// The source is promoted from a replica that predates the migration.
 #[test]
-fn a_source_that_forgot_its_migration_gives_up_what_the_target_took() {
+fn a_source_that_lost_its_migration_state_releases_the_migrated_slots() {
     for (cancelled, switched) in [(false, false), (true, false), (false, true)] {
         let mut pair = Pair::new(11);
         pair.lossy = false;
@@ -357,7 +358,7 @@ fn a_source_that_forgot_its_migration_gives_up_what_the_target_took() {
 /// The source is promoted from an old replica while the target is receiving. The target's rows then come from a
 /// lost history, so the migration is aborted, and the next one succeeds.
 #[test]
-fn a_source_that_lost_the_end_of_its_migration_aborts_it() {
+fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
     let mut tried = 0;
     for seed in 0..30 {
         let mut pair = Pair::new(seed);
@@ -372,8 +373,8 @@ fn a_source_that_lost_the_end_of_its_migration_aborts_it() {
         let complete = |pair: &Pair| {
             let migrations = pair.target.published().migrations;
             migrations
-                .taking()
-                .is_some_and(|taking| matches!(taking.at, TransferPosition::Changes(next) if next > 3))
+                .active_incoming()
+                .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(next) if next > 3))
         };
         pair.run(true, |pair| complete(pair) || pair.target.published().migrations.received().is_some());
         if !complete(&pair) {
@@ -470,7 +471,7 @@ fn a_group_in_a_migration_is_not_cleared() {
     let mut pair = Pair::new(7);
     (0..50).for_each(|_| pair.write());
     pair.start_migration(1, half());
-    pair.run(false, |pair| pair.target.published().migrations.taking().is_some());
+    pair.run(false, |pair| pair.target.published().migrations.active_incoming().is_some());
     for group in [&mut pair.source, &mut pair.target] {
         assert!(group.execute(Transaction::single(KeyspaceCommand::Clear)).is_err());
     }
@@ -481,7 +482,8 @@ fn a_group_in_a_migration_is_not_cleared() {
     ));
 }
 
-/// Runs a migration under more writes than it can copy. `is_done` is told whether a write was just throttled.
+/// Runs a migration under more writes than it can copy. The second argument of `is_done` is whether a write was
+/// just throttled.
 fn overload(pair: &mut Pair, mut is_done: impl FnMut(&Pair, bool) -> bool) {
     let moving: Vec<_> = keys_in(half()).take(40).collect();
     for round in 0..2000 {
@@ -507,6 +509,54 @@ fn writes_that_outrun_a_migration_are_throttled_until_it_finishes() {
         pair.target.published().migrations.received().is_some()
     });
     assert!(throttled);
+}
+
+#[test]
+fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
+    let out = Outgoing {
+        id: 1,
+        slots: half(),
+        to: 1,
+        phase: OutPhase::Following,
+        first: 0,
+        is_source_promoted: false,
+    };
+    let outbox_end = MIN_BACKLOG_TO_THROTTLE_COPY;
+    let migrations = Migrations { outgoing: Some(out), outbox_end, ..Migrations::default() };
+    let (mut migrator, mut sent, mut limits) = (Migrator::default(), 0, Vec::new());
+    for second in 0..40 {
+        let inputs = Inputs {
+            now: second * 1000,
+            group: 0,
+            incarnation: 1,
+            promoted_incarnation: 0,
+            migrations: &migrations,
+            version: 0,
+            bytes: 10_000,
+            outgoing_task: None,
+            incoming_task: None,
+            next_migration_id: 2,
+            slots: None,
+            rate: None,
+        };
+        match migrator.next(&inputs) {
+            Action::Send(out, at) => {
+                sent += 1;
+                let next = TransferPosition::Copy(vec![sent]);
+                let rows = vec![MigratedRow { row: Vec::new(), value: None }; 10];
+                migrator.import(
+                    &inputs,
+                    out,
+                    at,
+                    TransferChunk { rows, next: next.clone(), bytes: 1000, clock: 0, index: 0 },
+                );
+                migrator.on_reply(&inputs, TargetState::Receiving(next));
+            }
+            Action::Propose(Step::Throttle { limit, .. }) if sent > 20 => limits.push(limit - outbox_end),
+            action => panic!("{action:?} after {sent} chunks"),
+        }
+    }
+    assert_eq!(limits[..3], [5, 10, 15]);
 }
 
 #[test]
@@ -541,12 +591,12 @@ fn golden_migration() {
         for (group, step) in steps.into_iter().filter_map(|(group, step)| Some((group, step?))) {
             let step = match step {
                 Step::Import(import) => {
-                    let of =
-                        if matches!(import.at, TransferPosition::Copy(_)) { "the copy" } else { "changes" };
+                    let phase =
+                        if matches!(import.at, TransferPosition::Copy(_)) { "copy" } else { "catch-up" };
                     format!(
-                        "Import {} rows of {of}{}",
+                        "Import ({phase}, rows={}{})",
                         import.rows.len(),
-                        import.last.map_or("", |_| ", the last")
+                        import.last.map_or("", |_| ", final")
                     )
                 }
                 step => format!("{step:?}").chars().take_while(char::is_ascii_alphabetic).collect(),

@@ -1,6 +1,6 @@
 //! Reads the rows that the source sends.
 //!
-//! The table of row kinds says which rows migrate. The target derives the others, such as the expiry index.
+//! The table of row kinds defines which rows migrate. The target derives the others, such as the expiry index.
 
 use super::{Outgoing, TransferPosition};
 use crate::codec::Blob;
@@ -46,6 +46,8 @@ pub struct TransferChunk {
     pub bytes: usize,
     /// The group clock in the view that they were read from.
     pub clock: u64,
+    /// The last entry that this view includes.
+    pub index: u64,
 }
 
 impl TransferChunk {
@@ -66,7 +68,7 @@ impl TransferChunk {
         let (from, mut examined) = (resume_after(after), 0);
         let visit = |row: &[u8], value: &[u8]| {
             // Every session is copied, whatever its last request touched: an earlier request for these slots may
-            // still be in flight, and the target must not take it for a new one.
+            // still be in flight, and the target must not mistake it for a new one.
             if keys::slot_of(row).is_none_or(|slot| out.slots.contains(slot)) {
                 self.push(view, row, Some(value))?;
             }
@@ -112,8 +114,9 @@ pub fn read_chunk(
     limit: usize,
 ) -> Result<TransferChunk> {
     let missing = || Error::new(ErrorCode::Corrupt, "the migration source has no counters row");
-    let clock = Counters::decode(&view.get(&keys::COUNTERS_ROW)?.ok_or_else(missing)?)?.clock;
-    let mut chunk = TransferChunk { rows: Vec::new(), next: at.clone(), bytes: 0, clock };
+    let Counters { clock, index, .. } =
+        Counters::decode(&view.get(&keys::COUNTERS_ROW)?.ok_or_else(missing)?)?;
+    let mut chunk = TransferChunk { rows: Vec::new(), next: at.clone(), bytes: 0, clock, index };
     match at {
         TransferPosition::Copy(after) => chunk.read_copy(view, out, after, limit)?,
         TransferPosition::Changes(first) => chunk.read_changes(view, *first, limit)?,

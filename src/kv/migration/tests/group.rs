@@ -213,7 +213,7 @@ impl Group {
         for (row, value) in self.records() {
             let (meta, _) = record::decode_meta(&value).unwrap();
             count += 1;
-            bytes += row.len() as u64 - 1 + meta.size;
+            bytes += row.len() as u64 - 1 + meta.stored_size();
             expiring += u64::from(meta.expires.is_some());
         }
         let Published { counters, databases, .. } = self.published();
@@ -225,6 +225,6 @@ impl Group {
         assert_eq!(rows_like(&keys::expiry(0, b"")), expiring);
         assert_eq!(rows_like(&keys::session(&[0; 16])), counters.requests);
         assert_eq!(rows_like(&keys::session_age(0, &[0; 16])), counters.requests);
-        assert_eq!(rows_like(keys::UPLOADS.0) + rows_like(keys::GARBAGE_ROWS.0), counters.loose);
+        assert_eq!(rows_like(keys::UPLOADS.0) + rows_like(keys::GARBAGE_ROWS.0), counters.unreferenced);
     }
 }

@@ -15,7 +15,9 @@ fn a_delayed_request_is_not_executed_again_by_the_new_owner() {
     pair.start_migration(1, half());
     pair.run(false, |pair| {
         let migrations = pair.target.published().migrations;
-        migrations.taking().is_some_and(|taking| matches!(taking.at, TransferPosition::Changes(_)))
+        migrations
+            .active_incoming()
+            .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(_)))
     });
     // The copy is complete, so only the outbox can carry this session.
     pair.source.execute_all(vec![request(8, 5, &half()), request(8, 6, &stays)]);
@@ -37,7 +39,7 @@ fn a_ttl_is_not_shortened_by_downtime_of_the_source() {
     let mut pair = Pair::new(5);
     let key = keys_in(half()).next().unwrap();
     pair.start_migration(1, half());
-    pair.run(false, |pair| pair.target.published().migrations.taking().is_some());
+    pair.run(false, |pair| pair.target.published().migrations.active_incoming().is_some());
     pair.target.clock += 5 * MINUTE;
     pair.source.execute(put(&key, b"v", Some(10 * MINUTE))).unwrap();
     pair.finish();
@@ -49,7 +51,7 @@ fn a_ttl_is_not_shortened_by_downtime_of_the_source() {
 #[test]
 fn keys_that_expired_at_the_source_do_not_reappear_at_the_target() {
     let mut pair = Pair { lossy: false, ..Pair::new(5) };
-    // The migrating key expires after more keys than one step removes.
+    // More keys expire before the migrating key than one step can remove.
     let keys = keys_in(SlotSet::all().difference(&half())).take(4100);
     pair.source.execute_all(keys.map(|key| put(&key, b"v", Some(60_000))).collect());
     pair.source.execute(put(&keys_in(half()).next().unwrap(), b"v", Some(60_000))).unwrap();
@@ -84,6 +86,7 @@ fn late_steps_change_nothing() {
     pair.finish();
     let slots = half();
     let import = |at: TransferPosition, last| Import {
+        source: Default::default(),
         id: 1,
         slots: slots.clone(),
         to: 1,

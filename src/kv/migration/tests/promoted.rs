@@ -91,8 +91,8 @@ impl World {
     /// Returns `true` if the group has received the whole copy, but does not own the slots yet.
     fn has_received(&self, group: usize) -> bool {
         self.migrations(group)
-            .taking()
-            .is_some_and(|taking| matches!(taking.at, TransferPosition::Changes(_)))
+            .active_incoming()
+            .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(_)))
     }
 
     fn served(&self, group: usize) -> SlotSet {
@@ -134,6 +134,7 @@ impl World {
             promoted_incarnation: promoted_incarnation(self.incarnations[group]),
             migrations: &published.migrations,
             version: published.counters.version,
+            bytes: published.counters.bytes,
             outgoing_task: view.migrations.values().find(|task| task.from == number),
             incoming_task: view.migrations.values().find(|task| task.to == number),
             next_migration_id: view.next_migration_id.max(1),
@@ -159,7 +160,7 @@ impl World {
                 (out.to, self.migrators[group].import(&inputs, out, at, chunk))
             }
         };
-        // A request is rejected if either side has an outdated incarnation of the other.
+        // A request is rejected if either side's view of the other's incarnation is outdated.
         let to_knows = self.views[to as usize].group(number).incarnation;
         let fits = view.group(to).incarnation == self.incarnations[to as usize]
             && self.incarnations[group] >= to_knows;
@@ -299,7 +300,7 @@ impl World {
         self.topology.migrations.is_empty()
             && (0..GROUPS as usize).all(|group| {
                 let migrations = self.migrations(group);
-                migrations.touches().is_none() && !migrations.has_leftovers() && !self.awaits(group)
+                migrations.active_id().is_none() && !migrations.has_leftovers() && !self.awaits(group)
             })
     }
 

@@ -1,0 +1,165 @@
+//! Blocking commands.
+//!
+//! By itself, a blocking command replies nil if it finds nothing, as it does inside `MULTI`. With a [`Wait`], the
+//! leader parks it instead; see [`super::waiters`].
+//!
+//! Once a command has waited, it follows Redis' rules for a blocked client: it is served from one key at a time,
+//! and ignores a key of another type.
+
+use super::types::list::ListCommand;
+use super::types::sorted_set::SortedSetCommand;
+use super::types::stream::{StreamCommand, StreamRead};
+use super::{Command, Failure, Key, Keys, Outcome, Reply, Request, Transaction, Txn, ValueType};
+use crate::codec::Blob;
+use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
+
+/// Makes the leader park a blocking command that finds nothing. The command must be alone in its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// How long it stays parked before the response is [`Stop::Blocked`](super::Stop::Blocked). With 0 it is not
+    /// parked, and replies [`Reply::NilArray`].
+    pub timeout_ms: u32,
+    /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
+    pub rank: u64,
+}
+
+/// The event that a blocked command is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Interest {
+    List,
+    SortedSet,
+    Stream,
+    /// Stream entries that the consumer group with this name has not delivered.
+    Group(Blob),
+}
+
+impl Interest {
+    /// Whether all waiters with this interest want the same elements, and each element serves only one.
+    pub(super) fn is_competitive(&self) -> bool {
+        *self != Interest::Stream
+    }
+}
+
+impl Command {
+    /// How long a blocking command may wait, where 0 means no limit. `None` for other commands.
+    pub fn block_timeout_ms(&self) -> Option<u64> {
+        match self {
+            Command::List(command) => command.block_timeout_ms(),
+            Command::SortedSet(command) => command.block_timeout_ms(),
+            Command::Stream(command) => command.block_timeout_ms(),
+            _ => None,
+        }
+    }
+
+    fn blocking_keys(&self) -> Keys<'_> {
+        match self {
+            Command::List(command) => command.blocking_keys(),
+            Command::SortedSet(command) => command.blocking_keys(),
+            Command::Stream(command) => command.blocking_keys(),
+            _ => Keys::new(),
+        }
+    }
+}
+
+impl Request {
+    /// The command and its wait, if the request consists of a blocking command that has one.
+    pub fn as_blocking(&self) -> Option<(&Command, Wait)> {
+        let [Transaction { commands, preconditions, wait: Some(wait), .. }] = &self.transactions[..] else {
+            return None;
+        };
+        let [command] = &commands[..] else { return None };
+        (preconditions.is_empty() && command.block_timeout_ms().is_some()).then_some((command, *wait))
+    }
+}
+
+/// What a blocking command waits for, and on which keys.
+pub(super) fn interest_of(command: &Command) -> Option<(Interest, Keys<'_>)> {
+    let interest = match command {
+        Command::List(_) => Interest::List,
+        Command::SortedSet(_) => Interest::SortedSet,
+        Command::Stream(StreamCommand::Read(read)) => match &read.consumer {
+            Some((group, _)) => Interest::Group(group.to_vec().into()),
+            None => Interest::Stream,
+        },
+        _ => return None,
+    };
+    Some((interest, command.blocking_keys()))
+}
+
+/// Whether a blocking command found nothing and continues to wait. It has no reply then, and its request ID is
+/// not used up.
+pub(super) fn is_unserved(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Executed(replies) if replies.is_empty())
+}
+
+/// Evaluates a blocking command that has just arrived. If it has to wait for the entries after `$`, `resolved`
+/// is set to the command with actual IDs.
+pub(super) fn attempt(
+    txn: &mut Txn<'_>,
+    command: &Command,
+    wait: Wait,
+    resolved: &mut Option<Command>,
+) -> Result<Outcome, Failure> {
+    let outcome = if wait.rank == 0 { execute(txn, command)? } else { resume(txn, command, None)? };
+    if !is_unserved(&outcome) {
+        return Ok(outcome);
+    }
+    if wait.timeout_ms == 0 {
+        return Ok(Outcome::Executed(smallvec![Reply::NilArray]));
+    }
+    if let Command::Stream(stream @ StreamCommand::Read(read)) = command
+        && wait.rank == 0
+        && read.consumer.is_none()
+        && read.streams.iter().any(|(_, position)| *position == Ok(None))
+    {
+        *resolved = Some(stream.resolve_positions(txn)?.into());
+    }
+    Ok(outcome)
+}
+
+/// Evaluates a command that has been waiting, on the key that has changed or else on each of its keys.
+pub(super) fn resume(
+    txn: &mut Txn<'_>,
+    command: &Command,
+    changed: Option<&Key>,
+) -> Result<Outcome, Failure> {
+    let keys = command.blocking_keys().into_iter().enumerate();
+    for (index, key) in keys.filter(|(_, key)| changed.is_none_or(|changed| changed == *key)) {
+        let value_type = txn.lookup(key)?.meta().map(|meta| meta.value_type);
+        let Some(narrowed) = narrow(command, index, key, value_type) else { continue };
+        let outcome = execute(txn, &narrowed)?;
+        if !is_unserved(&outcome) {
+            return Ok(outcome);
+        }
+    }
+    Ok(Outcome::Executed(SmallVec::new()))
+}
+
+/// Restricts a command to `key`, which is at `index` among its blocking keys. Returns `None` if a key of
+/// `value_type` cannot serve it.
+fn narrow(command: &Command, index: usize, key: &Key, value_type: Option<ValueType>) -> Option<Command> {
+    Some(match (command, value_type) {
+        (&Command::List(ListCommand::PopFirst { end, count, timeout_ms, .. }), Some(ValueType::List)) => {
+            ListCommand::PopFirst { keys: vec![key.clone()], end, count, timeout_ms }.into()
+        }
+        (Command::List(ListCommand::Move { .. }), Some(ValueType::List)) => command.clone(),
+        (
+            &Command::SortedSet(SortedSetCommand::PopFirst { end, count, timeout_ms, .. }),
+            Some(ValueType::SortedSet),
+        ) => SortedSetCommand::PopFirst { keys: vec![key.clone()], end, count, timeout_ms }.into(),
+        (Command::Stream(StreamCommand::Read(read)), _) => {
+            let (streams, consumer) = (vec![read.streams.get(index)?.clone()], read.consumer.clone());
+            StreamCommand::Read(Box::new(StreamRead { streams, consumer, waiting: true, ..**read })).into()
+        }
+        _ => return None,
+    })
+}
+
+fn execute(txn: &mut Txn<'_>, command: &Command) -> Result<Outcome, Failure> {
+    Ok(Outcome::Executed(match txn.with_savepoint(|txn| command.execute(txn)) {
+        Ok(Reply::Nil | Reply::NilArray) => SmallVec::new(),
+        Err(Failure::Command(error)) => smallvec![Reply::Error(error)],
+        reply => smallvec![reply?],
+    }))
+}

@@ -1,0 +1,139 @@
+//! Requests whose cost is not apparent from their size or from their reply.
+
+use super::*;
+use crate::cluster::view::{CollectionPage, Item};
+use crate::kv::collection::MAX_CHEAP_TOMBSTONES;
+use crate::kv::export::PageQuery;
+use crate::server::resp::parse_script_call;
+use bytes::Bytes;
+use std::cell::Cell;
+
+/// Parses a Redis command whose arguments are separated by spaces.
+fn command(line: &str) -> Command {
+    let arguments: Vec<_> = line.split_whitespace().map(|word| Bytes::from(word.to_owned())).collect();
+    let Ok(ScriptCall::Command(command)) = parse_script_call(0, &arguments) else { panic!("{line:.80}") };
+    command
+}
+
+fn numbers(count: u64) -> String {
+    (0..count).map(|number| format!("{number} ")).collect()
+}
+
+fn group_with_work_limit(work_bytes: u64) -> Group {
+    let defaults = Config::default();
+    let (full, large_read) =
+        (Limits { work_bytes, ..defaults.full }, Limits { work_bytes, ..defaults.large_read });
+    Group::with_config(Config { full, large_read, ..defaults })
+}
+
+#[track_caller]
+fn assert_too_large(group: &mut Group, commands: impl IntoIterator<Item = Command>) {
+    assert_eq!(group.multi(commands).err().map(|error| error.code()), Some(ErrorCode::RequestTooLarge));
+}
+
+#[test]
+fn reads_check_the_time_before_each_seek() {
+    let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
+    group.run(command("SADD t a"));
+    let read_slowly = |command: Command, budget| {
+        let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
+        let time = Cell::new(0);
+        let elapsed_us = &|| time.replace(time.get() + 2_000_000);
+        (read(&group.snapshot(), &request, &mut response, 0, 0, budget, elapsed_us).unwrap(), response)
+    };
+    assert_eq!(read_slowly(command("SUNION t t"), ReadBudget::Small).0, ReadProgress::OutOfBudget);
+    let error = read_slowly(command("SUNION t t"), ReadBudget::Large).1.into_reply().unwrap_err();
+    assert_eq!(error.code(), ErrorCode::Overloaded);
+    assert_eq!(read_slowly(command("SISMEMBER t a"), ReadBudget::Small).0, ReadProgress::Done);
+    let list = KeyspaceCommand::List(ListQuery { limit: 10, ..ListQuery::default() });
+    assert!(read_slowly(list.into(), ReadBudget::Large).1.into_reply().is_ok());
+}
+
+#[test]
+fn only_scans_that_may_cross_many_tombstones_need_the_full_budget() {
+    let (mut group, count) = (Group::new(), MAX_CHEAP_TOMBSTONES + 1);
+    group.run(command(&format!("SADD set a b {}", numbers(count))));
+    group.run(command(&format!("SREM set {}", numbers(count))));
+    group.run(command(&format!("RPUSH queue {} a b", numbers(count))));
+    group.run(command(&format!("LPOP queue {count}")));
+    let progress = |line| group.read(command(line), ReadBudget::Small).0;
+    assert_eq!(progress("SMEMBERS set"), ReadProgress::OutOfBudget);
+    assert_eq!(["SISMEMBER set a", "LRANGE queue 0 -1"].map(progress), [ReadProgress::Done; 2]);
+}
+
+#[test]
+fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
+    let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
+    group.run(command(&format!("ZADD long 1 {long}")));
+    group.run(command("ZADD short 1 a"));
+    assert_too_large(&mut group, [command(&format!("ZDIFF 51 long {}", "short ".repeat(50)))]);
+    group.run(command(&format!("SADD packed {}", numbers(100))));
+    assert_too_large(&mut group, [command(&format!("SINTERCARD 50 {} LIMIT 1", "packed ".repeat(50)))]);
+    assert_too_large(&mut group, vec![increment(&long); 50]);
+}
+
+#[test]
+fn pages_resume_at_long_names() {
+    let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
+    group.run(command("XGROUP CREATE stream small 0 MKSTREAM"));
+    group.run(command("XGROUP CREATECONSUMER stream small reader"));
+    group.run(command("XADD stream 1-0 a b"));
+    group.run(command("XREADGROUP GROUP small reader STREAMS stream >"));
+    for number in 0..40 {
+        group.run(command(&format!("ZADD sorted 1 {long}{number}")));
+        group.run(command(&format!("XGROUP CREATE stream {long}{number} 0")));
+        group.run(command(&format!("XGROUP CREATECONSUMER stream small {long}{number}")));
+    }
+    // The stream's pages also include a group and a consumer with short names, a pending entry, an entry, and the
+    // stream's state.
+    for (name, expected) in [("sorted", 40), ("stream", 85)] {
+        for limit in [1, 3] {
+            let (mut items, mut cursor) = (Vec::<Item>::new(), None);
+            loop {
+                let query = PageQuery { key: key(name), cursor, limit, with_state: true };
+                let Reply::Bytes(json) = group.run(KeyCommand::Page(Box::new(query))) else { panic!() };
+                let page: CollectionPage = serde_json::from_slice(&json).unwrap();
+                assert!(page.items.iter().all(|item| !items.contains(item)));
+                items.extend(page.items);
+                cursor = page.cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(items.len(), expected, "{name}");
+        }
+    }
+}
+
+#[test]
+fn clear_copies_a_bounded_amount_of_remembered_replies() {
+    let mut group = Group::with_config(Config { max_remembered_bytes: MIB, ..Config::default() });
+    group.run(set("large", vec![1; MIB / 2]));
+    let request = |number: u32| with_id(&number.to_string(), [get("large"), increment("n")]);
+    (0..12).for_each(|number| drop(group.transact(request(number)).unwrap()));
+    assert_eq!(group.run(KeyspaceCommand::Flush { database: None }), Reply::Flushed(SlotSet::default()));
+    group.run(KeyspaceCommand::Clear);
+    let errors: Vec<_> = (0..12).filter_map(|number| group.transact(request(number)).err()).collect();
+    assert!(errors.len() == 5 && errors.iter().all(|error| error.code() == ErrorCode::UnknownOutcome));
+    assert_eq!(group.value("n"), None);
+    group.check_counts();
+}
+
+#[test]
+fn published_messages_are_limited() {
+    let mut group = Group::new();
+    let publish = |length, count| vec![command(&format!("PUBLISH {} m", "c".repeat(length))); count];
+    assert_too_large(&mut group, publish(1, 8193));
+    assert_too_large(&mut group, publish(1024, 129));
+    let response = group.submit(&pipeline(vec![Transaction::atomic(publish(1, 8192)); 2]));
+    assert!(response.publications.messages.len() == 8192 && matches!(response.stop, Some(Stop::Yield)));
+}
+
+#[test]
+fn sparse_bitmap_counts_only_its_stored_blocks() {
+    let mut group = Group::new();
+    group.multi([command("SETBIT a 4294967295 1"), copy("a", "b"), set("c", vec![1; 100])]).unwrap();
+    assert!(group.machine.size_of_state() < 4096);
+    group.multi([delete("a"), delete("b")]).unwrap();
+    assert_eq!(group.machine.size_of_state(), 101);
+}

@@ -1,0 +1,389 @@
+//! Scripts: their semantics, their libraries, and attacks on the sandbox.
+
+use super::*;
+use crate::server::resp::parse_script_call;
+use std::time::{Duration, Instant};
+
+fn group_with(real_time: bool, time_us: u64) -> Group {
+    let (defaults, scripts) =
+        (Config::default(), ScriptConfig { parser: Some(parse_script_call), real_time });
+    Group::with_config(Config { scripts, full: Limits { time_us, ..defaults.full }, ..defaults })
+}
+
+/// A group whose time limit does not depend on the load of the machine.
+fn group() -> Group {
+    group_with(false, 500_000)
+}
+
+fn script(source: &str) -> Transaction {
+    let script = Script::new(source.as_bytes()).unwrap();
+    Transaction::single(Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], false))))
+}
+
+/// Returns the reply, or the error of the transaction, as text.
+fn eval_as(group: &mut Group, caller: Caller, source: &str) -> String {
+    fn show(reply: &Reply) -> String {
+        match reply {
+            Reply::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Reply::Integer(integer) => integer.to_string(),
+            Reply::Array(elements) => {
+                format!("[{}]", elements.iter().map(show).collect::<Vec<_>>().join(" "))
+            }
+            Reply::Error(error) => format!("-{}", error.0),
+            reply => format!("{reply:?}"),
+        }
+    }
+    match group.submit(&Request::single(caller, script(source))).results.remove(0) {
+        Ok(outcome) => show(&outcome.into_reply()),
+        Err(error) => format!("aborted: {error}"),
+    }
+}
+
+fn eval(group: &mut Group, source: &str) -> String {
+    eval_as(group, Caller::admin(), source)
+}
+
+#[track_caller]
+fn check(cases: &[(&str, &str)]) {
+    let mut group = group();
+    let results = cases.iter().map(|(source, expected)| (source, expected, eval(&mut group, source)));
+    let failures = results.filter(|(_, expected, actual)| match expected.strip_prefix('~') {
+        Some(part) => !actual.contains(part),
+        None => actual != **expected,
+    });
+    let failures: Vec<_> =
+        failures.map(|(source, _, actual)| format!("{source:.200} => {actual:.200}")).collect();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn checkpoints_preserve_control_flow_and_line_numbers() {
+    let long_block = "x = x + 1 ".repeat(3000);
+    check(&[
+        (
+            "local s = 0 for i = 1, 10 do if i % 2 == 0 then s = s + i elseif i > 7 then break end end return s",
+            "20",
+        ),
+        ("local s = '' for k, v in ipairs({'a', 'b'}) do s = s .. k .. v end return s", "1a2b"),
+        ("local i = 0 repeat i = i + 1 until i >= 3 while i < 9 do i = i * 2 end return i", "12"),
+        ("local a, b = 1, 2 return {a < b, a == b, not (a >= b) and 'x' or 'y'}", "[1 Nil x]"),
+        (
+            "local a = 'a' return a..1 ..a..2 ..a..3 ..a..4 ..a..5 ..a..6 ..a..7 ..a..8 ..a..9",
+            "a1a2a3a4a5a6a7a8a9",
+        ),
+        ("local function f(...) local t = {n = 1, ...} return #t + t.n, ... end return {f(5, 6)}", "[3 5 6]"),
+        (&format!("local x = 0 for i = 1, 2 do {long_block} end return x"), "6000"),
+        (&format!("local x = 0 for i = 1, 2 do {} end", long_block.repeat(4)), "~too long a block"),
+        (&format!("local x = 1{}x = x + {{}}", "\n".repeat(700)), "~on @user_script:701."),
+        ("return (", "~-ERR Error compiling script (new function): user_script:1:"),
+    ]);
+}
+
+#[test]
+fn libraries_match_redis() {
+    check(&[
+        (
+            "return cjson.encode({1, 0.1, 'a/\\1', {}, {k = cjson.null}})",
+            r#"[1,0.1,"a\/\u0001",{},{"k":null}]"#,
+        ),
+        ("return cjson.encode({1e15, 1/3, -0.00001})", "[1e+15,0.33333333333333,-1e-05]"),
+        (r#"return cjson.decode(' {"a": [1, "\\ud83d\\ude00\\n", true]} ').a"#, "[1 \u{1f600}\n 1]"),
+        (
+            "return {pcall(cjson.decode, '[1,]')}",
+            "[Nil Expected value but found invalid token at character 4]",
+        ),
+        ("return cjson.encode({[100] = 1})", "~excessively sparse"),
+        (
+            "return {cmsgpack.unpack(cmsgpack.pack(-33, 2^40, {'a', {}}, true))}",
+            "[-33 1099511627776 [a []] 1]",
+        ),
+        (
+            "return {struct.unpack('>hI3sBc0', struct.pack('>hI3sBc0', -2, 70000, 'z', 2, 'ab'))}",
+            "[-2 70000 z ab 11]",
+        ),
+        ("return struct.size('!bid')", "16"),
+        ("return {bit.band(0xff, -2), bit.lshift(1, 31), bit.tohex(255, -4)}", "[254 -2147483648 00FF]"),
+        ("return {math.mod(7, 4), string.gfind('ab', '.')(), loadstring('return 1 + 1')()}", "[3 a 2]"),
+        ("local t = {3, 1, 2} table.sort(t) return t", "[1 2 3]"),
+        ("return redis.call('echo', 1700000000000 * 4096 + 1)", "6963200000000001"),
+        ("return redis.call('echo', 0.1)", "0.10000000000000001"),
+        ("return {pcall(redis.call, 'select', 99)}", "[Nil ERR DB index is out of range]"),
+        ("return {(pcall(unpack, {}, 1, 8000)), select('#', unpack({}, 1, 7999))}", "[Nil 7999]"),
+        ("redis.call('mset', 'a1', 1, 'a2', 1, 'b', 1) return redis.call('keys', 'a*')", "[a1 a2]"),
+        ("redis.call('set', 'big', ('x'):rep(3e6)) return #redis.call('get', 'big')", "3000000"),
+        ("return {(('a'):rep(1e6) .. 'b'):find(('a'):rep(1e3) .. 'b', 1, true)}", "[999001 1000001]"),
+    ]);
+}
+
+#[test]
+fn an_error_keeps_earlier_writes() {
+    let mut group = group();
+    assert!(
+        eval(&mut group, "redis.call('set', 'k', 'v') redis.call('incr', 'k')")
+            .starts_with("-ERR value is not")
+    );
+    assert_eq!(group.value("k"), Some(b"v".to_vec()));
+}
+
+#[test]
+fn an_expensive_script_is_deferred_to_the_full_budget() {
+    let mut group = group();
+    for (source, is_light) in [
+        ("for i = 1, 100 do redis.call('incr', 'k') end", true),
+        ("pcall(function() for i = 1, 5000 do redis.call('incr', 'k') end end)", false),
+        ("pcall(string.rep, 'x', 1e7)", false),
+        ("local function f(...) return f(unpack({}, 1, 7000)) end pcall(f)", false),
+    ] {
+        let request = pipeline([script(source)]);
+        let response = group.evaluate_on(&*group.snapshot().view, &request, Effort::Light);
+        assert_eq!(response.is_some(), is_light, "{source}");
+    }
+    assert_eq!(group.value("k"), Some(b"100".to_vec()));
+}
+
+#[test]
+fn escapes_from_the_sandbox_fail() {
+    // CVE-2022-0543 used `package`, and CVE-2025-46818 the environments of functions.
+    let names =
+        "os io package require debug buffer coroutine load loadfile dofile print getfenv setfenv newproxy";
+    for name in names.split(' ') {
+        check(&[(&format!("return {name}"), "~nonexistent global variable")]);
+    }
+    check(&[
+        (
+            "return {table.move == nil, table.create == nil, string.dump == nil, ('').pack == nil}",
+            "[1 1 1 1]",
+        ),
+        // CVE-2015-4335: crafted bytecode.
+        ("return {loadstring('\\27Lua') == nil, loadstring('\\9\\3\\0\\0\\0') == nil}", "[1 1]"),
+        ("\u{9}\u{3}\u{0}\u{0}", "~Error compiling"),
+        // CVE-2025-46818: the metatables of basic types.
+        ("getmetatable('').__index = {}", "~readonly table"),
+        ("getmetatable('').__index.rep = nil", "~readonly table"),
+        ("setmetatable(1, {})", "~table expected"),
+        ("setmetatable(cjson.null, {})", "~table expected"),
+        ("getmetatable(_G).__index = nil", "~readonly table"),
+        ("setmetatable(_G, nil)", "~readonly table"),
+        ("x = 1", "~readonly table"),
+        ("loadstring('x = 1')()", "~readonly table"),
+        ("return loadstring('return require')()", "~nonexistent global variable"),
+        ("redis.call = nil", "~readonly table"),
+        ("table.sort(string)", "~readonly table"),
+        // The errors of Rust functions are userdata with a metatable that all calls share.
+        (
+            "return {type(select(2, pcall(cjson.decode, ''))), select(2, xpcall(bit.bor, type))}",
+            "[string string]",
+        ),
+        (
+            "local function check(t, seen) if type(t) == 'table' and not seen[t] and t ~= KEYS and t ~= ARGV then \
+             seen[t] = true assert(not pcall(rawset, t, 'x', 1)) check(getmetatable(t), seen) \
+             for _, v in pairs(t) do check(v, seen) end end end check(_G, {}) check(getmetatable(''), {}) return 1",
+            "1",
+        ),
+        ("rawset(_G, 'x', 1)", "~readonly table"),
+        ("table.insert(redis, 1)", "~readonly table"),
+        ("setmetatable(cjson, {})", "~readonly table"),
+    ]);
+}
+
+#[test]
+fn known_crashes_are_errors() {
+    let nested = |open: &str, close: &str| format!("return {}1{}", open.repeat(20_000), close.repeat(20_000));
+    check(&[
+        ("return ('x'):rep(9e5):byte(1, -1)", "~string slice too long"),
+        ("return {('x'):rep(9e5):byte(-2, -1)}", "[120 120]"),
+        // CVE-2025-46817.
+        ("return unpack({1, 2, 3}, 0, 2147483647)", "~too many results"),
+        ("return unpack({1, 2, 3}, -2147483648, 2147483647)", "~too many results"),
+        // Indices that wrap around when they are converted to 32 bits.
+        ("return select('#', unpack({}, 2^31, -2^31 + 1e5))", "0"),
+        ("return select('#', unpack({}, 2^31 - 1, 2^31 + 1))", "~too many results"),
+        ("return select('#', ('x'):rep(1e5):byte(2^31, -1))", "0"),
+        ("return ('x'):rep(1e5):byte(0/0, -1)", "~string slice too long"),
+        // CVE-2022-24834: sizes and nesting in cjson and cmsgpack.
+        ("return cjson.decode(('['):rep(1e6))", "~too many nested"),
+        ("local t = {} t[1] = t return cjson.encode(t)", "~excessive nesting"),
+        ("return cmsgpack.unpack(('\\145'):rep(1e6))", "~Too many nested"),
+        ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "~Missing bytes"),
+        ("return cmsgpack.unpack('\\219\\255\\255\\255\\255')", "~Missing bytes"),
+        ("return cmsgpack.unpack(('\\1'):rep(1e6))", "~too many return values"),
+        ("return struct.pack('I2147483648', 1)", "~overflow"),
+        ("return struct.unpack('bc0', '\\127')", "~too short"),
+        ("return struct.unpack('b', 'x', 2^62)", "~too short"),
+        ("return bit.tohex(1, -2147483648)", "00000001"),
+        // CVE-2025-49844: garbage collection while a chunk is parsed.
+        ("for i = 1, 50 do loadstring('return 1', ('x'):rep(1e5) .. i)() collectgarbage() end return 1", "1"),
+        // CVE-2024-31228.
+        ("redis.call('set', ('a'):rep(4000), 1) return redis.call('keys', ('a*'):rep(5e4) .. 'b')", "[]"),
+        ("return (('a'):rep(3e5)):match(('a?'):rep(3e5))", "~pattern too complex"),
+        ("local function f() return 1 + f() end return f()", "~stack overflow"),
+        ("local function f() return (('x'):gsub('.', f)) end return f()", "~stack overflow"),
+        (
+            "local t = {} t[1] = t local function f() pcall(cjson.encode, t) pcall(cjson.decode, ('['):rep(999)) \
+             return (('x'):gsub('.', f)) end return f()",
+            "~stack overflow",
+        ),
+        ("local t = {} t[1] = t return t", "~reached lua stack limit"),
+        ("error(setmetatable({}, {__tostring = error}))", "~unknown error"),
+        (&nested("(", ")"), "~Error compiling"),
+        (&nested("{", "}"), "~Error compiling"),
+        (&nested("1+", ""), "~Error compiling"),
+        (&nested("function() ", ""), "~Error compiling"),
+    ]);
+    assert!(Script::new(&vec![b' '; 4 << 20]).is_err());
+}
+
+/// Asserts that each attack is aborted promptly with `limit` in its error, although it catches errors.
+fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
+    for (token_id, attack) in (0..).zip(attacks) {
+        let source =
+            format!("--!optimize 2\nredis.call('set', 'k', 1) xpcall(function() {attack} end, type)");
+        let started = Instant::now();
+        let result = eval_as(&mut group, Caller::new(Role::Write, Blob::default(), Some(token_id)), &source);
+        assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
+        assert!(started.elapsed() < Duration::from_secs(3), "{attack:.200} took {:?}", started.elapsed());
+        assert_eq!(group.value("k"), None, "{attack:.200}");
+    }
+}
+
+#[test]
+fn every_slow_script_is_stopped() {
+    let setup = "local a = ('0'):rep(8e6) local b, x = a .. '1'";
+    let straight = |statement: &str| format!("{setup} {}", statement.repeat(9000));
+    assert_aborted(
+        group_with(true, 300_000),
+        "nothing was written",
+        &[
+            "while true do end",
+            "while true do pcall(function() while true do end end) end",
+            "while true do redis.pcall('ping') end",
+            &straight("x = a < b "),
+            &straight("x = a + 1 "),
+            &straight("x = tonumber(a) "),
+            &straight("x = string.upper(a) "),
+            &format!(
+                "{setup} local t = {{}} for i = 1, 5e4 do t[i] = i % 2 == 0 and a or b end table.sort(t)"
+            ),
+            &format!("{setup} local t = {{}} for i = 1, 5e4 do t[i] = a end table.sort(t, string.upper)"),
+            &format!("{setup} local t = {{}} for i = 1, 7000 do t[i] = a end bit.bor(unpack(t))"),
+            "string.find(('a'):rep(50), ('a*'):rep(50) .. 'b')",
+            "string.find(('a'):rep(1e6), '.-b')",
+            "local a, b = ('a'):rep(8e6), ('a'):rep(4e6) .. 'b' while true do a:find(b, 1, true) end",
+            "string.find(('('):rep(1e6), '%b()')",
+            "string.find(('a'):rep(1e6), '(a*)%1b')",
+            "string.gsub(('a'):rep(1e6), '(b?)', ('%1'):rep(1e6))",
+            &format!("{setup} for _ in string.upper, a do end"),
+            &format!(
+                "{setup} local t = setmetatable({{}}, {{__lt = rawequal}}) {}",
+                "x = t < t and a < b ".repeat(2000)
+            ),
+            "while true do loadstring(('local x = 1 do end '):rep(150) .. ('x = x + 1 '):rep(2e4)) end",
+        ],
+    );
+}
+
+#[test]
+fn every_large_allocation_is_stopped() {
+    let tree = "local t = {('x'):rep(1e6)} for i = 1, 14 do t = {t, t, t} end";
+    assert_aborted(
+        group(),
+        "iB",
+        &[
+            "string.rep('x', 1e9)",
+            "local s = 'x' while true do s = s .. s end",
+            "local t, a = {}, ('x'):rep(1e6) for i = 1, 999 do t[i] = a end table.concat(t)",
+            "string.gsub(('x'):rep(1e3), '.', ('y'):rep(1e6))",
+            "local t, a = {}, ('x'):rep(1e6) for i = 1, 999 do t[i] = a end struct.pack(('s'):rep(999), unpack(t))",
+            "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(1e5) .. i end",
+            "local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', ('x'):rep(1e6) .. i) end",
+            "loadstring(('x = 1 '):rep(1e6))",
+            "redis.pcall('set', 'k', ('x'):rep(2e7))",
+            "for i = 1, 100 do redis.pcall('set', 'k' .. i, ('x'):rep(1e6)) end",
+            "local a, t = ('0'):rep(8e6), {} for i = 1, 7000 do t[i] = a end math.max(unpack(t))",
+            &format!("{tree} cmsgpack.pack(t)"),
+            "local t = {} for i = 1, 99 do t[i] = ('x'):rep(2e5) end cjson.encode(t)",
+        ],
+    );
+    assert_aborted(group(), "pattern", &["string.find(('a'):rep(1e6), '[' .. ('b'):rep(1e6) .. 'a]*c')"]);
+    check(&[(&format!("{tree} return t"), "~aborted")]);
+}
+
+#[test]
+fn the_scripts_of_a_transaction_share_one_time_limit() {
+    let mut group = group_with(false, 10_000);
+    let command = script("for i = 1, 20000 do end").commands.remove(0);
+    assert!(group.multi([command.clone()]).is_ok());
+    assert_eq!(group.multi(vec![command; 10]).unwrap_err().code(), ErrorCode::RequestTooLarge);
+}
+
+#[test]
+fn a_read_only_script_runs_on_a_snapshot() {
+    let mut group = group();
+    group.run(set("k", "v"));
+    let script = Script::new(b"return redis.call('get', 'k')").unwrap();
+    let command = Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], true)));
+    for budget in [ReadBudget::Small, ReadBudget::Large] {
+        assert_eq!(group.read(command.clone(), budget).0, ReadProgress::OutOfBudget);
+    }
+    assert_eq!(group.read(command, ReadBudget::Script).1.into_reply().unwrap(), Reply::Bytes("v".into()));
+}
+
+#[test]
+fn a_write_is_rolled_back_if_there_is_no_memory_for_its_reply() {
+    let mut group = group();
+    let mut is_executed = |small_replies_only, reply: &str| {
+        let write = script(&format!("redis.call('set', 'k', 1) return {reply}"));
+        let response = group.submit(&Request { small_replies_only, ..pipeline([write]) });
+        assert_eq!(response.results.is_empty(), matches!(response.stop, Some(Stop::Retry(_))));
+        assert_eq!(group.run(delete("k")), Reply::Integer(response.results.len() as i64));
+        response.stop.is_none()
+    };
+    let (large, errors) = (
+        "('x'):rep(1e5)",
+        "cjson.decode('[' .. ('{\"err\":\"' .. ('x'):rep(999) .. '\"},'):rep(99) .. '1]')",
+    );
+    assert!(is_executed(false, large) && is_executed(true, "1"));
+    assert!(!is_executed(true, large) && !is_executed(true, errors));
+
+    let mut held = group.machine.publish().config.reply_memory.reserve();
+    held.grow_unchecked(1 << 30);
+    assert!(matches!(
+        group.submit(&pipeline([script(&format!("return {large}"))])).stop,
+        Some(Stop::Retry(_))
+    ));
+    assert_eq!(eval(&mut group, "return 1"), "1");
+}
+
+#[test]
+fn nothing_is_shared_between_calls() {
+    check(&[
+        ("KEYS[1] = 1 ARGV.x = 1 redis.setresp(3) cjson.encode_max_depth(1) redis.call('select', 1)", "Nil"),
+        (
+            "redis.call('set', 'k', 1) return {#KEYS, ARGV.x == nil, redis.call('get', 'no') == false}",
+            "[0 1 1]",
+        ),
+        ("redis.call('select', 0) return {cjson.encode({{1}}), redis.call('get', 'k')}", "[[[1]] 1]"),
+    ]);
+}
+
+#[test]
+fn a_forbidden_key_aborts_the_script() {
+    let (mut group, caller) = (group(), Caller::new(Role::Write, "app/".into(), Some(1)));
+    group.run(set("secret", "x"));
+    for call in ["'get', 'secret'", "'keys', 's*'", "'rename', 'app/k', 'other'"] {
+        let source = format!("redis.call('set', 'app/k', 1) pcall(redis.pcall, {call}) return 1");
+        assert!(eval_as(&mut group, caller.clone(), &source).contains("restricted to keys"), "{call}");
+    }
+    assert_eq!(eval_as(&mut group, caller, "return redis.call('keys', '*')"), "[]");
+}
+
+#[test]
+fn tokens_do_not_share_a_virtual_machine() {
+    let mut group = group();
+    let mut heap_kib = |token_id, source: &str| -> u64 {
+        let caller = Caller::new(Role::Write, Blob::default(), Some(token_id));
+        eval_as(&mut group, caller, &format!("{source} return collectgarbage('count')")).parse().unwrap()
+    };
+    assert!(heap_kib(1, "ARGV[1] = ('x'):rep(4e6)") > 3000);
+    assert!(heap_kib(2, "") < 1000);
+}
