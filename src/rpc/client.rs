@@ -24,20 +24,21 @@ use tokio_rustls::TlsConnector;
 const MAX_RAFT_BACKOFF: Duration = Duration::from_millis(160);
 /// The same for other channels. It is short because a caller is waiting to try another node.
 const MAX_CALL_BACKOFF: Duration = Duration::from_millis(10);
-/// A retired connection is remembered for this long after it was opened, for its backoff.
+/// A retired connection stays in the pool for this long after it was opened, to preserve its backoff.
 const RETENTION: Duration = Duration::from_secs(10);
 
 static NEXT_CLIENT_ID: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The [`Channel::Forward`] connections whose tasks run on this thread.
+    /// The [`Channel::Forward`] and [`Channel::Wait`] connections whose tasks run on this thread.
     static LOCAL_POOL: RefCell<Pool> = RefCell::default();
 }
 
 /// A node's handle for calling other nodes. Clones share their connections.
 ///
-/// Connections are opened on demand. [`Channel::Forward`] connections belong to the calling thread, so that a
-/// forwarded request stays on one thread. All others run on a background thread, which ends with the last clone.
+/// Connections are opened on demand. [`Channel::Forward`] and [`Channel::Wait`] connections belong to the calling
+/// thread, so that a forwarded request stays on one thread. All others run on a background thread, which ends with
+/// the last clone.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -147,7 +148,8 @@ impl Client {
 
     /// Calls `E` on the node at `address`. Dropping the future cancels the call.
     ///
-    /// A [`Channel::Forward`] call must be made on a Tokio runtime that has I/O enabled and keeps running.
+    /// A [`Channel::Forward`] or [`Channel::Wait`] call must be made on a Tokio runtime that has I/O enabled and
+    /// keeps running.
     ///
     /// # Errors
     ///
@@ -158,8 +160,11 @@ impl Client {
         request: &E::Request,
         deadline: Instant,
     ) -> Result<E::Response, CallError> {
-        let placement =
-            if E::CHANNEL == Channel::Forward { Placement::CallingThread } else { Placement::Background };
+        let placement = if matches!(E::CHANNEL, Channel::Forward | Channel::Wait) {
+            Placement::CallingThread
+        } else {
+            Placement::Background
+        };
         self.call_on::<E>(placement, address, request, deadline).await
     }
 

@@ -86,7 +86,7 @@ async fn connect_tls(tls: &TlsConnector, address: &str, tcp: TcpStream) -> io::R
     tls.connect(name, tcp).await
 }
 
-/// The inner error is a rejection by the server.
+/// Performs the handshake. The inner error means that the server rejected it.
 async fn shake_hands(address: &str, stream: Stream, hello: &Hello) -> io::Result<Result<Wire<Stream>>> {
     let mut wire = Wire::new(stream, MAX_HANDSHAKE_BYTES);
     wire.push_raw(PREAMBLE);

@@ -21,8 +21,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 
-/// Maximum number of calls that are queued or in flight.
-pub const MAX_CALLS: usize = 8192;
 /// Maximum size of the queue on a machine with plenty of memory. Callers account for their own requests, so the
 /// limit for calls is only a backstop.
 const MAX_QUEUED_CALL_BYTES: usize = 256 << 20;
@@ -36,7 +34,7 @@ const TICK: Duration = Duration::from_millis(100);
 const SILENCE_TICKS: u32 = 10;
 /// An unused connection is closed after this many ticks.
 const IDLE_TICKS: u32 = 200;
-/// Before writing to a connection that has been quiet for this long, ask the kernel whether it is still open.
+/// Before writing to a connection that has been quiet for this long, check that the socket is still open.
 const PROBE_AFTER: Duration = Duration::from_millis(2);
 
 /// Receives the status of the notifications to one peer: an error when some were or may have been lost, and `Ok`
@@ -127,7 +125,8 @@ impl State {
         Some(frame)
     }
 
-    /// Forgets a call, and tells the peer if it may have the request. A queued request is skipped when its turn comes.
+    /// Forgets a call, and notifies the peer if it may have received the request. A queued request is skipped when
+    /// its turn comes.
     fn cancel(&mut self, id: u64) -> Option<Call> {
         let call = self.calls.remove(&id)?;
         if call.end.is_some() {
@@ -171,7 +170,7 @@ impl Connection {
         self.state.lock().established
     }
 
-    /// Queues a call. The error is the result of a call that could not be queued.
+    /// Queues a call. If it cannot be queued, returns its completion as the error.
     pub fn call(
         self: Arc<Self>,
         method: Method,
@@ -184,7 +183,7 @@ impl Connection {
         if let Some(reason) = &state.retired {
             return Err(state.not_sent(reason));
         }
-        if state.calls.len() >= MAX_CALLS {
+        if state.calls.len() >= self.channel.max_calls() {
             return Err(rejected(Error::new(ErrorCode::Overloaded, "too many requests are in flight")));
         }
         state.last_id += 1;
@@ -237,7 +236,8 @@ impl Connection {
         }
     }
 
-    /// Fails all calls after the socket has been closed with `written` bytes sent. The peer ignores an incomplete frame.
+    /// Fails all calls after the socket has been closed with `written` bytes sent. The peer ignores an incomplete
+    /// frame.
     fn close(&self, reason: &Error, written: u64) {
         self.retire_with(reason, |_, call| call.end.is_none_or(|end| end > written));
         for (_, call) in self.state.lock().calls.drain() {
@@ -245,7 +245,7 @@ impl Connection {
         }
     }
 
-    /// Retires the connection if it has no requests. Nothing is lost, so the observer is not told.
+    /// Retires the connection if it has no requests. Nothing is lost, so the observer is not notified.
     fn retire_if_unused(&self) {
         let mut state = self.state.lock();
         if state.calls.is_empty() && state.queue.is_empty() {
@@ -434,7 +434,12 @@ impl<'a> Driver<'a> {
         if self.awaits_input || has_calls || self.wire.backlog() > 0 {
             self.silent_ticks = self.silent_ticks.saturating_add(1);
             if self.silent_ticks == SILENCE_TICKS {
-                self.connection.retire(&self.connection.timed_out("it has stopped responding"));
+                let reason = self.connection.timed_out("it has stopped responding");
+                match self.connection.channel {
+                    // Fail these calls now: their deadlines are long, and the leader may have changed.
+                    Channel::Wait => self.connection.close(&reason, u64::MAX),
+                    _ => self.connection.retire(&reason),
+                }
             }
         } else {
             self.silent_ticks = 0;

@@ -1,4 +1,4 @@
-//! The vocabulary of the transport: endpoints, channels, and the ways in which a call can fail.
+//! The basic types of the transport: endpoints, channels, and the ways in which a call can fail.
 
 use crate::error::Error;
 use serde::de::{DeserializeOwned, Error as _};
@@ -31,6 +31,10 @@ pub enum Channel {
     Bulk,
     /// Registration, heartbeats to the masters, and administration.
     Control,
+    /// Blocking commands and reads of the change feed. They are long-lived, and safe to repeat.
+    Wait,
+    /// Pub/sub messages. All threads share the connection, so they arrive in order.
+    PubSub,
 }
 
 impl Channel {
@@ -39,7 +43,7 @@ impl Channel {
         match self {
             Channel::RaftControl | Channel::Control => 4 << 20,
             Channel::RaftAppend => 64 << 20,
-            Channel::Forward => 12 << 20,
+            Channel::Forward | Channel::Wait | Channel::PubSub => 12 << 20,
             Channel::Bulk => 32 << 20,
         }
     }
@@ -48,8 +52,17 @@ impl Channel {
     pub const fn max_reply_bytes(self) -> usize {
         match self {
             Channel::RaftControl | Channel::RaftAppend => 1 << 20,
-            Channel::Forward => 80 << 20,
-            Channel::Bulk | Channel::Control => 32 << 20,
+            Channel::Forward | Channel::Wait => 80 << 20,
+            Channel::Bulk | Channel::Control | Channel::PubSub => 32 << 20,
+        }
+    }
+
+    /// Returns the maximum number of calls that are queued or in flight on one connection.
+    pub const fn max_calls(self) -> usize {
+        match self {
+            // Exceeds the number of requests that a leader can park.
+            Channel::Wait => 128 << 10,
+            _ => 8192,
         }
     }
 }
@@ -67,7 +80,7 @@ pub enum Method {
     Row,
     /// Requests or reads a consistency digest.
     Digest,
-    /// Asks the target of a slot migration to execute a step.
+    /// Executes a step on the target of a slot migration.
     Migrate,
     /// Executes transactions.
     Execute,
@@ -87,10 +100,14 @@ pub enum Method {
     Heartbeat,
     /// Recovers the topology from the workers.
     Recovery,
-    /// Asks a node who it is.
+    /// Returns a node's identity.
     Identify,
-    /// Asks a node whether it can serve requests.
+    /// Checks whether a node can serve requests.
     Ready,
+    /// Publishes messages to a node's subscribers, or queries its subscriptions.
+    PubSub,
+    /// Reads committed changes for watchers.
+    Changes,
 }
 
 impl Method {
@@ -113,6 +130,8 @@ impl Method {
         Method::Recovery,
         Method::Identify,
         Method::Ready,
+        Method::PubSub,
+        Method::Changes,
     ];
 }
 
@@ -134,7 +153,7 @@ impl CallError {
         error
     }
 
-    /// Converts into the underlying error, which does not say whether the request was sent.
+    /// Converts into the underlying error, which does not indicate whether the request was sent.
     pub fn into_error(self) -> Error {
         let (CallError::NotSent(error) | CallError::NoReply(error) | CallError::Remote(error)) = self;
         error

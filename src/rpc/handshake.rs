@@ -1,14 +1,15 @@
 //! What the two sides exchange before the first request.
 //!
 //! The client sends [`PREAMBLE`] and a `Hello` frame, and waits. The server replies with [`PREAMBLE`] and either
-//! `Welcome` or `Goodbye`. Later protocol versions must keep this much, so that they can report the mismatch.
+//! `Welcome` or `Goodbye`. Later protocol versions must preserve this exchange, so that they can report the
+//! mismatch.
 
 use super::endpoint::Channel;
 use serde::{Deserialize, Serialize};
 
 /// The version of the node-to-node protocol. Raise it when nodes of two releases would interpret a message or a
 /// log entry differently.
-pub const PROTOCOL_VERSION: u64 = 3;
+pub const PROTOCOL_VERSION: u64 = 4;
 
 /// The first byte cannot start HTTP, RESP or TLS. The blank line makes a text-based server reply instead of
 /// waiting for more.

@@ -11,7 +11,7 @@
 //!
 //! # Failures
 //!
-//! A failed call reports whether the peer can have executed it ([`CallError`]). It certainly has not if
+//! A failed call reports whether the peer may have executed it ([`CallError`]). It certainly has not if
 //!
 //! - the last byte of the request was never written, or
 //! - the peer said *goodbye*, naming the last request that it accepted, and the request came after that one.

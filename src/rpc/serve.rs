@@ -1,6 +1,5 @@
 //! The server side of a connection.
 
-use super::connection::MAX_CALLS;
 use super::endpoint::{Channel, Endpoint, Method};
 use super::frame::{Frame, Kind, malformed, unreachable};
 use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION};
@@ -227,7 +226,7 @@ async fn read_hello<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) -> io::Res
 /// Checks a `Hello` frame. Returns the client and its token.
 fn accept(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<String>)> {
     if frame.id != PROTOCOL_VERSION {
-        // The client is not authenticated, so it is not told which release this is.
+        // The client is not authenticated, so the error does not reveal the release.
         let detail = format!("this node uses node protocol {PROTOCOL_VERSION}, not {}", frame.id);
         return Err(
             Error::new(ErrorCode::Conflict, detail).hint("see the changelog for upgrade instructions")
@@ -359,7 +358,7 @@ where
         if self.said_goodbye && self.in_flight.is_empty() && flushed {
             return Poll::Ready(Ok(()));
         }
-        // A source that was not polled until it was pending will not wake this task.
+        // A source wakes this task only after it has returned `Pending`, so reschedule if one was not drained.
         if !drained_input && self.may_read() || !drained_handlers && self.may_run_handlers() {
             cx.waker().wake_by_ref();
         }
@@ -368,7 +367,7 @@ where
 
     fn may_read(&self) -> bool {
         // The client has the same limit on calls, and must still be able to cancel one when it has reached it.
-        self.in_flight.len() <= MAX_CALLS
+        self.in_flight.len() <= self.peer.channel.max_calls()
             && self.in_flight_bytes < scale_to_memory(MAX_IN_FLIGHT_BYTES)
             && self.wire.backlog() < PAUSE_READING_BYTES
     }

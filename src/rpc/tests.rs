@@ -1,7 +1,7 @@
 //! A client and a server over loopback TCP.
 
 use super::frame::{Frame, Kind};
-use super::handshake::{Hello, PREAMBLE};
+use super::handshake::{Hello, PREAMBLE, PROTOCOL_VERSION};
 use super::wire::Wire;
 use super::{
     CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, Reply, Request, Service, serve,
@@ -190,7 +190,7 @@ fn calls_of_all_sizes_share_one_connection() {
         assert!(matches!(call(client, &server.address, Task::Panic).await, Err(CallError::NoReply(_))));
         let too_large = call(client, &server.address, Task::Echo(vec![0; 12 << 20].into())).await;
         assert_eq!(not_sent(too_large).code(), ErrorCode::RequestTooLarge);
-        // Keepalives tell a slow request from a dead connection.
+        // Keepalives distinguish a slow request from a dead connection.
         call(client, &server.address, Task::Sleep(1500)).await.unwrap();
         ping(client, &server.address).await.unwrap();
         assert_eq!(server.connections.borrow().len(), 1);
@@ -238,7 +238,7 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
         let intruder = Client::new(None, || None).unwrap();
         assert_eq!(not_sent(ping(&intruder, &server.address).await).code(), ErrorCode::Unauthorized);
         let (_, rejection) = shake_hands(&server.address, 2).await;
-        assert!(rejection.error().unwrap().detail().contains("uses node protocol 3, not 2"));
+        assert!(rejection.error().unwrap().detail().contains("uses node protocol 4, not 2"));
 
         client.set_cluster("ours");
         ping(client, &server.address).await.unwrap();
@@ -282,7 +282,7 @@ fn a_malformed_frame_closes_only_its_connection() {
         for bytes in
             [[0xFF; 18], unknown_method.header(), Frame::new(Kind::Reply, 1, Default::default()).header()]
         {
-            let (mut wire, _) = shake_hands(&server.address, 3).await;
+            let (mut wire, _) = shake_hands(&server.address, PROTOCOL_VERSION).await;
             wire.stream().write_all(&bytes).await.unwrap();
             while let Ok(frame) = wire.read_frame().await {
                 assert_eq!(frame.kind, Kind::KeepAlive);
@@ -300,7 +300,7 @@ fn a_malformed_frame_closes_only_its_connection() {
 }
 
 #[test]
-fn a_stopping_server_finishes_accepted_calls_and_disowns_the_rest() {
+fn a_stopping_server_finishes_accepted_calls_and_rejects_the_rest() {
     run(async |server, client| {
         let later = async {
             until(|| server.running() == 1).await;
@@ -364,7 +364,7 @@ fn a_silent_connection_is_replaced_but_its_calls_can_still_complete() {
 #[test]
 fn the_server_stops_reading_from_a_client_that_does_not_read() {
     run(async |server, _| {
-        let (mut wire, _) = shake_hands(&server.address, 3).await;
+        let (mut wire, _) = shake_hands(&server.address, PROTOCOL_VERSION).await;
         let body = bytes::Bytes::from(codec::encode(&Task::Echo(vec![0; 1 << 20].into())).unwrap());
         for id in 1..=100 {
             wire.push(Frame { method: Run::METHOD as u8, ..Frame::new(Kind::Call, id, body.clone()) });
