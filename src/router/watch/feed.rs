@@ -1,0 +1,105 @@
+//! Follows a group's log on behalf of all watchers on this node.
+
+use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
+use super::ring::{MAX_SHARED_VALUE, Ring};
+use crate::access::{Caller, Tenant};
+use crate::kv::changes::{Filter, Position, Query};
+use crate::limits::FairSemaphore;
+use crate::router::Router;
+use crate::system::scale_to_memory;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The weight of the records that are kept per group, on a node with plenty of memory.
+const RING_BYTES: usize = 4 << 20;
+/// Maximum number of watchers that read a group's log on their own at a time.
+const MAX_CATCH_UPS: usize = 4;
+/// The backoff while a group has no leader.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// What the watchers of one group share.
+pub(super) struct Feed {
+    pub ring: Mutex<Ring>,
+    pub catch_ups: FairSemaphore,
+}
+
+/// A watcher's use of a [`Feed`], which ends when it is dropped.
+pub(super) struct Subscription {
+    pub feed: Arc<Feed>,
+    id: u64,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.feed.ring.lock().unsubscribe(self.id);
+    }
+}
+
+impl Router {
+    /// Subscribes watcher `id` to the feed of `group`, which is started on this thread if necessary.
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        group: u32,
+        id: u64,
+        filter: Filter,
+        wake: Arc<Notify>,
+    ) -> Subscription {
+        let mut feeds = self.watches.feeds.lock();
+        let feed = feeds.entry(group).or_insert_with(|| {
+            let ring = Mutex::new(Ring::new(scale_to_memory(RING_BYTES)));
+            let feed = Arc::new(Feed { ring, catch_ups: FairSemaphore::new(MAX_CATCH_UPS) });
+            tokio::task::spawn_local(Arc::clone(self).run_feed(group, Arc::clone(&feed)));
+            feed
+        });
+        feed.ring.lock().subscribe(id, filter, wake);
+        Subscription { feed: Arc::clone(feed), id }
+    }
+
+    /// Fills the ring until it has no subscribers. After a gap it starts over at the end of the log, and each
+    /// watcher checks whether it can continue.
+    async fn run_feed(self: Arc<Self>, group: u32, feed: Arc<Feed>) {
+        let mut next: Option<ChangesRequest> = None;
+        while !self.retire_feed(group, &feed) {
+            let Some(request) = &mut next else {
+                next = self.start_feed(group, &feed).await;
+                continue;
+            };
+            match self.fetch_changes(request).await {
+                Ok(Fetched::Batch(batch)) => {
+                    request.query.from = batch.next;
+                    feed.ring.lock().append(batch);
+                    // The watchers on this thread must run before the ring overflows.
+                    tokio::task::yield_now().await;
+                }
+                Ok(Fetched::Lost(_) | Fetched::Removed) => {
+                    feed.ring.lock().close();
+                    next = None;
+                }
+                Err(_) => tokio::time::sleep(RETRY_BACKOFF).await,
+            }
+        }
+    }
+
+    async fn start_feed(&self, group: u32, feed: &Feed) -> Option<ChangesRequest> {
+        if self.is_dissolved(group) {
+            tokio::time::sleep(MEMBER_TIMEOUT).await;
+            return None;
+        }
+        let Ok(head) = self.fetch_head(&Caller::admin(), group, MEMBER_TIMEOUT).await else {
+            tokio::time::sleep(RETRY_BACKOFF).await;
+            return None;
+        };
+        let (incarnation, from) = (head.incarnation, Position::after_entry(head.index));
+        feed.ring.lock().restart(incarnation, from);
+        let query = Query { incarnation, from, filter: None, max_value: MAX_SHARED_VALUE };
+        Some(ChangesRequest { group, query, wait: true, tenant: Tenant::ADMIN })
+    }
+
+    /// Removes the feed if it has no subscribers, and returns whether it did.
+    fn retire_feed(&self, group: u32, feed: &Feed) -> bool {
+        let mut feeds = self.watches.feeds.lock();
+        feed.ring.lock().is_unused() && feeds.remove(&group).is_some()
+    }
+}

@@ -1,0 +1,174 @@
+//! Reads a group's records from whichever member has them.
+
+use crate::access::{Caller, Tenant};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::changes::{self, Batch, Head, MAX_VALUE_BYTES, Query, ReadOutcome, ResetReason};
+use crate::kv::{KeyspaceCommand, Reply, Transaction};
+use crate::limits::blocking;
+use crate::replica::Leader;
+use crate::router::errors::{moved, no_leader};
+use crate::router::{Options, Peer, Router, UNCHARGED_BYTES, leadership};
+use crate::rpc::{self, CallError, Channel, Endpoint, Method};
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+
+/// How long a leader holds a request for which it has no entry yet.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a member may take to reply, including [`POLL_TIMEOUT`].
+pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reads records from a member's log.
+struct ReadChanges;
+
+impl Endpoint for ReadChanges {
+    const METHOD: Method = Method::Changes;
+    const CHANNEL: Channel = Channel::Wait;
+    type Request = ChangesRequest;
+    type Response = ChangesResponse;
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ChangesRequest {
+    pub group: u32,
+    pub query: Query,
+    /// Whether a leader waits for the next entry. Followers never do, because they learn of commits late.
+    pub wait: bool,
+    pub tenant: Tenant,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ChangesResponse {
+    outcome: ReadOutcome,
+    is_leader: bool,
+}
+
+/// The result of fetching records from a group.
+#[derive(Debug)]
+pub(super) enum Fetched {
+    /// The next records. The batch is empty if the leader has none.
+    Batch(Batch),
+    /// The records are gone.
+    Lost(ResetReason),
+    /// The group has been dissolved, and no former member has further records.
+    Removed,
+}
+
+impl Router {
+    /// Queries the members of a group in turn, until one has records or the leader has none.
+    pub(super) async fn fetch_changes(&self, request: &ChangesRequest) -> Result<Fetched> {
+        let (view, from) = (self.host.view(), request.query.from);
+        let (members, mut truncated, mut is_lost) = (self.change_sources(request), 0, false);
+        for member in &members {
+            let response = match member {
+                Some(peer) => self.read_changes_of(peer, request).await,
+                None => self.read_changes(request.clone()).await.ok(),
+            };
+            let Some(ChangesResponse { outcome, is_leader }) = response else { continue };
+            if let Some((group, peer)) = view.group(request.group).zip(member.as_ref()).filter(|_| is_leader)
+            {
+                self.hints.record_leader(group, peer.index);
+            }
+            match outcome {
+                ReadOutcome::Batch(batch)
+                    if batch.next > from || is_leader && !self.is_dissolved(request.group) =>
+                {
+                    return Ok(Fetched::Batch(batch));
+                }
+                ReadOutcome::Batch(_) => {}
+                ReadOutcome::Promoted => return Ok(Fetched::Lost(ResetReason::Promoted)),
+                ReadOutcome::Truncated => {
+                    truncated += 1;
+                    is_lost |= is_leader || truncated == members.len();
+                }
+            }
+        }
+        if self.is_dissolved(request.group) {
+            return Ok(Fetched::Removed);
+        }
+        if is_lost {
+            return Ok(Fetched::Lost(ResetReason::TooOld));
+        }
+        self.host.request_route_refresh();
+        Err(no_leader(request.group))
+    }
+
+    /// Reads the end of a group's log linearizably.
+    pub(super) async fn fetch_head(&self, caller: &Caller, group: u32, timeout: Duration) -> Result<Head> {
+        let transaction = Transaction::single(KeyspaceCommand::Head);
+        match self.execute_on(caller, group, transaction, Options::new(timeout)).await?.0.into_reply() {
+            Reply::Head(head) => Ok(*head),
+            reply => Err(reply.unexpected()),
+        }
+    }
+
+    pub(super) fn is_dissolved(&self, group: u32) -> bool {
+        self.host.view().group(group).is_some_and(|group| group.members.is_empty())
+    }
+
+    pub(in crate::router) async fn serve_changes(&self, request: rpc::Request) -> Result<rpc::Reply> {
+        let request = request.decode::<ReadChanges>()?;
+        Ok(rpc::Reply::new::<ReadChanges>(&self.read_changes(request).await?))
+    }
+
+    /// Returns the members to query, in order. `None` is this node.
+    fn change_sources(&self, request: &ChangesRequest) -> Vec<Option<Peer>> {
+        let mut members: Vec<_> = self.members_by_preference(request.group).into_iter().map(Some).collect();
+        if self.host.identity().is_some_and(|identity| identity.group == request.group) {
+            // A local follower is the cheapest source of old entries, but the leader has new ones first.
+            let is_leader = self.replica().is_ok_and(|replica| leadership(&replica).0 == Leader::Local);
+            members.insert(if request.wait && !is_leader { members.len() } else { 0 }, None);
+        }
+        // The last member of a dissolved group may still be running.
+        if let Some(group) = self.host.view().group(request.group).filter(|group| group.members.is_empty()) {
+            let peers = group.drained.iter().map(|member| (member.index, member.address.clone()));
+            members.extend(peers.map(|(index, address)| Some(Peer { index, address })));
+        }
+        members
+    }
+
+    async fn read_changes_of(&self, peer: &Peer, request: &ChangesRequest) -> Option<ChangesResponse> {
+        match self.client.call::<ReadChanges>(&peer.address, request, Instant::now() + MEMBER_TIMEOUT).await {
+            Ok(response) => {
+                self.hints.record_reply(peer.index);
+                return Some(response);
+            }
+            Err(CallError::NoReply(_)) => self.hints.record_silence(peer.index, self.now()),
+            Err(error) => log::debug!("cannot read changes from worker {}: {error}", peer.index),
+        }
+        None
+    }
+
+    /// Answers a request from the local replica.
+    async fn read_changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
+        let ChangesRequest { group, mut query, wait, tenant } = request;
+        query.max_value = query.max_value.min(MAX_VALUE_BYTES);
+        let replica = self.replica()?;
+        if self.host.identity().is_none_or(|identity| identity.group != group) {
+            return Err(moved());
+        }
+        let is_leader = leadership(&replica).0 == Leader::Local;
+        let wait = if wait && is_leader { POLL_TIMEOUT } else { Duration::ZERO };
+        let read = async {
+            let (snapshot, entries) = replica.read_log(query.from.index, wait).await?;
+            let is_small = query.max_value <= UNCHARGED_BYTES
+                && entries.as_ref().is_none_or(|entries| entries.is_within(UNCHARGED_BYTES));
+            let decode = move || {
+                // Ignore read errors: another member may still have these entries.
+                let entries = entries.and_then(|entries| entries.finish().ok());
+                changes::read(&snapshot, entries.as_deref(), &query)
+            };
+            if is_small {
+                return decode();
+            }
+            let permit = self.watches.log_reads.acquire_for(tenant).await;
+            blocking(move || {
+                let _permit = permit;
+                decode()
+            })
+            .await
+        };
+        let outcome = tokio::time::timeout(MEMBER_TIMEOUT, read).await;
+        let late = |_| Error::new(ErrorCode::Overloaded, "timed out reading the log");
+        Ok(ChangesResponse { outcome: outcome.map_err(late)??, is_leader })
+    }
+}

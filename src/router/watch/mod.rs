@@ -1,0 +1,253 @@
+//! Serves watches: follows the logs of all groups, and passes their changes to the watchers on this node.
+//!
+//! ```text
+//! leader's log -> feed (one long poll per group) -> ring -+-> Watcher: merge -> events
+//! any member's log -> (a watcher that has fallen behind) -+
+//! ```
+//!
+//! As in etcd, watchers that are up to date share one stream, and the others catch up from storage on their own.
+//! A feed runs only while it has watchers. What to deliver is decided in [`crate::kv::changes`].
+
+mod catch_up;
+mod feed;
+mod fetch;
+mod ring;
+mod watcher;
+
+pub use watcher::Watcher;
+
+use self::feed::Feed;
+use self::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
+use super::Router;
+use super::dispatcher::REPLY_MARGIN;
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Key;
+use crate::kv::changes::{Cursor, Cut, Filter, Listing, Merge, Need, Query, Record};
+use crate::limits::{FairSemaphore, Quota};
+use crate::system::scale_to_memory;
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// Maximum number of watchers on a node with plenty of memory.
+const MAX_WATCHERS: usize = 20_000;
+/// Maximum weight of the events that clients have not received yet, on a node with plenty of memory.
+const MAX_UNSENT_BYTES: usize = 32 << 20;
+/// Maximum number of concurrent log reads on the blocking pool, on a node with plenty of memory.
+const MAX_LOG_READS: usize = 4;
+/// Maximum number of concurrent reads that check a cursor, on a node with plenty of memory.
+const MAX_PROBES: usize = 16;
+/// How long the groups may take to check a cursor. Clients wait three seconds for the response on their first attempt.
+const RESUME_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long to wait for a newer routing table when a cursor contradicts the current one.
+const ROUTES_TIMEOUT: Duration = Duration::from_secs(1);
+/// The backoff before the routing table or the heads of the groups are read again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// What to watch.
+#[derive(Debug, Clone, Default)]
+pub struct WatchOptions {
+    /// The keys. A prefix is narrowed to that of the caller.
+    pub filter: Filter,
+    /// Resumes after the event with this cursor, instead of starting now.
+    pub since: Option<Cursor>,
+    /// Whether to begin with the existing keys. Ignored when resuming.
+    pub initial: bool,
+    /// Whether events include string values.
+    pub values: bool,
+}
+
+/// The state that the watchers of a node share.
+pub(super) struct Watches {
+    watchers: Arc<Quota>,
+    memory: Arc<Quota>,
+    log_reads: FairSemaphore,
+    probes: FairSemaphore,
+    feeds: Mutex<BTreeMap<u32, Arc<Feed>>>,
+    last_id: AtomicU64,
+}
+
+impl Watches {
+    pub(super) fn new() -> Watches {
+        Watches {
+            watchers: Quota::new(scale_to_memory(MAX_WATCHERS)),
+            memory: Quota::new(scale_to_memory(MAX_UNSENT_BYTES)),
+            log_reads: FairSemaphore::new(scale_to_memory(MAX_LOG_READS)),
+            probes: FairSemaphore::new(scale_to_memory(MAX_PROBES)),
+            feeds: Mutex::default(),
+            last_id: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of watchers.
+    pub(super) fn count(&self) -> usize {
+        self.watchers.held()
+    }
+
+    fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+impl Router {
+    /// Starts a watch. It sees every write that begins after this call has returned.
+    ///
+    /// # Errors
+    ///
+    /// `Forbidden` for keys outside the caller's prefix, `BadRequest` for a cursor that this cluster cannot have
+    /// issued, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
+    /// watchers, and those of [`Router::list`].
+    pub async fn watch(
+        self: &Arc<Self>,
+        caller: &Caller,
+        options: WatchOptions,
+        timeout: Duration,
+    ) -> Result<Watcher> {
+        let WatchOptions { filter, since, initial, values } = options;
+        let filter = restrict(filter, caller)?;
+        let admission = self.watches.watchers.try_take(caller.tenant(), 1).ok_or_else(|| {
+            let detail = format!("this node already serves {} watchers", self.watches.watchers.limit());
+            Error::new(ErrorCode::Overloaded, detail).hint("watch a common prefix, or use another node")
+        })?;
+        self.groups_with_slots()?;
+        let cluster = self.host.view().cluster.clone();
+        if cluster.is_empty() {
+            return Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment"));
+        }
+        let start = match since {
+            Some(cursor) => {
+                let merge = Merge::resume(&cluster, cursor)?;
+                self.check_groups(&merge).await?;
+                let needs = merge.needs().into_iter();
+                let checks =
+                    needs.map(|(group, need)| self.check_resumable(caller, &merge, &filter, group, need));
+                // The watcher finds out later what an unresponsive group would have reported.
+                if let Ok(result) = tokio::time::timeout(RESUME_CHECK_TIMEOUT, try_join_all(checks)).await {
+                    result?;
+                }
+                (merge, None)
+            }
+            None => {
+                let cut = self.take_cut(caller, timeout).await?;
+                let merge = Merge::start(&cluster, &cut, initial);
+                (merge, initial.then(|| Box::new(Listing::new(cut, filter.clone(), values))))
+            }
+        };
+        Ok(Watcher::new(self, caller, (filter, values), start, admission))
+    }
+
+    /// Reads the log heads of all groups, retrying until no slot migrates between the reads.
+    async fn take_cut(&self, caller: &Caller, timeout: Duration) -> Result<Cut> {
+        let deadline = Instant::now() + timeout;
+        let (mut new_owners, mut earlier) = (BTreeSet::new(), None);
+        loop {
+            let (groups, timeout) = (
+                &self.groups_with_slots()? | &new_owners,
+                deadline.saturating_duration_since(Instant::now()),
+            );
+            let heads =
+                try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;
+            let targets: Vec<u32> = heads.iter().filter_map(|head| head.migrated_to).collect();
+            match (Cut::new(groups.into_iter().zip(heads).collect()), earlier.take()) {
+                (Some(cut), _) if cut.is_atomic() => return Ok(cut),
+                (Some(cut), Some(earlier)) if cut.confirms(&earlier) => return Ok(cut),
+                (Some(cut), _) => earlier = Some(cut),
+                (None, _) => {
+                    new_owners = targets.into_iter().filter(|group| !self.is_dissolved(*group)).collect();
+                    self.host.request_route_refresh();
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
+            }
+            if Instant::now() + REPLY_MARGIN >= deadline {
+                let error =
+                    Error::new(ErrorCode::Migrating, "slots kept migrating while the watch was starting");
+                return Err(error.hint("retry in a moment"));
+            }
+        }
+    }
+
+    /// Fails unless every group in the cursor exists, and those that it marks as removed are dissolved. This also
+    /// limits the size of the cursor, which every event copies.
+    async fn check_groups(&self, merge: &Merge) -> Result<()> {
+        let find_mismatch = || {
+            let view = self.host.view();
+            merge.groups().find(|&(group, is_removed)| {
+                view.group(group).is_none_or(|group| is_removed && !group.members.is_empty())
+            })
+        };
+        // The node that issued the cursor may have had a newer routing table.
+        let start = Instant::now();
+        loop {
+            let is_current = self.host.has_routes_since(start);
+            let Some((group, _)) = find_mismatch() else { return Ok(()) };
+            if start.elapsed() >= ROUTES_TIMEOUT {
+                return Err(if is_current {
+                    let detail =
+                        format!("the cursor does not match the state of group {group} in this cluster");
+                    Error::new(ErrorCode::BadRequest, detail).hint("pass the ID of an event unchanged")
+                } else {
+                    let detail =
+                        format!("this node cannot reach a master to look up group {group} of the cursor");
+                    Error::new(ErrorCode::NotReady, detail).hint("retry in a moment, or use another node")
+                });
+            }
+            if !is_current {
+                self.host.request_route_refresh();
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Fails if `group` shows that `merge` cannot continue. If the group is unavailable, the check is left to the
+    /// watcher.
+    async fn check_resumable(
+        &self,
+        caller: &Caller,
+        merge: &Merge,
+        filter: &Filter,
+        group: u32,
+        need: Need,
+    ) -> Result<()> {
+        let Need::Changes { incarnation, from } = need else { return Ok(()) };
+        if !self.is_dissolved(group)
+            && let Ok(head) = self.fetch_head(caller, group, MEMBER_TIMEOUT).await
+            && (incarnation, from.index) > (head.incarnation, head.index + 1)
+        {
+            let detail = format!("the cursor is ahead of the log of group {group}");
+            return Err(Error::new(ErrorCode::BadRequest, detail).hint("pass the ID of an event unchanged"));
+        }
+        let query = Query { incarnation, from, filter: Some(filter.clone()), max_value: 0 };
+        let request = ChangesRequest { group, query, wait: false, tenant: caller.tenant() };
+        let _permit = self.watches.probes.acquire_for(caller.tenant()).await;
+        let reason = match self.fetch_changes(&request).await {
+            Ok(Fetched::Lost(reason)) => Some(reason),
+            Ok(Fetched::Batch(batch)) => match batch.records.first() {
+                Some((_, Record::Reset(reason))) => Some(*reason),
+                _ => None,
+            },
+            Ok(Fetched::Removed) => {
+                let mut merge = merge.clone();
+                merge.on_removed(group, &mut Vec::new());
+                merge.ended()
+            }
+            Err(_) => None,
+        };
+        reason.map_or(Ok(()), |reason| Err(reason.into_error()))
+    }
+}
+
+/// Validates `filter`, and narrows it to the keys that `caller` may read.
+fn restrict(filter: Filter, caller: &Caller) -> Result<Filter> {
+    if filter.exact || !filter.prefix.is_empty() {
+        Key::from_stored(filter.prefix.clone())?;
+    }
+    if filter.exact {
+        caller.check_key(&filter.prefix)?;
+    }
+    // Copied, because a slice would keep the buffer of the request in memory.
+    Ok(Filter { prefix: caller.narrow(&filter.prefix)?.to_vec().into(), exact: filter.exact })
+}

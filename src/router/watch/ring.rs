@@ -1,0 +1,292 @@
+//! The recent records of one group, shared by all watchers on a node. No I/O.
+//!
+//! Watchers read from the ring at their own pace, so nothing is queued for them. One that has read everything is
+//! *armed*: it is entered in an index by prefix. The first record that concerns it wakes it and removes it from the
+//! index. A record therefore costs nothing for watchers of other keys, nor for those that have stopped reading.
+
+use crate::codec::Blob;
+use crate::kv::changes::{Batch, Filter, MAX_VALUE_BYTES, Position, Record};
+use foldhash::{HashMap, HashSet};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// The size of the largest value in the ring. Watchers read larger ones from the log.
+pub(super) const MAX_SHARED_VALUE: usize = 4 << 10;
+/// The limits of one read, which holds the lock of the ring.
+const MAX_SCANNED_RECORDS: usize = 2048;
+const MAX_READ_BYTES: usize = 128 << 10;
+
+/// The result of [`Ring::read`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Read {
+    /// The watcher can advance.
+    Batch(Batch),
+    /// The watcher is up to date, and will be woken.
+    Idle,
+    /// The ring does not have the next record.
+    Missing,
+}
+
+struct Subscriber {
+    filter: Filter,
+    wake: Arc<Notify>,
+    /// No record from this position on concerns the watcher, up to `woken_at` or else the end of the ring.
+    armed_at: Option<Position>,
+    woken_at: Option<Position>,
+}
+
+/// The armed subscribers.
+#[derive(Default)]
+struct Index {
+    keys: BTreeMap<Blob, HashSet<u64>>,
+    prefixes: BTreeMap<Blob, HashSet<u64>>,
+}
+
+impl Index {
+    fn of(&mut self, filter: &Filter) -> &mut BTreeMap<Blob, HashSet<u64>> {
+        if filter.exact { &mut self.keys } else { &mut self.prefixes }
+    }
+
+    /// Removes the subscribers of `key` and of its prefixes, and passes them to `visit`.
+    fn take(&mut self, key: &[u8], mut visit: impl FnMut(u64)) {
+        self.keys.remove(key).into_iter().flatten().for_each(&mut visit);
+        // Every prefix of the key is also a prefix of the closest entry before it.
+        let mut rest = key;
+        while let Some((closest, _)) =
+            self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(rest))).next_back()
+        {
+            let shared = closest.iter().zip(rest).take_while(|(left, right)| left == right).count();
+            rest = &rest[..shared];
+            if shared == closest.len() {
+                self.prefixes.remove(rest).into_iter().flatten().for_each(&mut visit);
+            }
+        }
+    }
+}
+
+/// The records from `start` to `end`, and the watchers that read them.
+#[derive(Default)]
+pub(super) struct Ring {
+    /// The limit on the weight of the records.
+    capacity: usize,
+    incarnation: u64,
+    /// Whether further records will be appended.
+    is_open: bool,
+    start: Position,
+    end: Position,
+    records: VecDeque<(Position, Record)>,
+    weight: usize,
+    subscribers: HashMap<u64, Subscriber>,
+    armed: Index,
+    /// The subscribers to wake when the ring passes an entry, and the index of that entry.
+    awaited: HashMap<u64, u64>,
+}
+
+impl Ring {
+    pub(super) fn new(capacity: usize) -> Ring {
+        Ring { capacity, ..Ring::default() }
+    }
+
+    pub(super) fn subscribe(&mut self, id: u64, filter: Filter, wake: Arc<Notify>) {
+        self.subscribers.insert(id, Subscriber { filter, wake, armed_at: None, woken_at: None });
+    }
+
+    pub(super) fn unsubscribe(&mut self, id: u64) {
+        self.awaited.remove(&id);
+        let Some(Subscriber { filter, .. }) = self.subscribers.remove(&id) else { return };
+        let index = self.armed.of(&filter);
+        if index.get_mut(&filter.prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            index.remove(&filter.prefix);
+        }
+    }
+
+    /// Wakes subscriber `id` when an append passes the entry at `index`, even if no record concerns it.
+    pub(super) fn wake_after(&mut self, id: u64, index: u64) {
+        self.awaited.insert(id, index);
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.subscribers.is_empty()
+    }
+
+    /// Discards all records and continues at `position`.
+    pub(super) fn restart(&mut self, incarnation: u64, position: Position) {
+        self.wake_all(self.end);
+        self.subscribers.values_mut().for_each(|subscriber| subscriber.armed_at = None);
+        (self.incarnation, self.start, self.end) = (incarnation, position, position);
+        (self.records, self.weight, self.is_open) = (VecDeque::new(), 0, true);
+    }
+
+    /// Stops following the group. The records stay, because they may be the last ones of a removed group.
+    pub(super) fn close(&mut self) {
+        self.wake_all(self.end);
+        self.is_open = false;
+    }
+
+    /// Appends the unfiltered batch that starts at the end of the ring.
+    pub(super) fn append(&mut self, batch: Batch) {
+        for (position, record) in batch.records {
+            match &record {
+                Record::Change(change) => self.armed.take(&change.key, |id| {
+                    if let Some(subscriber) = self.subscribers.get_mut(&id) {
+                        subscriber.woken_at = Some(position);
+                        subscriber.wake.notify_one();
+                    }
+                }),
+                _ => self.wake_all(position),
+            }
+            self.weight += record.weight();
+            self.records.push_back((position, record));
+        }
+        self.end = batch.next;
+        if !self.awaited.is_empty() {
+            for (id, _) in self.awaited.extract_if(|_, index| *index < batch.next.index) {
+                if let Some(subscriber) = self.subscribers.get(&id) {
+                    subscriber.wake.notify_one();
+                }
+            }
+        }
+        while self.weight > self.capacity
+            && let Some((_, record)) = self.records.pop_front()
+        {
+            self.weight -= record.weight();
+            self.start = self.records.front().map_or(self.end, |(position, _)| *position);
+        }
+    }
+
+    fn wake_all(&mut self, position: Position) {
+        self.armed = Index::default();
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.woken_at.get_or_insert(position);
+            subscriber.wake.notify_one();
+        }
+    }
+
+    /// Returns the next records for subscriber `id`, which has read up to `from`.
+    pub(super) fn read(&mut self, id: u64, incarnation: u64, from: Position, values: bool) -> Read {
+        let subscriber = self.subscribers.get_mut(&id).filter(|_| incarnation == self.incarnation);
+        let Some(subscriber) = subscriber else { return Read::Missing };
+        let mut batch = Batch::empty(from);
+        if subscriber.armed_at.is_some_and(|armed_at| armed_at <= from) {
+            batch.next = from.max(subscriber.woken_at.unwrap_or(self.end));
+        }
+        if (self.start..self.end).contains(&batch.next) {
+            let first = self.records.partition_point(|(position, _)| *position < batch.next);
+            batch.next = self.end;
+            let mut weight = 0;
+            for (scanned, (position, record)) in self.records.range(first..).enumerate() {
+                let change = if let Record::Change(change) = record { Some(change) } else { None };
+                let matches = change.is_none_or(|change| subscriber.filter.matches(&change.key));
+                let lacks_value = change.is_some_and(|change| {
+                    change.has_value_within(MAX_VALUE_BYTES) && !change.has_value_within(MAX_SHARED_VALUE)
+                });
+                if scanned >= MAX_SCANNED_RECORDS
+                    || weight >= MAX_READ_BYTES
+                    || matches && values && lacks_value
+                {
+                    batch.next = *position;
+                    break;
+                }
+                if matches {
+                    let record = match change {
+                        Some(change) if !values => Record::Change(Arc::clone(change).without_value()),
+                        _ => record.clone(),
+                    };
+                    weight += record.weight();
+                    batch.records.push((*position, record));
+                }
+            }
+        }
+        let is_current = self.is_open && batch.next >= self.end;
+        if is_current && (subscriber.armed_at.is_none() || subscriber.woken_at.is_some()) {
+            (subscriber.armed_at, subscriber.woken_at) = (Some(self.end), None);
+            let filter = &subscriber.filter;
+            self.armed.of(filter).entry(filter.prefix.clone()).or_default().insert(id);
+        }
+        match batch.next > from {
+            true => Read::Batch(batch),
+            false if is_current => Read::Idle,
+            false => Read::Missing,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::ValueType;
+    use crate::kv::changes::{ChangeKind, KeyChange};
+    use futures_util::FutureExt as _;
+    use proptest::prelude::*;
+
+    fn put(index: u64, key: &str) -> (Position, Record) {
+        let (key, value_type) = (key.as_bytes().to_vec().into(), ValueType::String);
+        let change =
+            KeyChange { kind: ChangeKind::Put, key, value_type, version: index, size: 0, value: None };
+        (Position { index, offset: 0 }, Record::Change(Arc::new(change)))
+    }
+
+    #[test]
+    fn records_of_other_keys_wake_a_watcher_once_they_pass_the_awaited_entry() {
+        let (mut ring, wake) = (Ring::new(1 << 20), Arc::new(Notify::new()));
+        ring.restart(1, Position::default());
+        ring.subscribe(0, Filter { prefix: b"a".to_vec().into(), exact: false }, wake.clone());
+        assert_eq!(ring.read(0, 1, Position::default(), false), Read::Idle);
+        ring.wake_after(0, 1);
+        for index in 0..3 {
+            ring.append(Batch { records: vec![put(index, "b")], next: Position::after_entry(index) });
+            assert_eq!(wake.notified().now_or_never().is_some(), index == 1);
+        }
+        let passed = Batch::empty(Position::after_entry(2));
+        assert_eq!(ring.read(0, 1, Position::default(), false), Read::Batch(passed));
+    }
+
+    proptest! {
+        /// Watchers read at random times from a ring that holds four records, and fall back on the log.
+        #[test]
+        fn watchers_miss_nothing_and_only_their_keys_wake_them(
+            filters in prop::collection::vec(("[ab]{0,3}", any::<bool>()), 4),
+            steps in prop::collection::vec(("[ab]{1,3}", 0..12usize), 0..80),
+        ) {
+            let mut ring = Ring::new(4 * put(0, "aaa").1.weight());
+            ring.restart(1, Position::default());
+            let mut watchers = Vec::new();
+            for (id, (prefix, exact)) in (0..).zip(filters) {
+                let (filter, wake) = (Filter { prefix: prefix.into_bytes().into(), exact }, Arc::new(Notify::new()));
+                ring.subscribe(id, filter.clone(), wake.clone());
+                prop_assert_eq!(ring.read(id, 1, Position::default(), false), Read::Idle);
+                watchers.push((filter, wake, Position::default()));
+            }
+            let mut log = Vec::new();
+            for (key, id) in steps {
+                let index = log.len() as u64;
+                log.push(put(index, &key));
+                ring.append(Batch { records: vec![put(index, &key)], next: Position::after_entry(index) });
+                let Some((filter, wake, from)) = watchers.get_mut(id) else { continue };
+                let matches = |(_, record): &&(Position, Record)| {
+                    matches!(record, Record::Change(change) if filter.matches(&change.key))
+                };
+                let expected: Vec<_> = log[from.index as usize..].iter().filter(matches).cloned().collect();
+                prop_assert_eq!(wake.notified().now_or_never().is_some(), !expected.is_empty());
+                let mut received = Vec::new();
+                loop {
+                    match ring.read(id as u64, 1, *from, false) {
+                        Read::Batch(batch) => {
+                            received.extend(batch.records);
+                            *from = batch.next;
+                        }
+                        Read::Missing => {
+                            prop_assert!(!expected.is_empty(), "an idle watcher fell behind");
+                            received.extend(log.get(from.index as usize).filter(matches).cloned());
+                            *from = Position::after_entry(from.index);
+                        }
+                        Read::Idle => break,
+                    }
+                }
+                prop_assert_eq!(received, expected);
+            }
+        }
+    }
+}

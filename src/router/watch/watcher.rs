@@ -1,0 +1,343 @@
+//! One client's watch: drives its listing and its merge.
+
+use super::catch_up::{CatchUp, Outcome, Request};
+use super::feed::Subscription;
+use super::fetch::{ChangesRequest, Fetched};
+use super::ring::Read;
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::kv::changes::{
+    Batch, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge, Need, Position, Query, Record,
+    ResetReason,
+};
+use crate::kv::{ListEntry, Page};
+use crate::limits::QuotaShare;
+use crate::router::{DEFAULT_TIMEOUT, Options, Router};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The interval of progress events on an idle watch.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// The backoff before a watcher retries a direct request to a group.
+const RETRY_BACKOFF: Duration = Duration::from_millis(250);
+/// Events of up to this weight are delivered even if the memory for watchers is used up.
+const UNCHARGED_WEIGHT: usize = 8 << 10;
+/// Limits the number of events per step, each of which has its own copy of the cursor.
+const MAX_CURSORS_WEIGHT: usize = 512 << 10;
+/// A value is omitted after this many consecutive failures to reserve memory for it.
+const MAX_VALUE_ATTEMPTS: u32 = 20;
+
+/// A group that the watcher follows.
+struct Followed {
+    group: u32,
+    subscription: Subscription,
+    /// The watcher does not send a request to the group before this time.
+    backoff_until: Instant,
+    /// The request in flight. It is completed or cancelled before the watcher advances in this group.
+    catch_up: Option<CatchUp>,
+}
+
+/// What a watcher can do after an attempt to advance.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Next {
+    Wait,
+    BackOff,
+    Continue,
+}
+
+/// How much of a batch or page may be delivered.
+enum Admitted {
+    /// This many of its elements.
+    First(usize),
+    /// The first element, without its value.
+    WithoutValue,
+    /// Nothing for now.
+    Nothing,
+}
+
+/// The feed of one client, created by [`Router::watch`]. It must be used within a Tokio `LocalSet`.
+pub struct Watcher {
+    router: Arc<Router>,
+    id: u64,
+    caller: Caller,
+    filter: Filter,
+    values: bool,
+    merge: Merge,
+    /// The initial listing. `None` once it is complete, or if none was requested.
+    listing: Option<Box<Listing>>,
+    followed: Vec<Followed>,
+    /// Rotates the order of the groups, so that a busy one cannot starve the others.
+    turn: usize,
+    wake: Arc<Notify>,
+    progress_due: Instant,
+    /// Covers the events that were returned last, which the client may not have received yet.
+    memory: Option<QuotaShare>,
+    value_attempts: u32,
+    _admission: QuotaShare,
+}
+
+impl Watcher {
+    pub(super) fn new(
+        router: &Arc<Router>,
+        caller: &Caller,
+        (filter, values): (Filter, bool),
+        (merge, listing): (Merge, Option<Box<Listing>>),
+        admission: QuotaShare,
+    ) -> Watcher {
+        // Without a listing, the client needs a cursor in case it is disconnected before the first change.
+        let progress_due = Instant::now() + listing.as_ref().map_or(Duration::ZERO, |_| PROGRESS_INTERVAL);
+        Watcher {
+            router: Arc::clone(router),
+            id: router.watches.next_id(),
+            caller: caller.clone(),
+            filter,
+            values,
+            merge,
+            listing,
+            followed: Vec::new(),
+            turn: 0,
+            wake: Arc::default(),
+            progress_due,
+            memory: None,
+            value_attempts: 0,
+            _admission: admission,
+        }
+    }
+
+    /// Waits for the next events. There is at least one, and nothing follows a reset. If the future is dropped,
+    /// the watcher must not be used again.
+    ///
+    /// # Errors
+    ///
+    /// `Closed` if the node is stopping, `CursorExpired` after a reset, and errors of the initial listing that
+    /// would recur. An unavailable group is not an error: its events arrive when it has recovered.
+    pub async fn next(&mut self) -> Result<Vec<Event>> {
+        self.memory = None;
+        if let Some(reason) = self.merge.ended() {
+            return Err(reason.into_error());
+        }
+        let mut events = Vec::new();
+        // A busy watcher never has to wait, and would keep other tasks from running.
+        tokio::task::coop::consume_budget().await;
+        loop {
+            if self.router.host.is_stopping() {
+                return Err(
+                    Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node")
+                );
+            }
+            // The first progress event precedes all changes. Later ones follow a step that updates the cursor.
+            let is_due = Instant::now() >= self.progress_due;
+            let next = match self.listing {
+                // Boxed, so that idle watchers are small.
+                Some(_) => Box::pin(self.list(&mut events)).await?,
+                None if is_due && self.turn == 0 => {
+                    self.turn = 1;
+                    Next::Continue
+                }
+                None => self.advance(&mut events),
+            };
+            if is_due && events.is_empty() {
+                events.push(self.merge.event(EventKind::Progress));
+            }
+            if !events.is_empty() {
+                self.progress_due = Instant::now() + PROGRESS_INTERVAL;
+                return Ok(events);
+            }
+            let until = match next {
+                Next::Continue => {
+                    tokio::task::coop::consume_budget().await;
+                    continue;
+                }
+                Next::BackOff => self.progress_due.min(Instant::now() + RETRY_BACKOFF),
+                Next::Wait => self.progress_due,
+            };
+            let _ = tokio::time::timeout_at(until, self.wake.notified()).await;
+        }
+    }
+
+    /// Reads the next page of the listing, or finishes it.
+    async fn list(&mut self, events: &mut Vec<Event>) -> Result<Next> {
+        let result = match self.listing.as_ref().and_then(|listing| listing.query()) {
+            Some(query) => {
+                let page = self.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
+                page.map(|(page, _)| self.deliver_page(page, events))
+            }
+            None => self.router.take_cut(&self.caller, DEFAULT_TIMEOUT).await.map(|cut| {
+                self.listing = None;
+                self.merge.sync_at(&cut, events);
+                Next::Continue
+            }),
+        };
+        match result {
+            Err(error) if error.code().retry_advice() != RetryAdvice::Never => Ok(Next::BackOff),
+            result => result,
+        }
+    }
+
+    fn deliver_page(&mut self, mut page: Page, events: &mut Vec<Event>) -> Next {
+        let length = match self.admit(page.entries.iter().map(ListEntry::weight)) {
+            Admitted::First(length) => length,
+            Admitted::WithoutValue => {
+                page.entries[0].value = None;
+                1
+            }
+            Admitted::Nothing => return Next::BackOff,
+        };
+        if length < page.entries.len() {
+            page.entries.truncate(length);
+            page.after = page.entries.last().map(|entry| entry.key.clone());
+        }
+        let changes = self.listing.as_mut().map(|listing| listing.on_page(page)).unwrap_or_default();
+        events.extend(changes.into_iter().map(|change| self.merge.event(EventKind::Change(change))));
+        Next::Continue
+    }
+
+    /// Takes one step in each group, until one of them yields events.
+    fn advance(&mut self, events: &mut Vec<Event>) -> Next {
+        let mut needs = self.merge.needs();
+        self.turn += 1;
+        let first = self.turn % needs.len().max(1);
+        needs.rotate_left(first);
+        let mut next = Next::Wait;
+        for (group, need) in needs {
+            let at = self.follow(group);
+            next = next.max(match self.read_ring(at, need, self.values) {
+                Read::Batch(batch) => self.deliver_batch(group, batch, events),
+                Read::Idle => Next::Wait,
+                Read::Missing => self.catch_up(at, need, events),
+            });
+            if !events.is_empty() {
+                break;
+            }
+        }
+        self.followed.retain(|followed| !self.merge.has_dropped(followed.group));
+        next
+    }
+
+    /// Returns the position of `group` in `followed`, and subscribes to its feed if necessary.
+    fn follow(&mut self, group: u32) -> usize {
+        self.followed.binary_search_by_key(&group, |followed| followed.group).unwrap_or_else(|at| {
+            let subscription = self.router.subscribe(group, self.id, self.filter.clone(), self.wake.clone());
+            let followed = Followed { group, subscription, backoff_until: Instant::now(), catch_up: None };
+            self.followed.insert(at, followed);
+            at
+        })
+    }
+
+    /// Reads from the feed, and cancels the watcher's own request if that makes it unnecessary.
+    fn read_ring(&mut self, at: usize, need: Need, values: bool) -> Read {
+        let Need::Changes { incarnation, from } = need else { return Read::Missing };
+        let followed = &mut self.followed[at];
+        let mut ring = followed.subscription.feed.ring.lock();
+        let read = ring.read(self.id, incarnation, from, values);
+        if matches!(read, Read::Idle)
+            && let Some(index) = self.merge.awaited_index(followed.group)
+        {
+            ring.wake_after(self.id, index);
+        }
+        drop(ring);
+        if !matches!(read, Read::Missing) {
+            followed.catch_up = None;
+        }
+        read
+    }
+
+    /// Requests what the feed does not have directly from the group, or handles the outcome of that request.
+    fn catch_up(&mut self, at: usize, need: Need, events: &mut Vec<Event>) -> Next {
+        let followed = &self.followed[at];
+        let group = followed.group;
+        let Some(catch_up) = &followed.catch_up else {
+            if Instant::now() < followed.backoff_until {
+                return Next::BackOff;
+            }
+            let request = match need {
+                Need::Head => Request::Head(group),
+                Need::Changes { incarnation, from } => {
+                    Request::Changes(self.request(group, incarnation, from))
+                }
+            };
+            let (router, feed) = (Arc::clone(&self.router), Arc::clone(&followed.subscription.feed));
+            let catch_up = CatchUp::start(router, self.caller.clone(), feed, request, Arc::clone(&self.wake));
+            self.followed[at].catch_up = Some(catch_up);
+            return Next::Wait;
+        };
+        let Some(outcome) = catch_up.take_outcome() else { return Next::Wait };
+        self.followed[at].catch_up = None;
+        let is_gone =
+            matches!(outcome, Outcome::Fetched(Fetched::Lost(ResetReason::TooOld) | Fetched::Removed));
+        if is_gone && let Read::Batch(mut batch) = self.read_ring(at, need, false) {
+            // Only the value of the next change is gone. Those of later changes may still be available.
+            batch.truncate(1);
+            return self.deliver_batch(group, batch, events);
+        }
+        let advances = |batch: &Batch| matches!(need, Need::Changes { from, .. } if batch.next > from);
+        let mut next = Next::Continue;
+        match outcome {
+            Outcome::Head(head) => self.merge.on_head(group, &head, events),
+            Outcome::Fetched(Fetched::Batch(batch)) if advances(&batch) => {
+                next = self.deliver_batch(group, batch, events);
+            }
+            Outcome::Fetched(Fetched::Lost(reason)) => self.merge.reset(reason, events),
+            Outcome::Fetched(Fetched::Removed) => self.merge.on_removed(group, events),
+            Outcome::Fetched(Fetched::Batch(_)) | Outcome::Failed => next = Next::BackOff,
+        }
+        if next == Next::BackOff {
+            self.followed[at].backoff_until = Instant::now() + RETRY_BACKOFF;
+        }
+        next
+    }
+
+    fn request(&self, group: u32, incarnation: u64, from: Position) -> ChangesRequest {
+        let (filter, max_value) = (Some(self.filter.clone()), if self.values { MAX_VALUE_BYTES } else { 0 });
+        let query = Query { incarnation, from, filter, max_value };
+        ChangesRequest { group, query, wait: false, tenant: self.caller.tenant() }
+    }
+
+    fn deliver_batch(&mut self, group: u32, mut batch: Batch, events: &mut Vec<Event>) -> Next {
+        match self.admit(batch.records.iter().map(|(_, record)| record.weight())) {
+            Admitted::First(length) => batch.truncate(length),
+            Admitted::WithoutValue => {
+                batch.truncate(1);
+                if let Some((_, Record::Change(change))) = batch.records.first_mut() {
+                    *change = Arc::clone(change).without_value();
+                }
+            }
+            Admitted::Nothing => return Next::BackOff,
+        }
+        self.merge.on_batch(group, batch, events);
+        Next::Continue
+    }
+
+    /// Reserves memory for elements of these weights, and for their cursors. If stalled watchers have exhausted the
+    /// quota, the others continue in small steps.
+    fn admit(&mut self, weights: impl Iterator<Item = usize>) -> Admitted {
+        let (mut count, mut uncharged, mut first, mut total) = (0, 0, None, 0);
+        let cursor = self.merge.cursor_weight().max(1);
+        for weight in weights.take(MAX_CURSORS_WEIGHT.div_ceil(cursor)).map(|weight| weight + cursor) {
+            (count, total) = (count + 1, total + weight);
+            uncharged += usize::from(total <= UNCHARGED_WEIGHT + cursor);
+            first.get_or_insert(weight);
+        }
+        let Some(first) = first else { return Admitted::First(0) };
+        let mut reserve = |weight| {
+            self.memory = self.router.watches.memory.try_take(self.caller.tenant(), weight);
+            self.memory.is_some()
+        };
+        let admitted = if uncharged == count || reserve(total) {
+            Admitted::First(count)
+        } else if uncharged > 0 || reserve(first) {
+            Admitted::First(uncharged.max(1))
+        } else if self.value_attempts >= MAX_VALUE_ATTEMPTS {
+            return Admitted::WithoutValue;
+        } else {
+            self.value_attempts += 1;
+            return Admitted::Nothing;
+        };
+        if self.memory.is_some() {
+            self.value_attempts = 0;
+        }
+        admitted
+    }
+}
