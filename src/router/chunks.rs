@@ -1,7 +1,7 @@
 //! Streams chunked values, from this node's replica or from the node that returned them.
 //!
 //! Clients may read as slowly as they like, so the chunks that downloads hold are charged to a memory budget.
-//! A download that gets no memory is not rejected: it keeps only the piece that it is sending, and reads the
+//! A download that cannot reserve memory is not rejected: it keeps only the piece that it is sending, and reads the
 //! chunk again for the next piece.
 
 use super::Router;
@@ -176,7 +176,8 @@ impl Router {
         Ok((bytes, reservation))
     }
 
-    /// `unbuffered_for` is the tenant of a read that no memory budget covers. It must wait for a permit.
+    /// `unbuffered_for` is set to the tenant if no memory budget covers the read. Such a read must wait for a
+    /// permit.
     async fn read_local_range(
         &self,
         value: Arc<ChunkedValue>,

@@ -1,7 +1,7 @@
 //! `SCAN` cursors.
 //!
-//! A scan resumes after a key, but clients parse cursors as 64-bit integers or as doubles, so the key cannot
-//! travel in the cursor. The node that issues a cursor stores the key. A cursor has 53 bits: 16 identify that
+//! A scan resumes after a key, but clients parse cursors as 64-bit integers or as doubles, so the key cannot be
+//! encoded in the cursor. The node that issues a cursor stores the key. A cursor has 53 bits: 16 identify that
 //! node, so that any other node can fetch the key with one request, and 37 are random.
 //!
 //! Every token has its own table and memory quota. When a table is full, it evicts:
@@ -38,7 +38,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1900);
 
 /// Identifies a token on every node; `None` stands for the admin tokens.
 type TokenId = Option<u64>;
-/// The ID of a client connection, from 1.
+/// The ID of a client connection, starting at 1.
 type Connection = i64;
 /// The holder of cursors that were already used.
 const USED: Connection = 0;
@@ -59,7 +59,7 @@ struct CursorTable {
     by_holder: BTreeSet<(Connection, Duration, u64)>,
     /// The number of cursors of each holder.
     counts: HashMap<Connection, usize>,
-    /// The same, ordered by number.
+    /// The same data as `counts`, ordered by count.
     by_count: BTreeSet<(usize, Connection)>,
     bytes: usize,
 }
@@ -99,7 +99,7 @@ impl CursorTable {
         }
     }
 
-    /// The next cursor to evict, if any may be.
+    /// The next cursor to evict, or `None` if no cursor may be evicted.
     fn eviction_candidate(&self) -> Option<u64> {
         let holder = if self.counts.contains_key(&USED) {
             USED
@@ -163,7 +163,7 @@ fn unknown_cursor() -> Error {
 }
 
 impl Router {
-    /// Issues a cursor for the keys after `after`. `connection` is the client connection's ID, from 1, and
+    /// Issues a cursor for the keys after `after`. `connection` is the client connection's ID, starting at 1, and
     /// `resumed` is false for the first page of a scan.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ pub(super) struct Execute;
 pub(super) struct ExecuteRequest {
     /// The group that the receiver must belong to.
     pub group: u32,
-    /// Whether a member that does not lead should pass the request on to its leader.
+    /// Whether a member that is not the leader should relay the request to the leader.
     pub relay: bool,
     pub request: Request,
 }
@@ -36,6 +36,16 @@ pub(super) enum ExecuteResponse {
 impl Endpoint for Execute {
     const METHOD: Method = Method::Execute;
     const CHANNEL: Channel = Channel::Forward;
+    type Request = ExecuteRequest;
+    type Response = ExecuteResponse;
+}
+
+/// [`Execute`] for a blocking command, on a connection where it holds up no other request.
+pub(super) struct ExecuteBlocking;
+
+impl Endpoint for ExecuteBlocking {
+    const METHOD: Method = Method::Execute;
+    const CHANNEL: Channel = Channel::Wait;
     type Request = ExecuteRequest;
     type Response = ExecuteResponse;
 }

@@ -22,10 +22,7 @@ pub(super) fn cross_slot() -> Error {
         ErrorCode::CrossSlot,
         "Keys in request don't hash to the same slot and belong to different groups",
     )
-    .hint(
-        "give the keys a common {hash tag} or select a database from 1 to 15; a MULTI without WATCH can also \
-         run non-atomically if the masters use --cross-group-multi split",
-    )
+    .hint("give the keys a common {hash tag}, or keep them in one of the databases 1 to 15")
 }
 
 /// Returns the error for a reply that does not match its command, which may have been applied.

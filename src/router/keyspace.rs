@@ -1,7 +1,7 @@
 //! Operations on the keys of all groups: listing, counting and flushing.
 //!
 //! Groups reply at different moments, and slots may migrate in between. Every reply therefore names the slots
-//! that it covers, and the groups are asked again until every slot is covered exactly once.
+//! that it covers, and the groups are queried again until every slot is covered exactly once.
 
 use super::dispatcher::REPLY_MARGIN;
 use super::merge::{Coverage, merge_pages};
@@ -21,9 +21,9 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-/// How many groups are asked for a page at a time.
+/// Maximum number of groups from which a page is read concurrently.
 const CONCURRENT_PAGES: usize = 3;
-/// The backoff before the groups are asked again.
+/// The backoff before the groups are queried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// The number of keys that a flush lists, and that it deletes, per request.
 const FLUSH_PAGE_KEYS: usize = 10_000;
@@ -80,7 +80,7 @@ impl Router {
         counted.map(|(totals, _)| totals)
     }
 
-    /// Removes all keys of one group. Replies with their number.
+    /// Removes all keys of one group. Replies with the number of keys removed.
     ///
     /// # Errors
     ///
@@ -105,7 +105,7 @@ impl Router {
         let mut has_progressed = false;
         match self.remove_keys(caller, database, options, &mut has_progressed).await {
             Err(error) if has_progressed => {
-                // The cause may say that nothing was written, which holds only for the step that failed.
+                // The cause may state that nothing was written, which holds only for the step that failed.
                 let cause = error.detail().split("; nothing was").next().unwrap_or_default();
                 let detail =
                     format!("partially applied: some keys were removed, others may remain ({cause})");
@@ -115,7 +115,7 @@ impl Router {
         }
     }
 
-    async fn list_page(
+    pub(super) async fn list_page(
         &self,
         caller: &Caller,
         query: ListQuery,
@@ -185,12 +185,12 @@ impl Router {
             }
             // Lagging replicas may contradict each other indefinitely, but leaders do not.
             (new_owners, is_retry, options.stale) = (coverage.new_owners, true, false);
-            self.host.want_routes();
+            self.host.request_route_refresh();
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
-    /// Asks every group to empty the database in one step, then lists and deletes the keys of the slots where
+    /// Empties the database in one step in each group, then lists and deletes the keys of the slots where
     /// that was not possible. Sets `has_progressed` as soon as some part of the flush is done.
     async fn remove_keys(
         &self,
@@ -248,7 +248,8 @@ impl Router {
 }
 
 fn listed_key(entry: ListEntry) -> ListedKey {
-    let ListEntry { key, version, size, modified, content_type, value, .. } = entry;
+    let ListEntry { key, value_type, version, size, modified, content_type, value } = entry;
+    let key_type = crate::kv::export::key_type(value_type);
     let value = value.map(|value| JsonBytes(value.to_vec()));
-    ListedKey { key: JsonBytes(key.to_vec()), version, size, modified, content_type, value }
+    ListedKey { key: JsonBytes(key.to_vec()), key_type, version, size, modified, content_type, value }
 }

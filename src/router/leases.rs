@@ -41,7 +41,7 @@ impl Leases {
             self.release(oldest);
         }
         if self.next_id == 0 {
-            // Keeps the IDs apart from those of an earlier process, whose holders may still release them.
+            // Avoids reusing the lease IDs of an earlier process, whose holders may still release them.
             self.next_id = crate::replica::wall_clock_ms() << 20;
         }
         self.next_id += 1;

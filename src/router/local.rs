@@ -1,7 +1,8 @@
 //! Executes requests on this node's own replica.
 //!
 //! Reads run on a snapshot: on the calling thread while they are small, and otherwise on the blocking pool.
-//! Everything else is submitted to the replica, which evaluates it and commits its effects.
+//! Read-only scripts have [threads of their own](super::script_threads). Everything else is submitted to the
+//! replica, which evaluates it and commits its effects.
 
 use super::dispatcher::result_size;
 use super::{Router, UNCHARGED_BYTES};
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 
 /// How often a large read checks whether memory has become available.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A pipeline of read-only scripts gives up its thread after this time.
+const SCRIPT_TURN: Duration = Duration::from_millis(10);
 
 impl Router {
     /// Returns the results of the leading read-only transactions that can be served without waiting. There
@@ -36,7 +39,7 @@ impl Router {
         try_read().unwrap_or_default()
     }
 
-    /// Executes a prefix of `request`. Unless it is stale, this node must be the leader.
+    /// Executes a prefix of `request`. This node must be the leader, unless the request allows stale reads.
     pub(super) async fn execute_locally(&self, mut request: Request, deadline: Instant) -> Result<Response> {
         let replica = self.replica()?;
         let mut response = Response::default();
@@ -58,8 +61,12 @@ impl Router {
             }
         }
         request.stale = false;
-        let _submitting = GaugeGuard::new(&self.submitting);
+        // Shutdown waits for this gauge, and must not wait for parked requests.
+        let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
         let mut committed = replica.submit(request, deadline).await?;
+        if !committed.publications.messages.is_empty() {
+            Box::pin(self.publish_committed(&mut committed)).await;
+        }
         committed.results.splice(..0, response.results);
         Ok(Response { lag_ms: response.lag_ms.or(Some(0)), ..committed })
     }
@@ -70,17 +77,23 @@ impl Router {
         request: Request,
         deadline: Instant,
     ) -> Result<(Request, Response, ReadProgress)> {
+        let budget = ReadBudget::escalated(&request);
         let permit = self.admit_large_read(&request, deadline).await?;
         // Snapshots pin storage, so this one is taken only after the wait.
         let mut response = Response::default();
         let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
         let replica = Arc::clone(replica);
-        blocking(move || {
-            let _permit = permit;
-            let progress = read(&replica, &snapshot, &request, &mut response, ReadBudget::Large)?;
-            Ok((request, response, progress))
-        })
-        .await
+        let work = move || {
+            let (_permit, started) = (permit, Instant::now());
+            loop {
+                let progress = read(&replica, &snapshot, &request, &mut response, budget)?;
+                let has_more = progress == ReadProgress::OutOfBudget && budget == ReadBudget::Script;
+                if !has_more || started.elapsed() >= SCRIPT_TURN {
+                    return Ok((request, response, progress));
+                }
+            }
+        };
+        if budget == ReadBudget::Script { self.script_threads.run(work).await } else { blocking(work).await }
     }
 
     /// Waits until the caller has memory left for replies, and then for a permit.
@@ -92,18 +105,22 @@ impl Router {
             while !is_page && budget.reserve().grow(1).is_err() {
                 tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
             }
+            if ReadBudget::escalated(request) == ReadBudget::Script {
+                return self.script_threads.acquire_for(request.caller.tenant()).await;
+            }
             let permits = if is_page { &self.pages } else { &self.large_reads };
             permits.acquire_for(request.caller.tenant()).await
         };
         let permit = tokio::time::timeout_at(deadline.into(), admit).await;
-        permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads are in progress"))
+        permit
+            .map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress"))
     }
 
     /// Charges the replies of `response` to the memory budget, unless they are small.
     ///
-    /// The replies to writes are charged regardless of the limit, because they cannot be produced again.
-    /// Those of a read-only request are cut short instead. Fails with `Overloaded` if not even the first one
-    /// fits.
+    /// The replies to writes are charged regardless of the limit, because they cannot be produced again. They
+    /// were admitted before the commit; see [`Request::small_replies_only`]. Those of a read-only request are cut
+    /// short instead. Fails with `Overloaded` if not even the first one fits.
     pub(super) fn charge_response(
         &self,
         token_id: Option<u64>,
@@ -137,7 +154,7 @@ impl Router {
 }
 
 fn starts_with_read(request: &Request) -> bool {
-    request.transactions.first().is_some_and(Transaction::is_read_only)
+    request.transactions.first().is_some_and(Transaction::is_read_only) && request.as_blocking().is_none()
 }
 
 /// Returns a snapshot that a read may use, and records its lag in `response`.
@@ -169,6 +186,9 @@ fn read(
     response: &mut Response,
     budget: ReadBudget,
 ) -> Result<ReadProgress> {
-    let progress = kv::read(snapshot, request, response, replica.clock(), wall_clock_ms(), budget);
+    let started = Instant::now();
+    let elapsed_us = &|| started.elapsed().as_micros() as u64;
+    let progress =
+        kv::read(snapshot, request, response, replica.clock(), wall_clock_ms(), budget, elapsed_us);
     progress.map_err(|error| replica.report_failure(snapshot, &error))
 }

@@ -5,18 +5,20 @@
 //!                                            +-> rpc -> Router::serve -> its local replica
 //! ```
 //!
-//! The [`Dispatcher`] makes every decision: which group and member to ask, when to retry, and how to split a
-//! transaction. It does no I/O, so the simulator runs it too. A [`Pipeline`] performs the attempts that it
-//! asks for. A change of leader or a migration therefore costs a client time, but causes no error.
+//! The [`Dispatcher`] makes every decision: which group and member to contact, when to retry, and how to split a
+//! transaction. It does no I/O, so the simulator runs it too. A [`Pipeline`] performs the resulting attempts. A
+//! leader change or a migration therefore normally adds latency instead of causing an error.
 //!
-//! Only the node that received a request retries it. A member that does not lead replies with the leader's
+//! Only the node that received a request retries it. A member that is not the leader replies with the leader's
 //! index, and relays the request only if the sender cannot reach the leader itself.
 //!
 //! Large values are not part of a transaction. They are written with [`Router::upload`] and read with
 //! [`Router::open_chunks`], one chunk at a time.
 
+mod blocking;
 mod chunks;
 mod cursors;
+mod delete_prefix;
 mod dispatcher;
 mod endpoints;
 mod errors;
@@ -25,19 +27,26 @@ mod leases;
 mod local;
 mod merge;
 mod pipeline;
+mod pubsub;
 mod remote;
+mod request_ids;
 mod routes;
+mod script_threads;
 mod serve;
 mod upload;
+mod watch;
 
 pub use chunks::ChunkStream;
+pub use delete_prefix::PrefixDeletion;
 pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
 pub use errors::{NO_QUORUM_HINT, no_leader};
 pub use pipeline::Pipeline;
+pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use routes::{LocalMember, PeerHints, Routes};
 pub use upload::Put;
+pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
 use crate::cluster::view::ClusterView;
@@ -49,6 +58,7 @@ use crate::rpc;
 use crate::system::scale_to_memory;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -62,10 +72,12 @@ pub const MAX_PENDING_FORWARDS: usize = 2048;
 const MAX_LISTS: usize = 4;
 /// Maximum number of concurrent reads on the blocking pool, on a node with plenty of memory.
 const MAX_LARGE_READS: usize = 4;
+/// The number of threads for read-only scripts, on a node with plenty of memory.
+const SCRIPT_THREADS: usize = 2;
 /// Maximum number of concurrent chunk reads for downloads that get no share of [`Config::replies`].
 const MAX_UNBUFFERED_READS: usize = 8;
 /// Requests and replies of up to this many bytes are never rejected for lack of memory.
-const UNCHARGED_BYTES: usize = 64 << 10;
+const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
 
 /// The node that a [`Router`] runs in.
 pub trait Host: Send + Sync + 'static {
@@ -78,7 +90,9 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the address at which other nodes reach this one.
     fn address(&self) -> &str;
     /// Reports that the routing table is stale. Must not block.
-    fn want_routes(&self);
+    fn request_route_refresh(&self);
+    /// Returns whether the routing table is at least as new as a master's was at `since`.
+    fn has_routes_since(&self, since: Instant) -> bool;
     /// Returns the error for a cluster in which no group owns slots.
     fn no_workers(&self) -> Error;
     /// Returns whether the node is shutting down.
@@ -141,10 +155,12 @@ impl Options {
 pub struct Stats {
     /// Requests sent to other nodes so far.
     pub forwards: u64,
-    /// Requests that wait for another node or for a leader.
+    /// Requests that are waiting for another node or for a leader.
     pub pending_forwards: usize,
-    /// Requests that wait for the local replica to commit them.
+    /// Requests that are waiting for the local replica to commit them.
     pub submitting: u64,
+    /// Open watches.
+    pub watchers: usize,
 }
 
 /// Routes requests to groups. One router is shared by all threads of a node; its futures stay on one thread.
@@ -160,9 +176,13 @@ pub struct Router {
     /// Pages that this node reads. They have permits of their own, so that two listing nodes cannot deadlock.
     pages: FairSemaphore,
     large_reads: FairSemaphore,
+    script_threads: script_threads::ScriptThreads,
     unbuffered_reads: FairSemaphore,
     leases: Mutex<leases::Leases>,
     cursors: Mutex<cursors::Cursors>,
+    sessions: request_ids::Sessions,
+    pubsub: pubsub::PubSub,
+    watches: watch::Watches,
     forwards: AtomicU64,
     submitting: AtomicU64,
 }
@@ -170,6 +190,8 @@ pub struct Router {
 impl Router {
     /// Creates the router of `host`, which reaches other nodes through `client`.
     pub fn new(host: Arc<dyn Host>, client: rpc::Client, config: Config) -> Arc<Router> {
+        // The standard library seeds its hasher from the operating system.
+        let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
             host,
             client,
@@ -180,9 +202,13 @@ impl Router {
             lists: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
             pages: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
             large_reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)),
+            script_threads: script_threads::ScriptThreads::new(scale_to_memory(SCRIPT_THREADS)),
             unbuffered_reads: FairSemaphore::new(MAX_UNBUFFERED_READS),
             leases: Mutex::default(),
             cursors: Mutex::default(),
+            sessions: request_ids::Sessions::new(process_id),
+            pubsub: pubsub::PubSub::new(process_id),
+            watches: watch::Watches::new(),
             forwards: AtomicU64::new(0),
             submitting: AtomicU64::new(0),
         })
@@ -199,6 +225,7 @@ impl Router {
             forwards: self.forwards.load(Ordering::Relaxed),
             pending_forwards: self.pending_forwards.held(),
             submitting: self.submitting.load(Ordering::Relaxed),
+            watchers: self.watches.count(),
         }
     }
 
@@ -269,7 +296,7 @@ impl Router {
         self.host.replica().unwrap_or_else(|| Err(errors::moved()))
     }
 
-    /// Counts a request among those that wait for another node or for a leader.
+    /// Reserves quota for a request that has to wait for another node or for a leader.
     fn admit_forward(&self, caller: &Caller) -> Result<QuotaShare> {
         self.pending_forwards.try_take(caller.tenant(), 1).ok_or_else(|| {
             let limit = self.pending_forwards.limit();

@@ -4,6 +4,7 @@ use super::dispatcher::{
     Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
 use super::errors::{moved, unexpected_reply};
+use super::request_ids::RequestId;
 use super::routes::address_of;
 use super::{Options, Router, UNCHARGED_BYTES};
 use crate::access::{Caller, Role};
@@ -27,6 +28,7 @@ pub struct Pipeline<'a> {
     has_started: bool,
     /// Memory for the replies that the dispatcher holds.
     reservations: Vec<Reservation>,
+    request_ids: Vec<RequestId<'a>>,
 }
 
 impl Router {
@@ -89,15 +91,20 @@ impl Router {
         Pipeline {
             router: self,
             options: DispatchOptions { stale: options.stale, ..DispatchOptions::new(options.timeout) },
-            request: Request { caller, transactions, reply_target_bytes, stale: options.stale },
+            request: Request {
+                reply_target_bytes,
+                stale: options.stale,
+                ..Request::new(caller, transactions)
+            },
             dispatcher: None,
             has_started: false,
             reservations: Vec::new(),
+            request_ids: Vec::new(),
         }
     }
 
     /// Rejects what the leader would reject without reading any data, before it costs memory or bandwidth.
-    fn check_transaction(&self, caller: &Caller, transaction: &Transaction) -> Result<()> {
+    pub(super) fn check_transaction(&self, caller: &Caller, transaction: &Transaction) -> Result<()> {
         if !transaction.is_read_only() {
             caller.check_role(Role::Write)?;
         }
@@ -108,9 +115,16 @@ impl Router {
     }
 
     /// Performs one attempt, and charges the memory budget for its replies.
-    async fn perform(&self, attempt: Attempt, view: &ClusterView) -> (AttemptResult, Option<Reservation>) {
-        let Attempt { group, destination, request, relay, timeout, .. } = attempt;
+    pub(super) async fn perform(
+        &self,
+        attempt: Attempt,
+        view: &ClusterView,
+    ) -> (AttemptResult, Option<Reservation>) {
+        let Attempt { group, destination, mut request, relay, timeout, .. } = attempt;
         let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
+        if !self.config.replies.admits(token_id, request.reply_target_bytes) {
+            (request.small_replies_only, request.reply_target_bytes) = (true, UNCHARGED_BYTES);
+        }
         let deadline = Instant::now() + timeout;
         let mut result = match destination {
             Destination::Local => match self.execute_locally(request, deadline).await {
@@ -154,9 +168,11 @@ impl Pipeline<'_> {
     }
 
     async fn dispatch(&mut self) -> Option<Vec<Result<Outcome>>> {
-        let Pipeline { router, options, request: Request { caller, transactions, .. }, .. } = self;
+        let Pipeline { router, options, request: Request { caller, transactions, .. }, request_ids, .. } =
+            self;
         let router = *router;
         let dispatcher = self.dispatcher.get_or_insert_with(|| {
+            *request_ids = router.add_request_ids(transactions);
             let mut dispatcher = Dispatcher::new(caller.clone(), std::mem::take(transactions), *options);
             dispatcher.reject(|transaction| router.check_transaction(caller, transaction));
             dispatcher
@@ -165,8 +181,8 @@ impl Pipeline<'_> {
         loop {
             let view = router.host.view();
             let action = poll(router, dispatcher, &view, caller, &mut pending);
-            if dispatcher.take_wants_routes() {
-                router.host.want_routes();
+            if dispatcher.take_needs_route_refresh() {
+                router.host.request_route_refresh();
             }
             match action {
                 Action::Send(mut attempts) if attempts.len() == 1 => {
@@ -186,12 +202,16 @@ impl Pipeline<'_> {
                 Action::Sleep(duration) => tokio::time::sleep(duration).await,
                 Action::Deliver(mut results) => {
                     self.reservations.clear();
+                    // A client that is slow to read the replies must not hold on to the sessions.
+                    if dispatcher.is_done() {
+                        request_ids.clear();
+                    }
                     if dispatcher.buffered_bytes() > UNCHARGED_BYTES {
                         let mut reservation = router.config.replies.for_token(caller.token_id).reserve();
                         reservation.grow_unchecked(dispatcher.buffered_bytes());
                         self.reservations.push(reservation);
                     }
-                    // Only the host can say how to start a worker.
+                    // The host's error includes a hint on how to start a worker.
                     for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
                         if error.code() == ErrorCode::NoWorkers {
                             *error = router.host.no_workers();
@@ -213,8 +233,8 @@ impl Pipeline<'_> {
     }
 }
 
-/// Polls `dispatcher`. Aborts it if this worker cannot serve, or if it would have to wait and too many
-/// requests already do. `pending` holds its place among those.
+/// Polls `dispatcher`. Aborts it if this worker cannot serve, or if it would have to wait and too many requests are
+/// already waiting. `pending` holds its share of the quota for waiting requests.
 fn poll(
     router: &Router,
     dispatcher: &mut Dispatcher,

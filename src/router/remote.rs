@@ -2,7 +2,7 @@
 
 use super::Router;
 use super::dispatcher::AttemptResult;
-use super::endpoints::{Execute, ExecuteRequest, ExecuteResponse};
+use super::endpoints::{Execute, ExecuteBlocking, ExecuteRequest, ExecuteResponse};
 use crate::error::ErrorCode;
 use crate::kv::Request;
 use crate::rpc::CallError;
@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 impl Router {
-    /// Asks the member of `group` at `address` to execute `request`.
+    /// Executes `request` on the member of `group` at `address`.
     pub(super) async fn execute_remotely(
         &self,
         address: &str,
@@ -20,8 +20,12 @@ impl Router {
         deadline: Instant,
     ) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
-        match self.client.call::<Execute>(address, &ExecuteRequest { group, relay, request }, deadline).await
-        {
+        let request = ExecuteRequest { group, relay, request };
+        let result = match request.request.as_blocking() {
+            Some(_) => self.client.call::<ExecuteBlocking>(address, &request, deadline).await,
+            None => self.client.call::<Execute>(address, &request, deadline).await,
+        };
+        match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {
                 if let Some(lease) = lease {
                     self.adopt_lease(address, lease, &mut response);

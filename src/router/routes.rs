@@ -150,7 +150,8 @@ impl<'a> Routes<'a> {
     }
 }
 
-/// Returns the address of a member. A drained member is included, because it may lead until it is removed.
+/// Returns the address of a member. A drained member is included, because it may remain the leader until it is
+/// removed.
 pub(super) fn address_of(view: &ClusterView, group: u32, index: u32) -> Option<&str> {
     let group = view.group(group)?;
     let member = group.members.iter().chain(&group.drained).find(|member| member.index == index)?;

@@ -13,7 +13,7 @@ use crate::rpc::{self, Method};
 use std::time::Instant;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks` or `Cursor`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks`, `Cursor`, `PubSub` or `Changes`.
     ///
     /// # Errors
     ///
@@ -33,6 +33,8 @@ impl Router {
             Method::Cursor => {
                 Ok(rpc::Reply::new::<Cursor>(&self.look_up_cursor(&request.decode::<Cursor>()?)?))
             }
+            Method::Changes => Box::pin(self.serve_changes(request)).await,
+            Method::PubSub => self.serve_pubsub(&request),
             method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
         }
     }
@@ -48,8 +50,10 @@ impl Router {
         } else {
             None
         };
+        // A parked request must not keep the connection's buffer alive.
+        drop(frame);
         let (leader, _) = leadership(&*self.replica()?);
-        // The sender's view may be older than this worker, which then has the address of a former member.
+        // The sender's view may be stale, and this worker may have taken over the address of a former member.
         if self.host.identity().is_none_or(|identity| identity.group != group) {
             return Err(moved());
         }
@@ -86,9 +90,9 @@ impl Router {
     async fn relay(&self, group: u32, leader: u32, request: Request, deadline: Instant) -> AttemptResult {
         let (view, not_leader) = (self.host.view(), AttemptResult::NotLeader { leader: Some(leader) });
         let Some(address) = address_of(&view, group, leader) else { return not_leader };
-        let _pending = match self.admit_forward(&request.caller) {
-            Ok(share) => share,
-            Err(error) => return AttemptResult::Failed(error),
+        let _pending = match request.as_blocking().is_none().then(|| self.admit_forward(&request.caller)) {
+            Some(Err(error)) => return AttemptResult::Failed(error),
+            share => share,
         };
         match self.execute_remotely(address, group, request, false, deadline).await {
             AttemptResult::Executed { response, .. } => {

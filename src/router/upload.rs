@@ -19,7 +19,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Chunks of one value that are in flight. The leader accepts twice as many out of order.
+/// Maximum number of in-flight chunks per value. The leader accepts twice as many out of order.
 const CHUNKS_IN_FLIGHT: usize = 8;
 /// How long a chunk is retried while its group is overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ const BACKOFF_STEP: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a repeatable attempt waits for a reply before another member is tried.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A group in which no member replies fails after this many cycles, or about a second. That leaves time for
-/// newer routes, in case the members have changed their addresses.
+/// If no member of a group replies, the request fails after this many cycles (about a second). That leaves time
+/// to refresh the routes, in case the members have changed their addresses.
 const MAX_UNREACHABLE_CYCLES: u32 = 25;
 
 /// What to do with a group's portion in this round.
@@ -47,7 +47,7 @@ pub(super) struct Lane {
     /// Whether the last attempt finished a transaction.
     has_progressed: bool,
     is_expired: bool,
-    wants_routes: bool,
+    needs_route_refresh: bool,
 }
 
 impl Lane {
@@ -59,8 +59,8 @@ impl Lane {
         self.group
     }
 
-    pub(super) fn take_wants_routes(&mut self) -> bool {
-        std::mem::take(&mut self.wants_routes)
+    pub(super) fn take_needs_route_refresh(&mut self) -> bool {
+        std::mem::take(&mut self.needs_route_refresh)
     }
 
     pub(super) fn choose(
@@ -90,10 +90,10 @@ impl Lane {
             self.unreachable_cycles = 0;
         } else if routes.view.group(self.group).is_none() {
             // The group is newer than the view.
-            (self.last_error, self.wants_routes) = (Some(moved()), true);
+            (self.last_error, self.needs_route_refresh) = (Some(moved()), true);
         } else {
             self.unreachable_cycles += 1;
-            self.wants_routes = true;
+            self.needs_route_refresh = true;
         }
         self.end_cycle(now, deadline);
         if self.is_expired || self.unreachable_cycles > MAX_UNREACHABLE_CYCLES {
@@ -167,8 +167,8 @@ impl Lane {
         }
     }
 
-    /// Records that the member does not lead. With `may_relay`, it is asked again if the leader it named
-    /// turns out to be out of this node's reach.
+    /// Records that the member is not the leader. With `may_relay`, it is asked again if the leader it named
+    /// turns out to be unreachable from this node.
     pub(super) fn not_leader(
         &mut self,
         member: Destination,
@@ -194,7 +194,7 @@ impl Lane {
         self.end_cycle(now, deadline);
     }
 
-    /// Records a redirect. Repeated ones back off, because two groups may name each other for a while.
+    /// Records a redirect. Backs off if it recurs, because two groups may briefly redirect to each other.
     pub(super) fn redirected(&mut self, now: Duration, deadline: Duration) {
         self.redirects += 1;
         if self.redirects > 1 {

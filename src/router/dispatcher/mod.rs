@@ -10,18 +10,22 @@
 //! |---|---|
 //! | results | continues after them, and restarts the timeout |
 //! | [`Stop::NotOwner`] | follows the redirect, or waits for newer routes |
-//! | [`Stop::Retry`], or no member leads | backs off and retries until the timeout |
+//! | [`Stop::Retry`], or there is no leader | backs off and retries until the timeout |
+//! | [`Stop::Blocked`] | sends the blocking command again, until its own timeout |
 //! | not sent, not the leader, node failure | tries the next member |
 //! | a full queue at the leader | backs off and retries for half of the timeout |
+//! | an `Overloaded` error that is final | also fails the later transactions for that group |
 //! | no reply | retries only if the attempt has only reads, or only writes that are safe to repeat |
 //!
 //! Once a write may have been applied, no later failure claims that nothing was written.
 
 mod gather;
 mod lane;
+mod wait;
 
 use self::gather::Gathering;
 use self::lane::{Choice, Lane};
+use self::wait::{OUTAGE_BACKOFF, Waiting};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use super::routes::{Routes, address_of};
 use crate::access::Caller;
@@ -31,10 +35,11 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// The time that a reply needs to travel back. The serving node gets this much less than the sender has, and
-/// no request is forwarded with less.
+/// The time that a reply needs to travel back. The serving node's deadline is this much earlier than the sender's,
+/// and a request with less time left is not forwarded.
 pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
-/// Other groups pause while this many portions of replies wait for the oldest unfinished transaction.
+/// Other groups are paused while this many portions of replies are buffered behind the oldest unfinished
+/// transaction.
 const MAX_BUFFERED_PORTIONS: usize = 4;
 
 /// Bounds the work of one round. A single transaction may exceed the byte limits.
@@ -113,7 +118,7 @@ pub struct Attempt {
     pub destination: Destination,
     /// The transactions to execute.
     pub request: Request,
-    /// Whether a member that does not lead should pass the request on to its leader.
+    /// Whether a member that is not the leader should relay the request to the leader.
     pub relay: bool,
     /// How long to wait before reporting [`AttemptResult::NoReply`].
     pub timeout: Duration,
@@ -129,7 +134,7 @@ pub enum AttemptResult {
         /// The member that executed the request, if it was relayed.
         leader: Option<u32>,
     },
-    /// The member does not lead, and did nothing.
+    /// The member is not the leader and did not execute the request.
     NotLeader {
         /// The leader according to that member.
         leader: Option<u32>,
@@ -223,7 +228,9 @@ pub struct Dispatcher {
     /// Cleared by progress and set by the next round, so that the caller's time between polls does not count.
     deadline: Option<Duration>,
     lag_ms: Option<u64>,
-    wants_routes: bool,
+    needs_route_refresh: bool,
+    /// Set for a blocking command.
+    waiting: Option<Waiting>,
 }
 
 impl Dispatcher {
@@ -245,7 +252,8 @@ impl Dispatcher {
             view_version: (0, 0),
             deadline: None,
             lag_ms: Some(0),
-            wants_routes: false,
+            needs_route_refresh: false,
+            waiting: None,
         }
     }
 
@@ -280,8 +288,8 @@ impl Dispatcher {
     }
 
     /// Returns whether the view has turned out to be stale since the last call.
-    pub fn take_wants_routes(&mut self) -> bool {
-        std::mem::take(&mut self.wants_routes)
+    pub fn take_needs_route_refresh(&mut self) -> bool {
+        std::mem::take(&mut self.needs_route_refresh)
     }
 
     /// Returns the largest lag of the replicas that served stale reads, or `None` if it is unknown.
@@ -333,11 +341,14 @@ impl Dispatcher {
         ready
     }
 
-    /// Starts a round. Returns `None` if it only failed transactions, so that the caller must look again.
+    /// Starts a round. Returns `None` if it only failed transactions, in which case the caller must plan again.
     fn plan_round(&mut self, now: Duration, routes: &Routes<'_>) -> Option<Action> {
         if self.view_version != routes.view.version() {
             self.view_version = routes.view.version();
             self.redirects.clear();
+        }
+        if !self.plan_wait(now) {
+            return None;
         }
         let deadline = *self.deadline.get_or_insert(now + self.options.timeout);
         let mut portions = self.assign_parts(routes);
@@ -349,7 +360,7 @@ impl Dispatcher {
             let stale = self.options.stale;
             let lane = self.lane(group);
             let choice = lane.choose(now, deadline, routes, stale);
-            self.wants_routes |= lane.take_wants_routes();
+            self.needs_route_refresh |= lane.take_needs_route_refresh();
             match choice {
                 Choice::Send { destination, relay } => {
                     let attempt =
@@ -357,6 +368,10 @@ impl Dispatcher {
                     attempts.push(self.start_attempt(attempt, deadline.saturating_sub(now), routes));
                 }
                 Choice::Wait(until) => resume_at = Some(resume_at.map_or(until, |other| other.min(until))),
+                Choice::Fail(_) if self.outlasts_outage(now, deadline) => {
+                    self.lanes.clear();
+                    resume_at = Some(now + OUTAGE_BACKOFF);
+                }
                 Choice::Fail(error) => {
                     self.fail_group(group, &portion, &error, routes);
                     has_failed = true;
@@ -425,9 +440,9 @@ impl Dispatcher {
         if let Some(group) = self.options.group {
             return Placement::Group(group);
         }
-        let slots = || part.transaction.keys().map(|key| key.slot());
+        let slots = || part.transaction.slots();
         let mut owners = slots().map(|slot| self.owner(slot, routes));
-        let first = owners.next().unwrap_or_else(|| routes.owner(0));
+        let first = owners.next().unwrap_or_else(|| self.owner(0, routes));
         if owners.all(|owner| owner == first) {
             return first.map_or(Placement::Unowned, Placement::Group);
         }
@@ -449,7 +464,7 @@ impl Dispatcher {
         let Transaction { id, preconditions, atomicity, .. } = &self.parts[index].transaction;
         // Shares cannot inherit a request ID, because a retry may split the transaction differently.
         if *atomicity == Atomicity::Atomic || !preconditions.is_empty() || id.is_some() {
-            self.wants_routes |= !self.redirects.is_empty();
+            self.needs_route_refresh |= !self.redirects.is_empty();
             return self.finish(index, Err(cross_slot()));
         }
         let Some(part) = self.parts.remove(index) else { return };
@@ -467,7 +482,7 @@ impl Dispatcher {
         let mut shares = BTreeMap::<Option<u32>, Part>::new();
         for (command, reply_index) in commands.into_iter().zip(reply_indices) {
             let (group, is_in_one_group) = {
-                let mut owners = command.keys().into_iter().map(|key| self.owner(key.slot(), routes));
+                let mut owners = command.slots().map(|slot| self.owner(slot, routes));
                 let group = owners.next().unwrap_or_else(|| routes.owner(0));
                 (group, owners.all(|owner| owner == group))
             };
@@ -476,9 +491,7 @@ impl Dispatcher {
                 continue;
             }
             let share = shares.entry(group).or_insert_with(|| {
-                let (preconditions, commands) = (Vec::new(), SmallVec::new());
-                let transaction =
-                    Transaction { id: None, preconditions, commands, atomicity: Atomicity::PerGroup };
+                let transaction = Transaction { atomicity: Atomicity::PerGroup, ..Transaction::default() };
                 Part { maybe_applied, spans_groups, ..Part::new(position, transaction) }
             });
             share.transaction.commands.push(command);
@@ -517,7 +530,9 @@ impl Dispatcher {
                 .all(|transaction| transaction.is_repeatable() && !transaction.is_read_only());
         let InFlight { group, destination, relay, is_repeatable, .. } = attempt;
         let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
-        let timeout = if is_repeatable && destination != Destination::Local && has_alternative() {
+        let timeout = if let Some(timeout) = self.wait_timeout(remaining) {
+            timeout
+        } else if is_repeatable && destination != Destination::Local && has_alternative() {
             self.lane(group).failover_timeout(remaining)
         } else {
             remaining
@@ -527,21 +542,30 @@ impl Dispatcher {
             caller: self.caller.clone(),
             transactions,
             reply_target_bytes: self.options.limits.reply_bytes,
+            small_replies_only: false,
             stale: self.options.stale,
         };
         Attempt { id: AttemptId(self.round.len() - 1), group, destination, request, relay, timeout }
     }
 
-    /// Fails `portion` and all later parts for the same group, so that a long pipeline times out only once.
+    /// Fails the rest of `portion` and all later parts for the same group, so that none of them overtakes a
+    /// transaction that the client retries, and so that a long pipeline times out only once.
     fn fail_group(&mut self, group: u32, portion: &[usize], error: &Error, routes: &Routes<'_>) {
         for index in portion {
-            self.finish(*index, Err(error.clone()));
+            if !self.parts[*index].is_finished {
+                self.finish(*index, Err(error.clone()));
+            }
         }
         for index in portion.last().map_or(0, |last| last + 1)..self.parts.len() {
             let part = &self.parts[index];
-            if !part.is_finished
-                && matches!(self.place(part, routes), Placement::Group(owner) if owner == group)
-            {
+            let needs_group = || match self.place(part, routes) {
+                Placement::Group(owner) | Placement::Assumed(owner) => owner == group,
+                Placement::Spanning => {
+                    part.transaction.slots().any(|slot| self.owner(slot, routes) == Some(group))
+                }
+                Placement::Unowned => false,
+            };
+            if !part.is_finished && needs_group() {
                 self.finish(index, Err(error.clone()));
             }
         }
@@ -573,12 +597,17 @@ impl Dispatcher {
     /// Applies the results of the round's attempts.
     fn settle_round(&mut self, now: Duration, routes: &Routes<'_>) {
         let deadline = self.deadline.unwrap_or(now);
+        let mut overloaded = Vec::new();
         for mut attempt in std::mem::take(&mut self.round) {
             let Some(result) = attempt.result.take() else { continue };
             let (group, destination) = (attempt.group, attempt.destination);
             record_hints(&attempt, &result, self.options.stale, now, routes);
             match result {
                 AttemptResult::Executed { response, .. } => {
+                    if matches!(response.results.last(), Some(Err(error)) if error.code() == ErrorCode::Overloaded)
+                    {
+                        overloaded.push((group, attempt.portion.clone()));
+                    }
                     self.settle_response(&attempt, response, now, deadline, routes);
                 }
                 AttemptResult::NotLeader { leader } => {
@@ -592,7 +621,13 @@ impl Dispatcher {
                     self.lane(group).unreachable(unreachable(&attempt, &error, routes));
                     self.settle_unknown(&attempt, unknown_outcome(&attempt, &error, routes));
                 }
-                AttemptResult::Failed(error) => self.settle_failure(&attempt, error, now, deadline),
+                AttemptResult::Failed(error) => {
+                    let is_overloaded = error.code() == ErrorCode::Overloaded;
+                    self.settle_failure(&attempt, error, now, deadline);
+                    if is_overloaded && attempt.portion.iter().all(|index| self.parts[*index].is_finished) {
+                        overloaded.push((group, attempt.portion));
+                    }
+                }
             }
             // Progress in another group restarts the timeout, which must not give this group a second one.
             if now + REPLY_MARGIN >= deadline
@@ -600,6 +635,12 @@ impl Dispatcher {
             {
                 lane.expire_if_failing();
             }
+        }
+        // Deferred until now, when it is known which parts the other groups have executed.
+        for (group, portion) in overloaded {
+            let detail = "an earlier command of the pipeline was rejected; nothing was written";
+            let error = Error::new(ErrorCode::Overloaded, detail).hint("retry from that command");
+            self.fail_group(group, &portion, &error, routes);
         }
     }
 
@@ -611,7 +652,7 @@ impl Dispatcher {
         mut deadline: Duration,
         routes: &Routes<'_>,
     ) {
-        let Response { results, stop, lag_ms } = response;
+        let Response { results, stop, lag_ms, .. } = response;
         let (group, executed) = (attempt.group, results.len());
         if executed > attempt.portion.len() {
             return self.fail_portion(&attempt.portion, &unexpected_reply());
@@ -632,7 +673,7 @@ impl Dispatcher {
         let is_new_step = executed > 0;
         match stop {
             Some(Stop::NotOwner { slot, new_owner }) => {
-                self.wants_routes = true;
+                self.needs_route_refresh = true;
                 if self.options.group.is_some() {
                     return self.fail_portion(&attempt.portion[executed..], &moved());
                 }
@@ -657,6 +698,7 @@ impl Dispatcher {
                     lane.back_off(moved(), now, deadline);
                 }
             }
+            Some(Stop::Blocked { rank, resolved }) => self.continue_wait(rank, resolved),
             Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),
             Some(Stop::Yield) | None if is_new_step => {}
             Some(Stop::Yield) | None => {
@@ -682,7 +724,7 @@ impl Dispatcher {
             _ if code.is_data_in_transit() => lane.back_off(error, now, deadline),
             _ if code.is_misdirected() => {
                 lane.rejected(no_leader(attempt.group));
-                self.wants_routes |= code != ErrorCode::NotLeader;
+                self.needs_route_refresh |= code != ErrorCode::NotLeader;
             }
             _ if code.is_unavailable() => lane.rejected(error),
             _ if is_node_down(code) && attempt.destination != Destination::Local => lane.unreachable(error),
@@ -693,7 +735,7 @@ impl Dispatcher {
         }
     }
 
-    /// Handles an attempt that may have been executed. `error` is the result of its writes.
+    /// Handles an attempt that may have been executed. Writes that cannot be repeated fail with `error`.
     fn settle_unknown(&mut self, attempt: &InFlight, error: Error) {
         for &index in &attempt.portion {
             let is_write = !self.parts[index].transaction.is_read_only();
@@ -713,7 +755,7 @@ impl Dispatcher {
     }
 }
 
-/// Returns the approximate memory of a result.
+/// Returns the approximate memory usage of a result.
 pub(super) fn result_size(result: &Result<Outcome>) -> usize {
     result.as_ref().map_or(0, Outcome::size)
 }

@@ -60,14 +60,14 @@ fn echo(transaction: &Transaction) -> Result<Outcome> {
 
 fn executed_prefix(attempt: &Attempt, count: usize, stop: Option<Stop>) -> AttemptResult {
     let results = attempt.request.transactions.iter().take(count).map(echo).collect();
-    AttemptResult::Executed { response: Response { results, stop, lag_ms: None }, leader: None }
+    AttemptResult::Executed { response: Response { results, stop, ..Response::default() }, leader: None }
 }
 
 fn executed(attempt: &Attempt) -> AttemptResult {
     executed_prefix(attempt, usize::MAX, None)
 }
 
-/// The response of a group that owns the keys for which `owner` returns it.
+/// Returns the response of the attempt's group, given that `owner` maps each key to the group that owns it.
 fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptResult {
     let mut transactions = attempt.request.transactions.iter().enumerate();
     let foreign = transactions.find_map(|(count, transaction)| {
@@ -90,7 +90,7 @@ struct TestNode {
     leader_of_own_group: Option<Leader>,
     options: DispatchOptions,
     now: Duration,
-    /// The members that the last run asked, in order. The local one is worker 0.
+    /// The members that the last run contacted, in order. The local one is worker 0.
     asked: Vec<u32>,
 }
 
@@ -130,8 +130,8 @@ impl TestNode {
         dispatcher.poll(self.now, &Routes { view: &self.view, local, hints: &self.hints })
     }
 
-    /// Runs a pipeline. `reply` gets each attempt and its member. An attempt without a reply takes its
-    /// timeout.
+    /// Runs a pipeline. `reply` gets each attempt and its member. An attempt without a reply advances the clock by
+    /// its timeout.
     fn run(
         &mut self,
         transactions: Vec<Transaction>,
@@ -182,6 +182,28 @@ fn unreachable_member_is_skipped_and_remembered() {
 }
 
 #[test]
+fn overloaded_transaction_rejects_the_rest_of_the_pipeline_in_its_group() {
+    let overloaded = || error(ErrorCode::Overloaded);
+    for fails_whole_attempt in [false, true] {
+        let mut node = TestNode::new(&["b"]);
+        node.options.limits.transactions = 3;
+        let mut pipeline = ["a", "b", "a", "a", "b"].map(|name| increment(name, 1)).to_vec();
+        pipeline.push(delete(&["a", "b"]));
+        let results = node.run(pipeline, |attempt, member| match member {
+            3 => executed(attempt),
+            _ if attempt.request.transactions.len() == 1 => panic!("a later transaction was sent"),
+            _ if fails_whole_attempt => AttemptResult::Failed(overloaded()),
+            _ => {
+                let response = Response { results: vec![Err(overloaded())], ..Response::default() };
+                AttemptResult::Executed { response, leader: None }
+            }
+        });
+        let rejected = Some(ErrorCode::Overloaded);
+        assert_eq!(codes(&results), [rejected, None, rejected, rejected, None, rejected]);
+    }
+}
+
+#[test]
 fn leader_hint_is_followed_until_the_view_changes() {
     let mut node = TestNode::new(&[]);
     let reply = |attempt: &Attempt, member| match member {
@@ -198,7 +220,7 @@ fn leader_hint_is_followed_until_the_view_changes() {
 }
 
 #[test]
-fn follower_relays_only_if_the_leader_is_out_of_reach() {
+fn follower_relays_only_if_the_leader_is_unreachable() {
     let mut node = TestNode::new(&[]);
     node.view.groups[0].leader = Some(1);
     let reply = |attempt: &Attempt, member| match (member, executed(attempt)) {
@@ -215,7 +237,7 @@ fn follower_relays_only_if_the_leader_is_out_of_reach() {
 }
 
 #[test]
-fn silent_member_is_left_only_if_the_attempt_is_repeatable() {
+fn unresponsive_member_causes_failover_only_if_the_attempt_is_repeatable() {
     use ErrorCode::{NoQuorum, UnknownOutcome};
     for (transactions, expected) in [
         (vec![get("a"), get("b")], [None, None]),
@@ -233,7 +255,7 @@ fn silent_member_is_left_only_if_the_attempt_is_repeatable() {
 }
 
 #[test]
-fn write_that_may_have_been_applied_stays_unknown() {
+fn outcome_of_a_possibly_applied_write_stays_unknown() {
     let rejections: [fn() -> AttemptResult; 4] = [
         not_sent,
         || AttemptResult::NotLeader { leader: None },
@@ -254,7 +276,7 @@ fn write_that_may_have_been_applied_stays_unknown() {
 }
 
 #[test]
-fn each_failure_is_retried_for_its_own_time() {
+fn retry_duration_depends_on_the_kind_of_failure() {
     use ErrorCode::{DeadlineExceeded, DiskFull, Migrating, Moved, NoQuorum, Overloaded};
     type Script = fn(&Attempt) -> AttemptResult;
     let cases: [(Script, ErrorCode, u64); 7] = [
@@ -282,7 +304,7 @@ fn each_failure_is_retried_for_its_own_time() {
 }
 
 #[test]
-fn member_follows_its_own_replica() {
+fn member_uses_the_leader_reported_by_its_own_replica() {
     let mut node = TestNode::new(&[]);
     for (leader, asked, code) in [
         (Leader::Local, &[0][..], None),
@@ -310,7 +332,7 @@ fn atomic_transaction_across_groups_is_rejected_before_it_is_sent() {
     let results =
         node.run(vec![multi(spanning(), Atomicity::Atomic), with_id], |attempt, _| executed(attempt));
     assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 2]);
-    assert!(results[0].as_ref().unwrap_err().to_string().contains("--cross-group-multi split"));
+    assert!(results[0].as_ref().unwrap_err().to_string().contains("{hash tag}"));
     assert!(node.asked.is_empty());
 }
 

@@ -1,0 +1,80 @@
+//! Drives the [`Dispatcher`] of a blocking command.
+
+use super::dispatcher::{Action, DispatchOptions, Dispatcher};
+use super::errors::unexpected_reply;
+use super::request_ids::RequestId;
+use super::{Options, Router};
+use crate::access::Caller;
+use crate::error::{ErrorCode, Result};
+use crate::kv::{Command, Outcome, Reply, Transaction};
+use futures_util::FutureExt as _;
+use std::pin::pin;
+
+impl Router {
+    /// Executes a command that has a [`Command::block_timeout_ms`], and waits for that long if it finds nothing.
+    /// The reply is then [`Reply::NilArray`].
+    ///
+    /// When `interrupt` completes, the wait ends as if it had timed out, and no element is lost. Dropping the
+    /// future also ends it, but loses an element that has been popped already.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Router::execute`].
+    pub async fn execute_blocking(
+        &self,
+        caller: &Caller,
+        command: Command,
+        options: Options,
+        interrupt: impl Future<Output = ()>,
+    ) -> Result<Reply> {
+        let id = (!command.is_read()).then(|| self.sessions.next_request());
+        let transaction = Transaction::single(command).with_id(id.as_ref().map(RequestId::to_string));
+        self.check_transaction(caller, &transaction)?;
+        let mut dispatcher =
+            Dispatcher::blocking(caller.clone(), transaction, DispatchOptions::new(options.timeout));
+        let mut interrupt = pin!(interrupt.fuse());
+        loop {
+            // A blocked command does not count against the forwarding quota. Connection limits bound how many there
+            // can be.
+            let (view, now) = (self.host.view(), self.now());
+            let action = self.with_routes(&view, |routes, unavailable| {
+                if let Some(error) = unavailable {
+                    dispatcher.abort(now, routes, &error);
+                }
+                dispatcher.poll(now, routes)
+            });
+            if dispatcher.take_needs_route_refresh() {
+                self.host.request_route_refresh();
+            }
+            let step = async {
+                match action {
+                    Action::Send(attempts) => {
+                        for attempt in attempts {
+                            let id = attempt.id;
+                            dispatcher.complete(id, self.perform(attempt, &view).await.0);
+                        }
+                    }
+                    Action::Sleep(duration) => tokio::time::sleep(duration).await,
+                    Action::Deliver(mut results) => return results.pop(),
+                    Action::Wait | Action::Done => return Some(Err(unexpected_reply())),
+                }
+                None
+            };
+            let finished = tokio::select! {
+                biased;
+                finished = step => finished,
+                () = &mut interrupt => {
+                    dispatcher.interrupt();
+                    None
+                }
+            };
+            match finished {
+                Some(Err(error)) if error.code() == ErrorCode::NoWorkers => {
+                    return Err(self.host.no_workers());
+                }
+                Some(result) => return result.map(Outcome::into_reply),
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The subscriptions of this node's clients.
+
+use super::mailbox::{Delivery, Mailbox, SharedDelivery, Usage};
+use crate::access::Caller;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::glob::{Matcher, fixed_prefix};
+use crate::kv::{Message, check_channel};
+use crate::limits::{Quota, QuotaShare};
+use crate::system::scale_to_memory;
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A subscriber with a larger backlog is disconnected. This limit and the next two are scaled down on machines with
+/// little memory.
+const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// When all backlogs together are larger, the subscribers with the largest ones are disconnected.
+const MAX_TOTAL_BACKLOG_BYTES: usize = 128 << 20;
+/// The memory quota for subscriptions.
+const MAX_SUBSCRIPTION_BYTES: usize = 64 << 20;
+/// The memory usage of a subscription, excluding its name.
+const SUBSCRIPTION_OVERHEAD: usize = 384;
+/// The quota for distinct patterns. A pattern's weight is its length after the literal prefix plus one, so
+/// matching all of them takes about this many steps per byte of the channel at worst.
+const MAX_PATTERN_WEIGHT: usize = 8192;
+const MAX_PATTERN_LEN: usize = 256;
+/// The limits of a [`Listing`].
+const MAX_LISTING_BYTES: usize = 8 << 20;
+const MAX_LISTING_STEPS: usize = 8 << 20;
+
+/// The target of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Topic {
+    /// One channel.
+    Channel,
+    /// All channels that match a glob pattern.
+    Pattern,
+}
+
+/// Selects channels or patterns that have subscribers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Listing {
+    pub topic: Topic,
+    pub prefix: Blob,
+    pub filter: Option<Blob>,
+}
+
+/// The subscribers of one channel or pattern.
+struct Audience {
+    /// By subscriber ID. Never empty.
+    mailboxes: BTreeMap<u64, Arc<Mailbox>>,
+    /// The length of a pattern's literal prefix.
+    literal_len: usize,
+    /// A pattern is charged to its first subscriber.
+    _weight: Option<QuotaShare>,
+}
+
+/// Delivers messages to the subscribers on this node.
+pub(super) struct Hub {
+    /// Indexed by [`Topic`].
+    topics: RwLock<[BTreeMap<Blob, Audience>; 2]>,
+    mailboxes: Mutex<BTreeMap<u64, Arc<Mailbox>>>,
+    next_id: AtomicU64,
+    usage: Usage,
+    subscription_bytes: Arc<Quota>,
+    pattern_weight: Arc<Quota>,
+}
+
+impl Hub {
+    pub(super) fn new() -> Hub {
+        Hub {
+            topics: RwLock::default(),
+            mailboxes: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            usage: Usage::default(),
+            subscription_bytes: Quota::new(scale_to_memory(MAX_SUBSCRIPTION_BYTES)),
+            pattern_weight: Quota::new(MAX_PATTERN_WEIGHT),
+        }
+    }
+
+    /// Queues each message for its subscribers, and returns the number of receivers of each.
+    pub(super) fn publish(&self, messages: &[Message]) -> Vec<u64> {
+        let [channels, patterns] = &*self.topics.read();
+        let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
+        // The weight quota already bounds the work, and a failed match would drop a message silently.
+        let mut matcher = Matcher::new(usize::MAX);
+        let publish = |message: &Message| {
+            let channel = &message.channel[..];
+            let matching = patterns.iter().filter(|(pattern, audience)| {
+                let (literal, rest) = pattern.split_at(audience.literal_len);
+                channel.strip_prefix(literal).is_some_and(|text| matcher.matches(rest, text).unwrap_or(false))
+            });
+            let exact = channels.get(channel).map(|audience| (None, audience));
+            let audiences = exact.into_iter().chain(matching.map(|(name, audience)| (Some(name), audience)));
+            let (mut copy, mut receivers) = (None, 0);
+            for (pattern, audience) in audiences {
+                // The original is a slice of a connection's buffer, and would keep all of it alive.
+                let message = copy.get_or_insert_with(|| Message {
+                    channel: channel.to_vec().into(),
+                    payload: message.payload.to_vec().into(),
+                });
+                let delivery = Delivery { pattern: pattern.cloned(), message: message.clone() };
+                let shared = SharedDelivery::new(delivery, &self.usage);
+                let mailboxes = audience.mailboxes.values();
+                receivers += mailboxes.filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
+            }
+            self.limit_backlogs();
+            receivers
+        };
+        messages.iter().map(publish).collect()
+    }
+
+    fn limit_backlogs(&self) {
+        let (limit, usage) =
+            (scale_to_memory(MAX_TOTAL_BACKLOG_BYTES), || self.usage.load(Ordering::Relaxed));
+        if usage() <= limit {
+            return;
+        }
+        let mut mailboxes: Vec<Arc<Mailbox>> = self.mailboxes.lock().values().cloned().collect();
+        mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
+        // The margin keeps this from running for every message.
+        let excess = mailboxes.iter().take_while(|mailbox| usage() > limit / 4 * 3 && mailbox.backlog() > 0);
+        excess.for_each(|mailbox| mailbox.close());
+    }
+
+    pub(super) fn count_subscribers(&self, names: &[Blob]) -> Vec<u64> {
+        let [channels, _] = &*self.topics.read();
+        let count = |name| channels.get::<Blob>(name).map_or(0, |audience| audience.mailboxes.len() as u64);
+        names.iter().map(count).collect()
+    }
+
+    pub(super) fn list(&self, Listing { topic, prefix, filter }: &Listing) -> Result<Vec<Blob>> {
+        let topics = self.topics.read();
+        let from_prefix =
+            topics[*topic as usize].range::<Blob, _>((Bound::Included(prefix), Bound::Unbounded));
+        let (mut matcher, mut names, mut bytes) = (Matcher::new(MAX_LISTING_STEPS), Vec::new(), 0);
+        for (name, _) in from_prefix.take_while(|(name, _)| name.starts_with(prefix)) {
+            if filter.as_ref().map_or(Ok(true), |filter| matcher.matches(filter, name))? {
+                bytes += size_of::<Blob>() + name.len();
+                names.push(name.clone());
+            }
+            if bytes > MAX_LISTING_BYTES {
+                let error = Error::new(ErrorCode::RequestTooLarge, "there are too many channels to list");
+                return Err(error.hint("pass a pattern that matches fewer"));
+            }
+        }
+        Ok(names)
+    }
+
+    fn remove(&self, topic: Topic, name: &[u8], id: u64) {
+        let audiences = &mut self.topics.write()[topic as usize];
+        let Some(audience) = audiences.get_mut(name) else { return };
+        audience.mailboxes.remove(&id);
+        if audience.mailboxes.is_empty() {
+            audiences.remove(name);
+        }
+    }
+}
+
+/// The subscriptions of one client. Dropping it ends them.
+pub struct Subscriber {
+    hub: Arc<Hub>,
+    id: u64,
+    caller: Caller,
+    mailbox: Arc<Mailbox>,
+    /// Indexed by [`Topic`].
+    subscriptions: [BTreeMap<Blob, QuotaShare>; 2],
+}
+
+impl Subscriber {
+    pub(super) fn new(hub: Arc<Hub>, caller: Caller) -> Subscriber {
+        let id = hub.next_id.fetch_add(1, Ordering::Relaxed);
+        let mailbox = Arc::new(Mailbox::new(Arc::clone(&hub.usage)));
+        hub.mailboxes.lock().insert(id, Arc::clone(&mailbox));
+        Subscriber { hub, id, caller, mailbox, subscriptions: Default::default() }
+    }
+
+    /// The permissions that the subscriptions were checked against.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// The messages for this subscriber.
+    pub fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
+    }
+
+    /// The number of subscriptions to channels and patterns.
+    pub fn count(&self) -> usize {
+        self.subscriptions.iter().map(BTreeMap::len).sum()
+    }
+
+    /// The subscribed channels or patterns.
+    pub fn names(&self, topic: Topic) -> Vec<Blob> {
+        self.subscriptions[topic as usize].keys().cloned().collect()
+    }
+
+    /// Checks that the caller may subscribe to `name`. A pattern must begin with the caller's prefix, literally.
+    ///
+    /// # Errors
+    ///
+    /// `Forbidden`, or `RequestTooLarge` if the name is too long.
+    pub fn check(&self, topic: Topic, name: &[u8]) -> Result<()> {
+        match topic {
+            Topic::Channel => check_channel(&self.caller, name),
+            Topic::Pattern if name.len() <= MAX_PATTERN_LEN => {
+                check_channel(&self.caller, fixed_prefix(name))
+            }
+            Topic::Pattern => {
+                let detail = format!("a pattern is limited to {MAX_PATTERN_LEN} bytes");
+                Err(Error::new(ErrorCode::RequestTooLarge, detail))
+            }
+        }
+    }
+
+    /// Subscribes to `name`. The mailbox gets every matching message that reaches this node from now on.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Subscriber::check`], and `Overloaded` if the caller's quota is used up.
+    pub fn subscribe(&mut self, topic: Topic, name: &[u8]) -> Result<()> {
+        self.check(topic, name)?;
+        if self.subscriptions[topic as usize].contains_key(name) {
+            return Ok(());
+        }
+        let take = |quota: &Arc<Quota>, amount, what: &str| {
+            let exhausted = || Error::new(ErrorCode::Overloaded, format!("this node has too many {what}"));
+            quota.try_take(self.caller.tenant(), amount).ok_or_else(exhausted)
+        };
+        let memory = take(&self.hub.subscription_bytes, SUBSCRIPTION_OVERHEAD + name.len(), "subscriptions")?;
+        let (name, literal_len) = (Blob::from(name.to_vec()), fixed_prefix(name).len());
+        let audiences = &mut self.hub.topics.write()[topic as usize];
+        let weight = (topic == Topic::Pattern && !audiences.contains_key(&name))
+            .then(|| take(&self.hub.pattern_weight, 1 + name.len() - literal_len, "pattern subscriptions"))
+            .transpose()?;
+        let empty = Audience { mailboxes: BTreeMap::new(), literal_len, _weight: weight };
+        audiences.entry(name.clone()).or_insert(empty).mailboxes.insert(self.id, Arc::clone(&self.mailbox));
+        self.subscriptions[topic as usize].insert(name, memory);
+        Ok(())
+    }
+
+    /// Ends the subscription to `name`, if there is one. Its earlier messages stay in the mailbox.
+    pub fn unsubscribe(&mut self, topic: Topic, name: &[u8]) {
+        if self.subscriptions[topic as usize].remove(name).is_some() {
+            self.hub.remove(topic, name, self.id);
+        }
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        for topic in [Topic::Channel, Topic::Pattern] {
+            self.subscriptions[topic as usize].keys().for_each(|name| self.hub.remove(topic, name, self.id));
+        }
+        self.hub.mailboxes.lock().remove(&self.id);
+        self.mailbox.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::Role;
+
+    #[test]
+    fn backlogs_and_patterns_are_bounded_and_released() {
+        let hub = Arc::new(Hub::new());
+        let subscriber = |prefix: &'static str| {
+            Subscriber::new(hub.clone(), Caller::new(Role::Read, prefix.into(), Some(1)))
+        };
+        let (mut slow, mut fast) = (subscriber("a"), subscriber("a/"));
+        assert_eq!(fast.subscribe(Topic::Pattern, b"a*").unwrap_err().code(), ErrorCode::Forbidden);
+        let expensive = |number| format!("a{number}*{}", "b".repeat(200));
+        assert!((0..100).any(|number| slow.subscribe(Topic::Pattern, expensive(number).as_bytes()).is_err()));
+        slow.subscribe(Topic::Channel, b"a/1").unwrap();
+        fast.subscribe(Topic::Pattern, b"a/*").unwrap();
+
+        let messages = [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into() }];
+        for _ in 0..40 {
+            hub.publish(&messages);
+            fast.mailbox().acknowledge();
+        }
+        assert!(slow.mailbox().is_closed() && !fast.mailbox().is_closed());
+        assert_eq!(hub.publish(&messages), [1]);
+        drop((slow, fast));
+        let held =
+            [hub.usage.load(Ordering::Relaxed), hub.subscription_bytes.held(), hub.pattern_weight.held()];
+        assert_eq!(held, [0; 3]);
+    }
+}

@@ -1,0 +1,139 @@
+//! The queue of messages waiting to be sent to a subscriber.
+
+use crate::codec::Blob;
+use crate::kv::Message;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::Notify;
+
+/// An empty queue keeps the capacity for at most this many messages.
+const IDLE_CAPACITY: usize = 16;
+
+/// A message for one subscription.
+#[derive(Debug, Clone)]
+pub struct Delivery {
+    /// The pattern that matched, or `None` for a subscription to the channel.
+    pub pattern: Option<Blob>,
+    /// The message.
+    pub message: Message,
+}
+
+/// The memory used by all mailboxes of a node, in bytes. A message counts once, however many of them hold it.
+pub(super) type Usage = Arc<AtomicUsize>;
+
+/// A delivery that several mailboxes share. It counts toward their [`Usage`] until the last one drops it.
+pub(super) struct SharedDelivery {
+    delivery: Delivery,
+    bytes: usize,
+    usage: Usage,
+}
+
+impl SharedDelivery {
+    pub(super) fn new(delivery: Delivery, usage: &Usage) -> Arc<SharedDelivery> {
+        let bytes = size_of::<SharedDelivery>() + delivery.message.size();
+        usage.fetch_add(bytes, Ordering::Relaxed);
+        Arc::new(SharedDelivery { delivery, bytes, usage: Arc::clone(usage) })
+    }
+}
+
+impl Drop for SharedDelivery {
+    fn drop(&mut self) {
+        self.usage.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The size of a queue entry, including spare capacity.
+const ENTRY_BYTES: usize = 2 * size_of::<Arc<SharedDelivery>>();
+
+/// The queue of one subscriber. Publishers never wait for it: it is closed if it grows too large.
+pub struct Mailbox {
+    queue: Mutex<Queue>,
+    changed: Notify,
+    usage: Usage,
+}
+
+#[derive(Default)]
+struct Queue {
+    deliveries: VecDeque<Arc<SharedDelivery>>,
+    bytes: usize,
+    is_closed: bool,
+}
+
+impl Mailbox {
+    pub(super) fn new(usage: Usage) -> Mailbox {
+        Mailbox { queue: Mutex::default(), changed: Notify::new(), usage }
+    }
+
+    /// Returns the oldest delivery. It counts as backlog until [`Mailbox::acknowledge`] removes it.
+    pub fn peek(&self) -> Option<Delivery> {
+        self.queue.lock().deliveries.front().map(|shared| shared.delivery.clone())
+    }
+
+    /// Removes the oldest delivery.
+    pub fn acknowledge(&self) {
+        let mut queue = self.queue.lock();
+        if let Some(shared) = queue.deliveries.pop_front() {
+            queue.bytes -= shared.bytes;
+            self.usage.fetch_sub(ENTRY_BYTES, Ordering::Relaxed);
+        }
+        if queue.deliveries.is_empty() {
+            queue.deliveries.shrink_to(IDLE_CAPACITY);
+        }
+    }
+
+    /// The number of deliveries that are waiting.
+    pub fn pending(&self) -> usize {
+        self.queue.lock().deliveries.len()
+    }
+
+    /// Whether messages were dropped because the subscriber was too slow. It must then be disconnected.
+    pub fn is_closed(&self) -> bool {
+        self.queue.lock().is_closed
+    }
+
+    /// Waits until there is a delivery or the mailbox is closed. Cancel safe.
+    pub async fn ready(&self) {
+        while self.pending() == 0 && !self.is_closed() {
+            self.changed.notified().await;
+        }
+    }
+
+    /// Waits until the mailbox is closed. Cancel safe.
+    pub async fn closed(&self) {
+        while !self.is_closed() {
+            self.changed.notified().await;
+        }
+    }
+
+    /// Appends a delivery, or closes the mailbox if it already holds `max_bytes`. Returns whether it was appended.
+    pub(super) fn push(&self, shared: &Arc<SharedDelivery>, max_bytes: usize) -> bool {
+        let mut queue = self.queue.lock();
+        if queue.is_closed || queue.bytes >= max_bytes {
+            drop(queue);
+            self.close();
+            return false;
+        }
+        self.usage.fetch_add(ENTRY_BYTES, Ordering::Relaxed);
+        queue.bytes += shared.bytes;
+        queue.deliveries.push_back(Arc::clone(shared));
+        if queue.deliveries.len() == 1 {
+            self.changed.notify_one();
+        }
+        true
+    }
+
+    /// The size of the waiting deliveries in bytes.
+    pub(super) fn backlog(&self) -> usize {
+        self.queue.lock().bytes
+    }
+
+    /// Drops the waiting deliveries and all later ones.
+    pub(super) fn close(&self) {
+        let former =
+            std::mem::replace(&mut *self.queue.lock(), Queue { is_closed: true, ..Queue::default() });
+        self.usage.fetch_sub(former.deliveries.len() * ENTRY_BYTES, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+}

@@ -1,0 +1,321 @@
+//! Pub/sub across the cluster.
+//!
+//! A subscription is known only to the node of its client, in the [`Hub`]. A publisher's node sends each message
+//! to every other node, and adds up the receivers that they report. Delivery is at most once.
+//!
+//! A publisher waits for all nodes before it continues, which keeps its messages in order. The exception is a node
+//! that has failed recently: it is still sent every message, but is neither awaited nor counted.
+
+mod hub;
+mod mailbox;
+
+pub use hub::{Subscriber, Topic};
+pub use mailbox::{Delivery, Mailbox};
+
+use self::hub::{Hub, Listing};
+use super::{Router, UNCHARGED_BYTES};
+use crate::access::Caller;
+use crate::cluster::view::ClusterView;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::kv::{Message, Outcome, Publications, Reply, Response, check_channel};
+use crate::rpc::{self, CallError, Channel, Endpoint, Method, Observer};
+use foldhash::HashMap;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a publisher waits for a node.
+const PEER_TIMEOUT: Duration = Duration::from_millis(700);
+/// After a failed call, the node is not awaited for the duration of that call multiplied by this factor.
+const PENALTY_FACTOR: u32 = 20;
+/// The limits of one batch, which bound the time that a node needs to match and deliver it. They exceed
+/// those of a single message.
+const MAX_BATCH_MESSAGES: usize = 128;
+const MAX_BATCH_CHANNEL_BYTES: usize = 2048;
+const MAX_BATCH_BYTES: usize = 5 << 20;
+/// Maximum number of senders whose epoch is remembered.
+const MAX_SENDERS: usize = 4096;
+
+/// Runs an [`Operation`] on another node.
+struct Broadcast;
+
+impl Endpoint for Broadcast {
+    const METHOD: Method = Method::PubSub;
+    const CHANNEL: Channel = Channel::PubSub;
+    type Request = BroadcastRequest;
+    type Response = BroadcastResponse;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct BroadcastRequest {
+    /// Identifies the sending process.
+    sender: u64,
+    /// See [`Link::epoch`].
+    epoch: u64,
+    view_version: (u64, u64),
+    operation: Operation,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct BroadcastResponse {
+    answer: Answer,
+    /// The addresses of all nodes, if the sender's view is out of date.
+    nodes: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Operation {
+    Publish(Vec<Message>),
+    CountSubscribers(Vec<Blob>),
+    List(Listing),
+}
+
+/// One node's result of an [`Operation`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Answer {
+    /// The number of subscribers for each message or channel.
+    counts: Vec<u64>,
+    /// The listed channels or patterns.
+    names: Vec<Blob>,
+}
+
+/// What this node knows about its connection to another one.
+#[derive(Default)]
+struct Link {
+    /// Incremented on each failure. The receiver drops messages of an earlier epoch, which may arrive on an
+    /// abandoned connection after their successors.
+    epoch: u64,
+    /// The node is not awaited until this time.
+    suspect_until: Option<Instant>,
+    penalty: Duration,
+}
+
+impl Link {
+    fn record_failure(&mut self) {
+        self.epoch += 1;
+        self.suspect_until = Some(Instant::now() + self.penalty);
+    }
+}
+
+/// The pub/sub state of a node.
+pub(super) struct PubSub {
+    id: u64,
+    hub: Arc<Hub>,
+    /// By address.
+    links: Mutex<HashMap<String, Arc<Mutex<Link>>>>,
+    /// The latest epoch of each sender that has had a failure.
+    epochs: Mutex<HashMap<u64, u64>>,
+}
+
+impl PubSub {
+    /// `id` must be unique to this process.
+    pub(super) fn new(id: u64) -> PubSub {
+        PubSub { id, hub: Arc::new(Hub::new()), links: Mutex::default(), epochs: Mutex::default() }
+    }
+
+    fn run(&self, operation: &Operation) -> Result<Answer> {
+        Ok(match operation {
+            Operation::Publish(messages) => Answer { counts: self.hub.publish(messages), names: Vec::new() },
+            Operation::CountSubscribers(channels) => {
+                Answer { counts: self.hub.count_subscribers(channels), names: Vec::new() }
+            }
+            Operation::List(listing) => Answer { counts: Vec::new(), names: self.hub.list(listing)? },
+        })
+    }
+
+    /// Records the epoch of a request, and returns whether a later one has been seen.
+    fn is_superseded(&self, request: &BroadcastRequest) -> bool {
+        let mut epochs = self.epochs.lock();
+        let latest = epochs.get(&request.sender).copied().unwrap_or(0);
+        if request.epoch > latest {
+            if epochs.len() >= MAX_SENDERS {
+                epochs.clear();
+            }
+            epochs.insert(request.sender, request.epoch);
+        }
+        request.epoch < latest
+    }
+}
+
+impl Router {
+    /// Creates a subscriber without subscriptions.
+    pub fn subscriber(&self, caller: Caller) -> Subscriber {
+        Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
+    }
+
+    /// Publishes `messages` in order, and returns the number of receivers of each. A message fails, and is not
+    /// sent, with `Forbidden`, `RequestTooLarge` or `Overloaded`.
+    pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
+        // Each connection gets its own copy.
+        let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
+        let mut reservation = None;
+        if bytes > UNCHARGED_BYTES {
+            let reservation = reservation.insert(self.config.requests.for_token(caller.token_id).reserve());
+            if let Err(error) = reservation.grow(bytes) {
+                return vec![Err(error); messages.len()];
+            }
+            reservation.grow_unchecked(bytes * nodes_of(&self.host.view()).count().saturating_sub(2));
+        }
+        let checks: Vec<Result<()>> = messages.iter().map(|message| message.check(caller)).collect();
+        let allowed = messages.into_iter().zip(&checks).filter(|(_, check)| check.is_ok());
+        let mut counts = self.send_messages(allowed.map(|(message, _)| message).collect()).await.into_iter();
+        checks.into_iter().map(|check| check.map(|()| counts.next().unwrap_or(0))).collect()
+    }
+
+    /// Returns the number of subscribers of each channel on all reachable nodes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`check_channel`].
+    pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
+        channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
+        Ok(self.count_everywhere(channels.len(), Operation::CountSubscribers(channels)).await)
+    }
+
+    /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
+    /// prefix, and match `filter`.
+    ///
+    /// # Errors
+    ///
+    /// `RequestTooLarge` if there are too many, or if the filter is too expensive.
+    pub async fn list_topics(
+        &self,
+        caller: &Caller,
+        topic: Topic,
+        filter: Option<Blob>,
+    ) -> Result<BTreeSet<Blob>> {
+        let listing = Listing { topic, prefix: caller.prefix().to_vec().into(), filter };
+        let mut names = BTreeSet::new();
+        for answer in self.broadcast(Operation::List(listing)).await {
+            names.extend(answer?.names);
+        }
+        Ok(names)
+    }
+
+    /// Sends the messages of committed transactions, and completes the replies that count their receivers.
+    pub(super) async fn publish_committed(&self, response: &mut Response) {
+        let Publications { messages, replies } = std::mem::take(&mut response.publications);
+        let channels: Vec<Blob> = messages.iter().map(|message| message.channel.clone()).collect();
+        let counts: HashMap<Blob, u64> =
+            channels.into_iter().zip(self.send_messages(messages).await).collect();
+        for (transaction, command, channel) in replies {
+            if let Some(Ok(Outcome::Executed(replies))) = response.results.get_mut(transaction)
+                && let Some(Reply::Integer(receivers)) = replies.get_mut(command)
+            {
+                *receivers = counts.get(&channel).map_or(0, |count| *count as i64);
+            }
+        }
+    }
+
+    pub(super) fn serve_pubsub(&self, request: &rpc::Request) -> Result<rpc::Reply> {
+        let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
+        let mut response = BroadcastResponse::default();
+        // A node does not recognize all of its own addresses.
+        if request.sender != self.pubsub.id && !self.pubsub.is_superseded(&request) {
+            response.answer = self.pubsub.run(&request.operation)?;
+        }
+        if view.version() > request.view_version {
+            response.nodes = nodes_of(&view).cloned().collect();
+        }
+        Ok(rpc::Reply::new::<Broadcast>(&response))
+    }
+
+    async fn send_messages(&self, messages: Vec<Message>) -> Vec<u64> {
+        let mut counts = Vec::with_capacity(messages.len());
+        let mut messages = messages.into_iter().peekable();
+        while let Some(first) = messages.next() {
+            let (mut bytes, mut channel_bytes) = (first.size(), first.channel.len());
+            let mut fits = |message: &Message| {
+                (bytes, channel_bytes) = (bytes + message.size(), channel_bytes + message.channel.len());
+                bytes <= MAX_BATCH_BYTES && channel_bytes <= MAX_BATCH_CHANNEL_BYTES
+            };
+            let rest = std::iter::from_fn(|| messages.next_if(&mut fits));
+            let batch: Vec<Message> = std::iter::once(first).chain(rest).take(MAX_BATCH_MESSAGES).collect();
+            counts.extend(self.count_everywhere(batch.len(), Operation::Publish(batch)).await);
+            if messages.peek().is_some() {
+                tokio::task::yield_now().await;
+            }
+        }
+        counts
+    }
+
+    /// Adds up the `length` counts that each node returns for `operation`.
+    async fn count_everywhere(&self, length: usize, operation: Operation) -> Vec<u64> {
+        let mut totals = vec![0; length];
+        for answer in self.broadcast(operation).await.into_iter().flatten() {
+            totals.iter_mut().zip(answer.counts).for_each(|(total, count)| *total += count);
+        }
+        totals
+    }
+
+    /// Runs `operation` on every node, and returns the answers of those that replied.
+    async fn broadcast(&self, operation: Operation) -> Vec<Result<Answer>> {
+        let view = self.host.view();
+        let mut answers = vec![self.pubsub.run(&operation)];
+        let mut asked = BTreeSet::from([self.host.address().to_owned()]);
+        let mut addresses: Vec<String> = nodes_of(&view).cloned().collect();
+        // A node that has just joined is missing from the view, but the masters name it in their replies.
+        while !addresses.is_empty() {
+            addresses.retain(|address| asked.insert(address.clone()));
+            let calls = addresses.iter().map(|address| self.send_to(address, view.version(), &operation));
+            let responses = join_all(calls).await;
+            addresses.clear();
+            for response in responses.into_iter().flatten() {
+                answers.push(response.map(|response| {
+                    addresses.extend(response.nodes);
+                    response.answer
+                }));
+            }
+        }
+        answers
+    }
+
+    /// Sends `operation` to one node. Returns `None` if the node is suspect or does not reply.
+    async fn send_to(
+        &self,
+        address: &str,
+        view_version: (u64, u64),
+        operation: &Operation,
+    ) -> Option<Result<BroadcastResponse>> {
+        let link = Arc::clone(self.pubsub.links.lock().entry(address.to_owned()).or_default());
+        let request = || {
+            let (sender, epoch) = (self.pubsub.id, link.lock().epoch);
+            BroadcastRequest { sender, epoch, view_version, operation: operation.clone() }
+        };
+        let started = Instant::now();
+        let is_suspect = link.lock().suspect_until.is_some_and(|until| started < until);
+        if !is_suspect {
+            let error = match self.client.call::<Broadcast>(address, &request(), started + PEER_TIMEOUT).await
+            {
+                Ok(response) => return Some(Ok(response)),
+                Err(CallError::Remote(error)) => return Some(Err(error)),
+                Err(error) => error,
+            };
+            let mut link = link.lock();
+            link.penalty = started.elapsed().min(PEER_TIMEOUT) * PENALTY_FACTOR;
+            link.record_failure();
+            if matches!(error, CallError::NoReply(_)) {
+                return None;
+            }
+        }
+        if matches!(operation, Operation::Publish(_)) {
+            let request = request();
+            let observer: Observer = Arc::new(move |status| match status {
+                Ok(()) => link.lock().suspect_until = None,
+                Err(_) => link.lock().record_failure(),
+            });
+            self.client.notify::<Broadcast>(address, &request, Some(&observer));
+        }
+        None
+    }
+}
+
+/// The addresses of all masters and workers.
+fn nodes_of(view: &ClusterView) -> impl Iterator<Item = &String> {
+    let workers = view.groups.iter().flat_map(|group| &group.members);
+    view.masters.iter().chain(workers.map(|member| &member.address))
+}

@@ -1,0 +1,60 @@
+//! The threads that run read-only scripts.
+//!
+//! A virtual machine belongs to its thread and outlives the call, so the blocking pool, whose threads are many and
+//! short-lived, would neither reuse the machines nor bound their memory.
+
+use crate::access::Tenant;
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::{FairPermit, FairSemaphore};
+use crate::system::spawn;
+use parking_lot::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, OnceLock, mpsc};
+use tokio::sync::oneshot;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A fixed number of threads, which start on first use and end when the pool is dropped.
+pub(super) struct ScriptThreads {
+    count: usize,
+    /// One permit for each thread.
+    permits: FairSemaphore,
+    jobs: OnceLock<mpsc::Sender<Job>>,
+}
+
+impl ScriptThreads {
+    pub(super) fn new(count: usize) -> ScriptThreads {
+        ScriptThreads { count: count.max(1), permits: FairSemaphore::new(count), jobs: OnceLock::new() }
+    }
+
+    /// Waits until a thread is free for `tenant`.
+    pub(super) async fn acquire_for(&self, tenant: Tenant) -> FairPermit {
+        self.permits.acquire_for(tenant).await
+    }
+
+    /// Runs `work`, which must own a permit. It keeps running if the future is dropped.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (sender, result) = oneshot::channel();
+        // A job that is not sent, or that panics, drops `sender`.
+        let _ = self.jobs.get_or_init(|| self.start()).send(Box::new(move || drop(sender.send(work()))));
+        result.await.unwrap_or_else(|_| Err(Error::new(ErrorCode::Internal, "a script thread has failed")))
+    }
+
+    fn start(&self) -> mpsc::Sender<Job> {
+        let (sender, jobs) = mpsc::channel::<Job>();
+        let jobs = Arc::new(Mutex::new(jobs));
+        for _ in 0..self.count {
+            let jobs = Arc::clone(&jobs);
+            spawn("script", move || {
+                let next_job = || jobs.lock().recv();
+                while let Ok(job) = next_job() {
+                    let _ = catch_unwind(AssertUnwindSafe(job));
+                }
+            });
+        }
+        sender
+    }
+}
