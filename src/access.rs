@@ -120,8 +120,8 @@ impl Caller {
 /// The unit of isolation between tokens: all tokens with the same role and prefix form one tenant.
 ///
 /// Each tenant has its own namespace and quota for request IDs and uploads, so it can neither collide with
-/// another tenant nor exhaust a table that the other needs. Tenants share no limit, because their number is
-/// bounded by the token file. The number is the same on every node and is stored in rows.
+/// another tenant nor exhaust a table that the other needs. There is no overall limit, because the token file
+/// bounds the number of tenants. A tenant's ID is the same on every node and is stored in rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tenant(pub u64);
 
@@ -132,8 +132,9 @@ impl Tenant {
     pub const WRITERS: Tenant = Tenant(1);
     /// Read tokens without a prefix.
     pub const READERS: Tenant = Tenant(2);
-    /// Owns the uploads that a node starts to store a large request body. They have no quota: each needs an
-    /// open request and more than one chunk of data, and a cheap flood of named uploads must not block them.
+    /// Owns the uploads that a node starts to store a large request body. They have no quota: each one already
+    /// requires an open request and more than one chunk of data, and they must not be blocked by a flood of named
+    /// uploads, which are cheap to create.
     pub const STREAMED: Tenant = Tenant(3);
 
     /// Maximum number of sessions (request IDs) that one group remembers for this tenant.

@@ -104,6 +104,8 @@ pub enum ErrorCode {
     Usage,
     /// An operating system call outside the store failed, for example because a port is in use.
     Io,
+    /// A watch cannot be continued from its cursor. The watcher must list the keys again.
+    CursorExpired,
 }
 
 /// Whether and where a failed request can be retried.
@@ -121,7 +123,7 @@ pub enum RetryAdvice {
 
 impl ErrorCode {
     /// All error codes, in declaration order.
-    pub const ALL: [ErrorCode; 42] = [
+    pub const ALL: [ErrorCode; 43] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -164,6 +166,7 @@ impl ErrorCode {
         ErrorCode::Unreachable,
         ErrorCode::Usage,
         ErrorCode::Io,
+        ErrorCode::CursorExpired,
     ];
 
     /// Returns the code as it appears on the wire, such as `"not_found"`.
@@ -211,6 +214,7 @@ impl ErrorCode {
             ErrorCode::Unreachable => "unreachable",
             ErrorCode::Usage => "usage",
             ErrorCode::Io => "io",
+            ErrorCode::CursorExpired => "cursor_expired",
         }
     }
 
@@ -305,7 +309,7 @@ impl Error {
     /// Creates the error for a write that may or may not have been applied, with a hint on how to find out.
     pub fn unknown_outcome(detail: impl Into<String>) -> Error {
         Error::new(ErrorCode::UnknownOutcome, detail).hint(
-            "read the key to check whether the write was applied; catstore status shows the group's state",
+            "read the key to check whether the write was applied; run catstore status to check the group",
         )
     }
 

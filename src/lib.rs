@@ -27,6 +27,8 @@
 //! | Update a value without losing concurrent writes | [`compare_and_swap`](client::Client::compare_and_swap) |
 //! | Write several keys atomically | [`batch`](client::Client::batch) |
 //! | List keys by prefix | [`scan`](client::Client::scan) |
+//! | Delete keys by prefix | [`delete_prefix`](client::Client::delete_prefix) |
+//! | Follow changes to keys | [`watch`](client::Client::watch) |
 //! | Upload a large value | [`put_file`](client::Client::put_file) |
 //! | Stream a large value, or read from a follower | [`download`](client::Client::download) |
 //!

@@ -39,9 +39,12 @@ pub struct JsonBytes(pub Vec<u8>);
 pub struct ListedKey {
     /// The key.
     pub key: JsonBytes,
+    /// The type of its value, as the Redis `TYPE` command reports it.
+    #[serde(rename = "type", default)]
+    pub key_type: super::items::KeyType,
     /// The key's version.
     pub version: u64,
-    /// The length of the value in bytes.
+    /// The length of the value in bytes. For a collection, the approximate size of its contents.
     pub size: u64,
     /// The modification time, in milliseconds since the Unix epoch.
     pub modified: u64,

@@ -5,7 +5,8 @@
 //!
 //! # Rules
 //!
-//! - The number of voters is the largest odd number that the members allow. The other members are learners.
+//! - The number of voters is the largest odd number that does not exceed the number of members. The other members
+//!   are learners.
 //! - The voter set changes from one odd size to another through joint consensus (Ongaro, "Consensus: Bridging
 //!   Theory and Practice", section 4.3). The joint configuration is left explicitly.
 //! - A voter that is down keeps its vote. Once the topology marks it ineligible, it swaps roles with a live
@@ -160,7 +161,7 @@ pub fn next_change(
     let (reconciler, CurrentMembership { leader_id, voters, .. }) =
         (Reconciler { desired, current }, current);
     let next_leader = reconciler.next_leader().map(MembershipChange::TransferLeader);
-    // Only a leader that is among the incoming voters leaves the joint configuration.
+    // The leader proposes leaving the joint configuration only if it is one of the incoming voters.
     let leave_joint = (!current.outgoing_voters.is_empty()).then_some(MembershipChange::LeaveJoint);
     if !voters.contains(leader_id) {
         next_leader

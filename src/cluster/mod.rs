@@ -18,6 +18,9 @@
 //! This module performs no I/O. Replication and persistence are in `replica`; transport is in `rpc` and
 //! `client`.
 
+mod changed_key;
+mod deletion;
+mod items;
 mod json;
 pub mod membership;
 mod messages;

@@ -5,9 +5,9 @@
 //! previews the migrations without starting them.
 //!
 //! Each group gets an equal share of the slots, to within one slot, and only surplus slots move. By default,
-//! a group receives no slots while it has fewer voters than any group that owns slots, because that would
-//! reduce their replication. Such a group keeps the slots that it has, up to an equal share, and waits for
-//! more members.
+//! a group receives no slots while it has fewer voters than any group that owns slots, because the moved slots
+//! would have fewer replicas. Such a group keeps the slots that it has, up to an equal share, and waits for more
+//! members.
 //!
 //! All functions are pure. Groups run migrations on their own, so a master that was offline catches up from
 //! the current heartbeats.
@@ -106,7 +106,7 @@ pub struct DrainReply {
     pub leaving: Vec<u32>,
     /// Whether the drain is complete.
     pub done: bool,
-    /// Whether the group keeps its slots unless this request changes that.
+    /// Whether this is a dry run for a group that is not being drained, and which therefore keeps its slots.
     pub keeps_slots: bool,
     /// The planned migrations, if a group is being drained.
     pub plan: Plan,

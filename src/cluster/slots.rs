@@ -5,7 +5,7 @@
 //! route requests correctly.
 //!
 //! Redis Cluster has only database 0. Here, each of the databases 1 to 15 lives in a single slot, so that
-//! transactions work there on a cluster of any shape.
+//! transactions in those databases work regardless of the cluster topology.
 
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
@@ -38,7 +38,7 @@ pub fn split_database(key: &[u8]) -> (u8, &[u8]) {
 
 /// Returns the slot that holds all keys of `database`, or `None` for database 0, which is sharded by key.
 ///
-/// The slots are divided into 15 equal ranges, and each database takes the middle of one.
+/// The slots are divided into 15 equal ranges, and each database uses the middle slot of one range.
 pub fn database_slot(database: u8) -> Option<u16> {
     let range = SLOT_COUNT / u16::from(DATABASE_COUNT - 1);
     (1..DATABASE_COUNT).contains(&database).then(|| u16::from(database - 1) * range + range / 2)

@@ -2,6 +2,9 @@
 //!
 //! Unknown fields are ignored during deserialization so that newer nodes can add fields.
 
+pub use super::changed_key::{ChangedKey, WatchReset};
+pub use super::deletion::DeletedKeys;
+pub use super::items::{CollectionPage, Item, KeyType};
 pub use super::json::*;
 pub use super::messages::*;
 pub use super::overview::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerStatus};

@@ -44,6 +44,8 @@ impl AdminRequest {
 impl Node {
     /// Executes an administrative request on the node at `target`, or on this node if `target` is `None`.
     ///
+    /// A backup waits for a leader for at most `client_timeout`, so that the client learns why there is none.
+    ///
     /// # Errors
     ///
     /// In addition to the errors of the operation:
@@ -57,11 +59,14 @@ impl Node {
         caller: &Caller,
         target: Option<&str>,
         request: AdminRequest,
+        client_timeout: Duration,
     ) -> Result<AdminResponse> {
         caller.check_role(request.required_role())?;
         let (role, deadline) = (caller.role, Instant::now() + DEFAULT_TIMEOUT);
         match (target.filter(|target| *target != self.address()), request) {
-            (_, AdminRequest::BeginBackup { group }) => begin_backup_on_leader(self, group, deadline).await,
+            (_, AdminRequest::BeginBackup { group }) => {
+                begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
+            }
             (Some(target), request) => relay(self, target, role, request, deadline).await,
             (None, request) => execute(self, role, request, deadline).await,
         }
@@ -138,6 +143,10 @@ async fn execute(
             let replica = node.replica()?;
             let chunk = blocking(move || backup::read(&replica, id, Some(&after))).await?;
             Ok(AdminResponse::Bytes(chunk.into()))
+        }
+        AdminRequest::ExportBackup { id, range } => {
+            let replica = node.replica()?;
+            Ok(AdminResponse::Bytes(blocking(move || backup::export(&replica, id, &range)).await?.into()))
         }
         AdminRequest::EndBackup { id } => {
             let replica = node.replica()?;
@@ -268,7 +277,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
                 Err(_) => {}
             }
         }
-        tokio::time::sleep(BACKUP_RETRY_DELAY).await;
+        tokio::time::sleep(BACKUP_RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now()))).await;
     }
     Err(no_leader(group))
 }

@@ -38,7 +38,7 @@ endpoints! {
     Row on Bulk: Blob => Blob;
     /// Executes a migration step on the leader of the target group.
     Migrate on Bulk: MigrateRequest => TargetState;
-    /// Orders or fetches a consistency digest.
+    /// Starts computing a consistency digest, or fetches the result.
     Digest on Control: DigestRequest => DigestResponse;
     /// Executes an operator's request that another node received.
     Admin on Control: Json<RelayedAdminRequest> => AdminResponse;
@@ -157,6 +157,13 @@ pub enum AdminRequest {
         id: u64,
         /// The last row received. Empty for the first chunk.
         after: Vec<u8>,
+    },
+    /// Reads collections from a backup that this node holds.
+    ExportBackup {
+        /// The backup ID.
+        id: u64,
+        /// The encoded range of keys.
+        range: Vec<u8>,
     },
     /// Releases a backup that this node holds.
     EndBackup {

@@ -1,6 +1,6 @@
 //! Whether a request to this node can succeed. `/health`, `/readyz`, `PING` and `ROLE` all use [`check`].
 //!
-//! A node is healthy if its own replica works and knows a leader, and if the nodes that it forwards to
+//! A node is healthy if its own replica works and has a known leader, and if the nodes that it forwards to
 //! respond. For a member of a group that owns slots, that is the group's leader. For a master, or a worker
 //! without slots, it is any group that owns slots: requiring all of them would let one failed group take
 //! every node out of a load balancer. A cluster without workers has nothing to reach, and is healthy.
@@ -36,7 +36,7 @@ pub fn check(node: &Node) -> Result<()> {
         let replica = worker.store.replica()?;
         if replica.is_catching_up() || awaits_slots(&replica)? {
             return Err(Error::new(ErrorCode::NotReady, "this worker is still catching up with its group")
-                .hint("use another node; catstore status shows the progress"));
+                .hint("use another node; run catstore status to see the progress"));
         }
     }
     if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
@@ -90,7 +90,7 @@ fn upstream(node: &Node) -> Option<Vec<String>> {
             Leader::Unknown if replica.is_thread_stuck() && replica.has_lease() => None,
             Leader::Unknown => Some(Vec::new()),
             Leader::Remote(leader) => {
-                // A drained member may lead until its removal is committed.
+                // A drained member may remain the leader until its removal is committed.
                 let group = view.group(group).into_iter();
                 let members = group.flat_map(|group| group.members.iter().chain(&group.drained));
                 let leader = members.filter(|member| member.index == leader);

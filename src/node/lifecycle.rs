@@ -43,7 +43,8 @@ pub type Listen = fn(&NodeOptions, &Arc<Node>) -> Result<Box<dyn Listener>>;
 pub trait Listener {
     /// Returns the bound port.
     fn port(&self) -> u16;
-    /// Called after the token file was reloaded, so that connections with revoked tokens lose their slots.
+    /// Called after the token file was reloaded, so that connections with revoked tokens release their connection
+    /// slots.
     fn tokens_changed(&self);
     /// Stops accepting connections. Those that are already open are still served.
     fn stop_accepting(&mut self);

@@ -49,6 +49,10 @@ pub struct Metrics {
     pub connections: AtomicU64,
     /// Bytes of HTTP request bodies received since the node started.
     pub request_body_bytes: AtomicU64,
+    /// Changes sent to watchers since the node started.
+    pub watch_events: AtomicU64,
+    /// Watches that have ended with a `reset` since the node started.
+    pub watch_resets: AtomicU64,
 }
 
 impl Metrics {
@@ -79,6 +83,9 @@ struct Snapshot {
     forwarded_requests_in_flight: u64,
     request_body_bytes: u64,
     body_bytes_held: u64,
+    watchers: u64,
+    watch_events: u64,
+    watch_resets: u64,
     resident_bytes: Option<u64>,
     replication_lag: Option<Duration>,
     /// `None` unless the node's store is open.
@@ -99,6 +106,9 @@ impl Snapshot {
             forwarded_requests_in_flight: router.pending_forwards as u64,
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
             body_bytes_held: node.request_memory.held() as u64,
+            watchers: router.watchers as u64,
+            watch_events: node.metrics.watch_events.load(Relaxed),
+            watch_resets: node.metrics.watch_resets.load(Relaxed),
             resident_bytes: resident_bytes(),
             replication_lag: lag_ms.map(Duration::from_millis),
             replica,
@@ -147,6 +157,12 @@ impl Collector for Snapshot {
                 "Bytes received in HTTP request bodies.",
                 self.request_body_bytes,
             ),
+            ("catstore_watch_events", "Changes sent to watchers.", self.watch_events),
+            (
+                "catstore_watch_resets",
+                "Watches that ended because they could not continue.",
+                self.watch_resets,
+            ),
         ];
         let gauges = [
             ("catstore_requests_in_flight", "HTTP requests in progress.", self.requests_in_flight),
@@ -157,6 +173,7 @@ impl Collector for Snapshot {
                 self.forwarded_requests_in_flight,
             ),
             ("catstore_body_bytes_held", "Memory reserved for requests and replies.", self.body_bytes_held),
+            ("catstore_watchers", "Open watches.", self.watchers),
         ];
         counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
         gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;

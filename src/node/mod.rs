@@ -87,34 +87,48 @@ pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
         transport: peers.clone(),
         quorum_reads: false,
         reserve: MASTER_DISK_RESERVE,
+        history: replica::HistoryLimits::NONE,
     };
     let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
     let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, sender);
+    let node = Node::new(&options.node, role, peers, Arc::default(), sender);
     lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
         master::start::start(node, &options, port)
     })
 }
 
-/// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output.
+/// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output. `parser` parses the commands
+/// that scripts call.
 ///
 /// # Errors
 ///
 /// As for [`run_master`]. A new worker also fails if no master is reachable.
-pub fn run_worker(options: WorkerOptions, listen: Listen) -> Result<()> {
+pub fn run_worker(options: WorkerOptions, listen: Listen, parser: kv::ScriptParser) -> Result<()> {
     options.node.check()?;
     let peers = Arc::new(Peers::new(&options.node)?);
     let WorkerOptions { quorum_reads, reserve, max_value, .. } = options;
-    let replica =
-        replica::Options { cache: options.node.cache, transport: peers.clone(), quorum_reads, reserve };
+    let millis = options.watch_history.as_millis() as u64;
+    let history = replica::HistoryLimits { millis, ..Default::default() };
+    let replica = replica::Options {
+        cache: options.node.cache,
+        transport: peers.clone(),
+        quorum_reads,
+        reserve,
+        history,
+    };
+    let scripts = kv::ScriptConfig { parser: (!options.node.no_scripts).then_some(parser), real_time: true };
+    let reply_memory = Arc::<MemoryBudget>::default();
+    let replies = Arc::clone(&reply_memory);
     let config = move |dir: &DataDir| kv::Config {
         max_value,
+        reply_memory: Arc::clone(&replies),
+        scripts,
         promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
         ..kv::Config::default()
     };
     let role = NodeRole::Worker(Box::new(Worker::new(&options, Store::new("worker", replica, config))?));
     let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, sender);
+    let node = Node::new(&options.node, role, peers, reply_memory, sender);
     lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
         worker::start::start(node, &options, port)
     })
@@ -208,11 +222,15 @@ impl router::Host for RoutingState {
         self.info.get().map_or("", |info| &info.address)
     }
 
-    fn want_routes(&self) {
+    fn request_route_refresh(&self) {
         // A master always has the latest routes.
         if let Some(worker) = self.as_worker() {
             worker.heartbeat.wake();
         }
+    }
+
+    fn has_routes_since(&self, since: Instant) -> bool {
+        self.as_worker().is_none_or(|worker| worker.heartbeat.has_succeeded_since(since))
     }
 
     fn no_workers(&self) -> Error {
@@ -237,13 +255,15 @@ pub struct Node {
     pub metrics: Metrics,
     /// Memory for requests.
     pub request_memory: Arc<MemoryBudget>,
-    /// The part of `request_memory` that open Redis transactions and watches may hold. They can stay idle
-    /// indefinitely.
+    /// Memory for open Redis transactions and watches. It is separate from `request_memory`, because they can stay
+    /// idle indefinitely.
     pub transaction_memory: Arc<MemoryBudget>,
     /// Memory for replies that are still being sent.
     pub reply_memory: Arc<MemoryBudget>,
     /// The accepted tokens. With `None`, requests are not authenticated.
     pub tokens: Option<TokenFile>,
+    /// Whether clients may load and run Lua scripts.
+    pub allows_scripts: bool,
     /// The rate-limited log of failed logins.
     pub failed_logins: FailedLogins,
     /// The TLS configuration, if the node uses TLS.
@@ -266,7 +286,13 @@ pub struct Node {
 }
 
 impl Node {
-    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, events: Sender<Event>) -> Arc<Node> {
+    fn new(
+        options: &NodeOptions,
+        role: NodeRole,
+        peers: Arc<Peers>,
+        reply_memory: Arc<MemoryBudget>,
+        events: Sender<Event>,
+    ) -> Arc<Node> {
         let (stopping, receiver) = watch::channel(false);
         let state = Arc::new(RoutingState {
             role,
@@ -280,7 +306,7 @@ impl Node {
                 state.store().peer_unreachable(member);
             }
         });
-        let (request_memory, reply_memory) = (Arc::<MemoryBudget>::default(), Arc::<MemoryBudget>::default());
+        let request_memory = Arc::<MemoryBudget>::default();
         let config = router::Config {
             max_value: state.as_worker().map_or(u64::MAX, |worker| worker.max_value),
             max_pending_forwards: router::MAX_PENDING_FORWARDS,
@@ -294,6 +320,7 @@ impl Node {
             transaction_memory: Arc::new(MemoryBudget::half()),
             reply_memory,
             tokens: options.tokens.clone(),
+            allows_scripts: !options.no_scripts,
             failed_logins: FailedLogins::default(),
             tls: options.tls.clone(),
             host_names: options.host_names(),
@@ -421,7 +448,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns the obstacle, such as [`ErrorCode::Closed`], [`ErrorCode::NoQuorum`] or a storage failure.
+    /// Returns the cause, such as [`ErrorCode::Closed`], [`ErrorCode::NoQuorum`] or a storage failure.
     pub fn check_health(&self) -> Result<()> {
         health::check(self)
     }
@@ -451,7 +478,7 @@ impl Node {
             raft,
             keys: counters.keys,
             bytes: counters.bytes,
-            unreferenced_bytes: counters.loose_bytes,
+            unreferenced_bytes: counters.unreferenced_bytes,
             version: counters.version,
         }
     }
@@ -494,7 +521,8 @@ impl Node {
         self.info().map(|info| info.data.display().to_string()).unwrap_or_default()
     }
 
-    /// Replaces the cached routes if `view` is newer, keeping the known leaders. Returns whether it was.
+    /// Replaces the cached routes if `view` is newer, keeping the known leaders. Returns whether they were
+    /// replaced.
     fn update_view(&self, mut view: ClusterView) -> bool {
         let mut cached = self.state.view.write();
         let is_newer = cached.cluster.is_empty() || view.version() > cached.version();

@@ -33,6 +33,8 @@ pub struct NodeOptions {
     pub threads: Option<usize>,
     /// The size of the row cache, in bytes.
     pub cache: usize,
+    /// Rejects Lua scripts, both from the node's clients and as the leader of a group.
+    pub no_scripts: bool,
 }
 
 /// The options of a master.
@@ -81,6 +83,8 @@ pub struct WorkerOptions {
     pub reserve: u64,
     /// Confirms leadership with a quorum for every read, instead of relying on the lease.
     pub quorum_reads: bool,
+    /// How long changes are retained, so that watchers can resume.
+    pub watch_history: Duration,
 }
 
 impl NodeOptions {
@@ -155,6 +159,7 @@ mod tests {
             insecure: true,
             threads: None,
             cache: 0,
+            no_scripts: false,
         }
     }
 

@@ -29,8 +29,8 @@ type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;
 /// A node's connections to other nodes. Members are identified by Raft ID.
 pub struct Peers {
     client: rpc::Client,
-    /// Sends no cluster ID in its handshake. It carries the calls that find out which cluster the other node
-    /// belongs to, and those for which a master explains a mismatch itself.
+    /// A client that sends no cluster ID in its handshake. Used to find out which cluster another node belongs to,
+    /// and for calls where the master returns its own, more detailed error on a cluster mismatch.
     discovery_client: rpc::Client,
     cluster: OnceLock<String>,
     local_member: OnceLock<u64>,

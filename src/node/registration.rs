@@ -55,7 +55,7 @@ pub fn register_new(
         let is_permanent =
             [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last_error.code());
         if is_rejection(&last_error) || is_permanent {
-            // Every rejection leads to the same exit code.
+            // All rejections result in the same exit code.
             return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
         }
         if Instant::now() > deadline {

@@ -76,9 +76,12 @@ impl rpc::Service for Service<'_> {
     async fn handle(&self, peer: &Peer, request: Request) -> Result<Reply> {
         let node = self.0;
         match request.method {
-            Method::Execute | Method::ReadChunk | Method::ReleaseChunks | Method::Cursor => {
-                node.router.serve(request).await
-            }
+            Method::Execute
+            | Method::ReadChunk
+            | Method::ReleaseChunks
+            | Method::Cursor
+            | Method::PubSub
+            | Method::Changes => node.router.serve(request).await,
             Method::RaftControl => {
                 receive_raft(node, peer, &request.decode::<RaftControl>()?)?;
                 Ok(Reply::new::<RaftControl>(&()))

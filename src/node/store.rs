@@ -189,7 +189,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             None if replica.leader() == Leader::Unknown => {
                 let detail = format!("this {} knows of no leader for its group", self.role);
                 Err(Error::new(ErrorCode::NoQuorum, detail)
-                    .hint("catstore status shows which nodes are down and how to restart them"))
+                    .hint("run catstore status to see which nodes are down and how to restart them"))
             }
             None => Ok(()),
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-/// How long a new certificate must remain valid to replace a good one.
+/// The minimum remaining validity that a new certificate needs in order to replace a valid one.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
 
 /// A node's TLS configuration.
@@ -47,7 +47,7 @@ impl NodeTls {
     pub(super) fn reload(&self, host: &str) {
         self.reload_certificate(host);
         self.authorities.reload_checked(|new| {
-            // When all files are replaced together, the new certificate is still waiting for its authority.
+            // When all files are replaced together, the new certificate is rejected until its CA has been loaded.
             let verifies_next = self.certificate.has_rejected(|(chain, _)| {
                 [Duration::ZERO, MIN_REMAINING_VALIDITY]
                     .iter()

@@ -101,8 +101,8 @@ impl Tokens {
     }
 }
 
-/// Guesses whether `text` is the token file of any node or client. The lengths exclude ordinary text such as
-/// `read me`, and data that is one long word.
+/// Guesses whether `text` is the token file of any node or client. The length limits rule out ordinary text such
+/// as `read me`, and data that is one long word.
 pub fn looks_like_token_file(text: &str) -> bool {
     let has_role_and_token = |line: &str| {
         line.contains(char::is_whitespace)

@@ -132,7 +132,7 @@ impl StateMachine for TopologyMachine {
         }
         self.position = at;
         rows.put(keys::COUNTERS_ROW.to_vec(), encode_counters(self.position, self.clock));
-        Ok(Applied { effect: Effect::Write(rows), digest: None, frees: false })
+        Ok(Applied { effect: Effect::Write(rows), digest: None, needs_compaction: false })
     }
 
     fn desired_membership(&self) -> Option<DesiredMembership> {

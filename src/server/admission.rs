@@ -4,7 +4,7 @@
 //! request is authenticated). An admitted connection owns a slot and is never closed to make room.
 //!
 //! Clients can take only part of the slots. The rest is reserved for the rpc connections of other nodes and for
-//! pending connections, so the node can always read one more request and find out who sent it. Health checks
+//! pending connections, so the node can always read one more request and authenticate its sender. Health checks
 //! are answered without a slot.
 //!
 //! Pending connections are closed when they miss the authentication deadline, and evicted when there are too
@@ -288,6 +288,11 @@ impl Connection {
         token.clone_into(&mut self.token.lock());
     }
 
+    /// Calls `inspect` with the token that the connection has authenticated with.
+    pub fn with_token<T>(&self, inspect: impl FnOnce(&[u8]) -> T) -> T {
+        inspect(&self.token.lock())
+    }
+
     /// Takes a client slot, unless the connection already has one. `token_id` is `None` for an admin.
     ///
     /// # Errors
@@ -353,6 +358,8 @@ impl Connection {
             if let Some(connection) = table.remove(self.id) {
                 table.insert_pending(connection);
             }
+            // An idle watch must end now.
+            self.task.wake();
         }
     }
 
@@ -370,7 +377,7 @@ impl Connection {
         }
     }
 
-    /// Counts an HTTP request that arrived while the connection had no slot. Returns how many there were.
+    /// Counts an HTTP request that arrived while the connection had no slot. Returns the total so far.
     pub fn count_request_without_slot(&self) -> u32 {
         self.requests_without_slot.fetch_add(1, Relaxed) + 1
     }
@@ -428,6 +435,16 @@ fn source_of(address: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_is_closed_after_a_full_period_without_requests() {
+        let connection = Arc::new(Admission::new(10, None)).register(([127, 0, 0, 1], 1).into());
+        for (is_busy, is_closed) in [(false, false), (true, false), (false, true)] {
+            connection.busy.store(is_busy, Relaxed);
+            connection.close_if_idle(false);
+            assert_eq!(connection.is_input_closed(), is_closed);
+        }
+    }
 
     #[test]
     fn clients_cannot_use_up_the_peer_slots() {

@@ -34,6 +34,9 @@ use tokio::net::TcpStream;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
+/// Parses the commands that scripts call.
+pub const SCRIPT_PARSER: crate::kv::ScriptParser = super::resp::parse_script_call;
+
 /// Length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 4096;
 const MAX_CLIENT_SLOTS: usize = 50_000;
@@ -46,7 +49,7 @@ const BUFFER_OVERHEAD: usize = 32 << 10;
 
 /// Time limit for the TLS handshake, and for the first HTTP request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// An HTTP connection without requests is closed after one to two times this period.
+/// An HTTP connection without requests is closed after between one and two of these periods.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a client may take to close its side after the final response.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -132,7 +135,7 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
     last_error.filter(|_| sockets.is_empty()).map_or(Ok(sockets), Err)
 }
 
-/// The number of client slots for a limit of open files and of memory. Clients get a third of the files, and
+/// The number of client slots, given the limits on open files and memory. Clients get a third of the files, and
 /// reserved slots another 27%. The rest is for the store and for outgoing connections.
 fn client_slots(open_files: Option<u64>, memory: usize) -> usize {
     let by_files = open_files.and_then(|files| usize::try_from(files / 3).ok()).unwrap_or(usize::MAX);
@@ -161,7 +164,7 @@ impl node::Listener for Listener {
     }
 
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
-    /// request was executed. They are therefore accepted, and told that nothing was done.
+    /// request was executed. They are therefore accepted and sent an error stating that nothing was done.
     fn stop_accepting(&mut self) {
         let mut paused = pin!(self.handle.pause());
         wait_until(Instant::now() + COMMAND_TIMEOUT, || paused.as_mut().now_or_never().is_some());
@@ -188,8 +191,8 @@ impl node::Listener for Listener {
     }
 }
 
-/// The connections of one thread that are closed when idle: HTTP, and those whose protocol is not known yet. One task
-/// checks all of them periodically, which is cheaper than actix's timer per request.
+/// The connections of one thread that are closed when idle: HTTP, and those whose protocol is not known yet. One
+/// task checks all of them periodically, which is cheaper than actix's timer per request.
 type IdleTracked = RefCell<HashMap<u64, Arc<Connection>>>;
 
 /// The state of one network thread.
@@ -313,7 +316,7 @@ fn configure(tcp: &TcpStream) -> io::Result<()> {
 }
 
 /// Completes the TLS handshake, if any, and detects the protocol without consuming its first bytes. A node either
-/// requires TLS or does not offer it; a client that gets this wrong is told so.
+/// requires TLS or does not offer it; a mismatch is reported to the client.
 async fn negotiate(
     node: &Node,
     connection: &Connection,

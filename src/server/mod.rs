@@ -1,11 +1,11 @@
 //! The client protocols: adapters that turn HTTP and Redis requests into transactions, and results into replies.
 //!
-//! A node has one port. `listener` accepts connections, completes the TLS handshake, and tells from the first bytes
-//! whether a connection speaks [`http`], [`resp`] or the node-to-node protocol, which it hands to the node. `admission`
-//! decides which connections are kept when slots run short, and `auth` maps a token to its caller.
+//! A node has one port. `listener` accepts connections, completes the TLS handshake, and detects from the first
+//! bytes whether a connection speaks [`http`], [`resp`] or the node-to-node protocol, which it hands to the node.
+//! `admission` decides which connections are kept at the connection limit, and `auth` maps a token to its caller.
 //!
-//! The adapters only parse and format. Finding a leader, forwarding and retrying belong to the [router](crate::router),
-//! and the meaning of commands to [`kv`](crate::kv).
+//! The adapters only parse and format. Finding a leader, forwarding and retrying belong to the
+//! [router](crate::router), and the meaning of commands to [`kv`](crate::kv).
 
 mod admission;
 mod auth;
@@ -14,4 +14,4 @@ mod listener;
 pub mod resp;
 mod socket;
 
-pub use listener::listen;
+pub use listener::{SCRIPT_PARSER, listen};

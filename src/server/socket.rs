@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// Bytes that are read between requests before actix gets to parse them. It parses all requests in a step, and each takes
-/// several KiB however short it is, so this keeps a connection within the memory that its slot stands for.
+/// Maximum bytes that are read in one step between requests. actix parses every request that it has read, and
+/// allocates several KiB for each, so small steps keep a connection within the memory allowance of its slot.
 const HEAD_STEP: usize = 1 << 10;
 /// Bytes that are read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
@@ -32,7 +32,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Wraps a stream that is read whenever its owner wants to.
+    /// Wraps a stream without limiting reads.
     pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<Connection>) -> Socket {
         Socket { stream, connection, read_ahead: None, write_blocked: false }
     }
@@ -57,6 +57,9 @@ impl AsyncRead for Socket {
                 let allowance = ready!(read_ahead.poll_allowance(cx));
                 let read = pin!(stream.as_mut().take(allowance as u64)).poll_read(cx, to);
                 read_ahead.consume(to.filled().len() - before);
+                if read.is_ready() && to.filled().len() == before {
+                    read_ahead.at_end.set(true);
+                }
                 read
             }
             None => stream.as_mut().poll_read(cx, to),
@@ -103,17 +106,18 @@ pub struct ReadAhead {
     /// Bytes that may still be read.
     allowance: Cell<usize>,
     serving: Cell<bool>,
+    at_end: Cell<bool>,
     paused: AtomicWaker,
 }
 
-/// Marks a request as being served until it is dropped.
+/// Marks a request as being served until this guard is dropped.
 pub struct ServingGuard(Rc<ReadAhead>);
 
 impl ReadAhead {
     /// Starts to serve a request whose body has `content_length` bytes.
     pub fn begin_request(self: &Rc<ReadAhead>, content_length: usize) -> ServingGuard {
         self.serving.set(true);
-        // One more byte keeps the socket polled, so that a reset is noticed.
+        // Allow one extra byte, so that the socket is still polled and a connection reset is detected.
         self.allow(content_length.saturating_add(1));
         ServingGuard(Rc::clone(self))
     }
@@ -121,6 +125,11 @@ impl ReadAhead {
     /// Allows the next piece of a body of unknown length to be read.
     pub fn allow_more_body(&self) {
         self.allow(BODY_STEP);
+    }
+
+    /// Whether the client has closed its side of the connection. actix does not report this to a response body.
+    pub fn is_at_end(&self) -> bool {
+        self.at_end.get()
     }
 
     /// Returns how many bytes may be read now, at least one.

@@ -442,7 +442,7 @@ proptest! {
     }
 
     #[test]
-    fn leaving_node_ends_as_neither_leader_nor_only_voter(model in any_model(true)) {
+    fn leaving_node_stops_being_the_leader_or_sole_voter(model in any_model(true)) {
         let leaving = model.current.leader_id;
         let mut model = Model { leaving: Some(leaving), ..model };
         model.settle();

@@ -194,7 +194,7 @@ fn migration_requires_both_leaders() {
 }
 
 #[test]
-fn manual_rebalance_runs_once_when_automatic_is_disabled() {
+fn manual_rebalance_runs_once_when_auto_rebalance_is_disabled() {
     let mut cluster = TestCluster::new(2);
     cluster.apply(&TopologyCommand::UpdateSettings(Settings { rebalance: false, ..Settings::default() }));
     assert_eq!(cluster.settle(), 0);

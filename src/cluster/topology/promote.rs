@@ -10,9 +10,9 @@
 //! disk, because another replica may have been promoted since. It closes its store, persists the new
 //! incarnation with itself as the only voter, and reopens the store.
 //!
-//! Before these steps it records its intent. A data directory with that marker does not serve until a master
-//! confirms the promotion again. Otherwise, a crash midway could leave a sole voter of the old incarnation
-//! that nothing fences.
+//! Before these steps it records its intent. A data directory with that marker does not serve requests until a
+//! master confirms the promotion again. Otherwise, a crash midway could leave the worker as an unfenced sole
+//! voter of the old incarnation.
 
 use super::register::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, format_ids, reject};
@@ -236,7 +236,7 @@ impl Topology {
         if let Some(worker) = self.workers.get_mut(&member) {
             worker.dead = false;
         }
-        // Jump ahead so that the epoch of masters with a stale topology cannot catch up.
+        // Skip ahead so that masters with a stale topology cannot catch up to this epoch.
         self.epoch += INCARNATION_EPOCH_GAP;
         let before = self.group(group);
         let incarnation = before.incarnation + 1;

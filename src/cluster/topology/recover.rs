@@ -4,8 +4,8 @@
 //! updates it with the slot ownership reported by the group leaders. If the reports are inconsistent,
 //! recovery fails rather than guessing.
 //!
-//! - **Slots.** Migration outcomes are recorded in the same way as by a master that was offline. Each
-//!   responding leader must then agree with the topology on all slots that are not being migrated. A group
+//! - **Slots.** Migration outcomes are recorded in the same way as when a master catches up after being offline.
+//!   Each responding leader must then agree with the topology on all slots that are not being migrated. A group
 //!   whose leader does not respond keeps its slots.
 //! - **Counters.** The lost masters may have allocated worker indices, migration IDs and epochs that no
 //!   responding worker has seen, so each counter skips ahead. The new master receives an unused index.

@@ -38,7 +38,7 @@ pub struct ControlLoop {
     request: RegisterRequest,
     options: MasterOptions,
     settings_applied: bool,
-    /// Whether the leader has accepted this start.
+    /// Whether the leader has accepted this process's registration.
     registered: bool,
     /// The last contact with each node, or the time at which this master became the leader, if that is later.
     workers_seen: BTreeMap<u32, Instant>,
@@ -264,6 +264,6 @@ fn describe(command: &TopologyCommand) -> String {
         TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
         TopologyCommand::SetWorkerDead { index, dead } => format!("worker {index} {}", liveness(*dead)),
         TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),
-        other => format!("topology liveness_changes: {other:?}"),
+        other => format!("topology change: {other:?}"),
     }
 }

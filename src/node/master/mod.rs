@@ -168,8 +168,8 @@ impl Master {
         planning::collect_reports(&self.topology(), reports_of(&self.heartbeats()))
     }
 
-    /// Returns whether `group` still depends on worker `index`, or `None` if no report tells. `report` is the
-    /// worker's own.
+    /// Returns whether `group` still depends on worker `index`, or `None` if the reports are inconclusive. `report`
+    /// is the worker's own report.
     fn is_needed(&self, index: u32, group: u32, report: Option<&WorkerReport>) -> Option<bool> {
         let topology = self.topology();
         // A dissolved group has no members that could report the removal.
@@ -182,8 +182,8 @@ impl Master {
         is_still_needed(index, group, topology.group(group).incarnation, reports)
     }
 
-    /// Returns whether a removed worker must keep running. Without reports it must, unless it belongs to an
-    /// earlier incarnation of its group.
+    /// Returns whether a removed worker must keep running. If there are no reports, it must keep running unless it
+    /// belongs to an earlier incarnation of its group.
     fn must_stay(&self, index: u32, group: u32, report: &WorkerReport) -> bool {
         let incarnation = self.topology().group(group).incarnation;
         self.is_needed(index, group, Some(report)).unwrap_or_else(|| report.belongs_to(group, incarnation))

@@ -133,7 +133,7 @@ pub async fn register(
     }
 }
 
-/// Fails if this master cannot decide on the worker's registration, or cannot yet.
+/// Fails if this master is unable, or not yet ready, to decide on the worker's registration.
 fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Result<()> {
     let topology = master.topology();
     if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
@@ -245,8 +245,8 @@ pub async fn rebalance(node: &Node, request: RebalanceRequest, deadline: Instant
     Ok(leader.plan(is_rebalancing.then_some(options)))
 }
 
-/// Cancels the requested rebalance and every migration that has not switched, except those of draining
-/// groups.
+/// Cancels the requested rebalance and every migration that has not yet switched slot ownership, except those of
+/// draining groups.
 async fn cancel_rebalance(leader: &LeadingMaster<'_>) -> Result<()> {
     leader.change(TopologyCommand::Rebalance(None)).await?;
     let topology = leader.master.topology();
@@ -316,7 +316,9 @@ async fn drain_member(leader: &LeadingMaster<'_>, index: u32, dry_run: bool) -> 
     if has_others && !health.last_entries.keys().any(|member| *member != index) {
         let detail =
             format!("no other live member of group {group} has a replica of the data on worker {index}");
-        return Err(Error::new(ErrorCode::Conflict, detail).hint("catstore status shows how to restart them"));
+        return Err(
+            Error::new(ErrorCode::Conflict, detail).hint("run catstore status to see how to restart them")
+        );
     }
     if !dry_run {
         leader.change(command).await?;

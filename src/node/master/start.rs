@@ -121,8 +121,9 @@ fn check_cluster(node: &Node, join: &[String], dir: &DataDir) -> Result<()> {
 
 /// Registers this master before it serves.
 ///
-/// A single master registers with itself. One of several waits briefly for the leader, so that a stale copy
-/// of a data directory is rejected in time. A joining master waits until it has the topology.
+/// A single master registers with itself. If there are several, it waits briefly for the leader, so that a stale
+/// copy of a data directory is rejected before it serves requests. A joining master waits until it has the
+/// topology.
 fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -> Result<()> {
     let replica = master.store.replica()?;
     let is_joining = applied_topology(&replica)?.epoch == 0;

@@ -30,6 +30,8 @@ pub struct Heartbeat {
     /// The start count that the masters have accepted from this process.
     registered: Mutex<Option<u64>>,
     last_error: Mutex<Option<String>>,
+    /// When the last successful round began.
+    succeeded_at: Mutex<Option<Instant>>,
 }
 
 impl Heartbeat {
@@ -57,6 +59,11 @@ impl Heartbeat {
         self.wakeup.wake();
     }
 
+    /// Returns whether a master has replied to a heartbeat that was sent at or after `since`.
+    pub fn has_succeeded_since(&self, since: Instant) -> bool {
+        self.succeeded_at.lock().is_some_and(|start| start >= since)
+    }
+
     /// Returns the heartbeat status for `/worker`.
     pub fn describe(&self) -> serde_json::Value {
         let (registered, error) = (self.registered.lock().is_some(), self.last_error.lock().clone());
@@ -65,7 +72,11 @@ impl Heartbeat {
 
     /// Runs one round and logs changes in connectivity. Fails only if the worker must exit.
     fn round(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+        let start = Instant::now();
         let failure = self.step(node, worker, request).err();
+        if failure.is_none() {
+            *self.succeeded_at.lock() = Some(start);
+        }
         if failure.as_ref().is_some_and(is_rejection) {
             return failure.map_or(Ok(()), Err);
         }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// How often an idle thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an unreachable member of the target group is tried last.
+/// How long a member of the target group is deprioritized after it was found to be unreachable.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
 /// How long a quorum may take to confirm this worker's leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -146,6 +146,7 @@ impl<'a> MigrationDriver<'a> {
             promoted_incarnation: self.replica.promoted_incarnation(),
             migrations,
             version: counters.version,
+            bytes: counters.bytes,
             outgoing_task: self.view.migrations.iter().find(|task| task.from == group),
             incoming_task: self.view.migrations.iter().find(|task| task.to == group),
             next_migration_id: self.view.next_migration_id,

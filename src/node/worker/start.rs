@@ -38,14 +38,14 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     if let Some(topology) = cached.filter(is_same_cluster) {
         node.update_view(topology.view());
     }
-    // Check before counting the start, or a copy's start count could catch up with the original's.
+    // Check before incrementing the start count, or a copy's start count could catch up with the original's.
     let view = node.view();
     if let Some((_, last)) = dir.identity().index.and_then(|index| view.worker(index)) {
         check_not_a_copy(node, &last.address)?;
     }
-    // The start must be on disk before a master learns of it.
+    // The new start count must be on disk before a master learns of it.
     let run_id = dir.record_start(instance_id)?;
-    // An earlier, unconfirmed start has served under this run ID, so a copy made since then has it too.
+    // An earlier run that the masters never confirmed used this run ID, so any copy made since then shares it.
     let reuses_run_id = run_id != instance_id;
     worker.store.run_id.store(run_id, Ordering::Relaxed);
     let identity = dir.identity();

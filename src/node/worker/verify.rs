@@ -24,7 +24,7 @@ const MAX_CAUGHT_UP_LAG_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for computing digests. It grows by one second per 16 MiB of data.
 const MIN_DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// A comparison is retried, for example after a leader change.
+/// The maximum number of attempts at a comparison. A retry is needed after a leader change, for example.
 const MAX_DIGEST_ATTEMPTS: usize = 5;
 /// How long a corrupt worker keeps running, so that the client can fetch the result.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -110,7 +110,7 @@ fn compare(node: &Node, replica: &Replica<Keyspace>) -> Result<Option<(u32, Dige
     Ok(None)
 }
 
-/// Orders a digest here and on the leader, and waits for both.
+/// Requests a digest from both this replica and the leader, and waits for the results.
 fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, leader: u32) -> Result<(Digest, Digest)> {
     let view = node.view();
     let (_, member) = view.worker(leader).ok_or_else(|| {

@@ -17,10 +17,12 @@ use serde::de::DeserializeOwned;
 /// example behind a mapped port, sends the request to another one, which relays it.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 const MAX_BODY_BYTES: usize = 64 << 10;
+/// The position of an export can hold the names of a consumer group and a consumer, in Base64.
+const MAX_EXPORT_RANGE_BYTES: usize = 1 << 20;
 /// The web page. `NONCE` is a placeholder for the nonce of its content security policy.
 const PAGE: &str = include_str!("page.html");
 
-/// Has the node carry out `operation`.
+/// Executes `operation` on the node.
 pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<HttpResponse> {
     let request = match operation {
         AdminOperation::Close => AdminRequest::Close { index: call.optional_index()? },
@@ -38,6 +40,10 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
             id: number(call.rest)?,
             after: call.query.bytes("after").unwrap_or_default(),
         },
+        AdminOperation::ExportBackup => {
+            let (range, _reservation) = body::read(&mut call, MAX_EXPORT_RANGE_BYTES).await?;
+            AdminRequest::ExportBackup { id: number(call.rest)?, range: range.to_vec() }
+        }
         AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
     };
     send(&call, request).await
@@ -54,7 +60,7 @@ fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
 }
 
 async fn send(call: &Call<'_>, request: AdminRequest) -> Result<HttpResponse> {
-    Ok(match call.node.admin(call.caller, target(call), request).await? {
+    Ok(match call.node.admin(call.caller, target(call), request, call.timeout()?).await? {
         AdminResponse::Json(json) | AdminResponse::PrettyJson(json) => respond::json_bytes(json.into_bytes()),
         AdminResponse::Text(line) => respond::text(line),
         AdminResponse::Metrics(text) => HttpResponse::Ok().content_type(metrics::CONTENT_TYPE).body(text),

@@ -15,7 +15,7 @@ use actix_web::HttpResponse;
 use tokio::time::timeout;
 
 const MAX_BODY_BYTES: usize = 8 << 20;
-/// Approximate memory of a parsed operation, in addition to its key and value.
+/// Approximate memory usage of a parsed operation, excluding its key and value.
 const OPERATION_BYTES: usize = 256;
 
 /// A parsed batch. Its checks are the transaction's preconditions, and its other operations the commands.

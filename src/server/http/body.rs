@@ -101,7 +101,7 @@ impl<'a> BodyReader<'a> {
     }
 }
 
-/// Reads a complete body of at most `limit` bytes. Keep the reservation for as long as the bytes.
+/// Reads a complete body of at most `limit` bytes. Hold the reservation while the bytes are in use.
 ///
 /// # Errors
 ///

@@ -46,13 +46,18 @@ impl<'a> Call<'a> {
 
     /// The routing options. The timeout starts when the router is called, so it excludes reading the body.
     pub fn options(&self) -> Result<Options> {
+        self.timeout().map(Options::new)
+    }
+
+    /// How long the request may take, which the client can shorten with `Catstore-Deadline`.
+    pub fn timeout(&self) -> Result<Duration> {
         let Some(remaining) = self.request.headers().get(DEADLINE) else {
-            return Ok(Options::new(DEFAULT_TIMEOUT));
+            return Ok(DEFAULT_TIMEOUT);
         };
         match remaining.to_str().ok().and_then(|text| text.parse().ok()) {
             Some(0) => Err(Error::new(ErrorCode::DeadlineExceeded, "the request's deadline has passed")
                 .hint("retry later")),
-            Some(remaining) => Ok(Options::new(DEFAULT_TIMEOUT.min(Duration::from_millis(remaining)))),
+            Some(remaining) => Ok(DEFAULT_TIMEOUT.min(Duration::from_millis(remaining))),
             None => Err(bad_request("Catstore-Deadline must be a number of milliseconds")),
         }
     }

@@ -17,11 +17,13 @@ pub enum Operation {
     Delete,
     FinishUpload,
     List,
+    DeletePrefix,
+    Watch,
     Batch,
-    ClassicGet,
-    ClassicPut,
-    ClassicPutFile,
-    ClassicDelete,
+    ShorthandGet,
+    ShorthandPut,
+    ShorthandPutFile,
+    ShorthandDelete,
     Clear,
     Page,
     Live,
@@ -48,6 +50,7 @@ pub enum AdminOperation {
     Drain,
     BeginBackup,
     ReadBackup,
+    ExportBackup,
     EndBackup,
 }
 
@@ -71,6 +74,8 @@ pub enum Shape {
     /// Arbitrary bytes of any content type.
     Any,
     Text,
+    /// Server-sent events.
+    Events,
     /// JSON that follows the named schema.
     Json(&'static str),
 }
@@ -113,8 +118,8 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         (Empty, Any),
     ),
-    on("GET HEAD", "/kv/{key}", &["consistency", "upload"], Read, "get", Op::Get).doc(
-        "Get a value, or the number of the next chunk of an upload",
+    on("GET HEAD", "/kv/{key}", &["consistency", "upload", "cursor", "limit"], Read, "get", Op::Get).doc(
+        "Get a value, a page of a collection, or the number of the next chunk of an upload",
         READ_STATUSES,
         (Empty, Any),
     ),
@@ -138,26 +143,36 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         (Empty, Json("ListPage")),
     ),
+    on("DELETE", "/kv", &["prefix", "after", "limit"], Write, "delete_prefix", Op::DeletePrefix).doc(
+        "Delete all keys with a non-empty prefix; not atomic",
+        &[200],
+        (Empty, Json("DeletedKeys")),
+    ),
+    on("GET", "/watch", &["prefix", "key", "since", "initial", "values"], Read, "watch", Op::Watch).doc(
+        "Follow changes to keys as an endless stream of server-sent events",
+        &[200, 410],
+        (Empty, Shape::Events),
+    ),
     on("POST", "/batch", &[], Write, "batch", Op::Batch).doc(
         "Apply several operations on keys of one slot atomically",
         &[200, 412],
         (Json("Batch"), Json("BatchReply")),
     ),
-    on("GET HEAD", "/get/{key}", &["consistency"], Read, "get", Op::ClassicGet).doc(
+    on("GET HEAD", "/get/{key}", &["consistency", "cursor", "limit"], Read, "get", Op::ShorthandGet).doc(
         "Get a value",
         READ_STATUSES,
         (Empty, Any),
     ),
-    on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", Op::ClassicPut).doc(
+    on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", Op::ShorthandPut).doc(
         "Store the rest of the path as the value",
         &[200, 412],
         TEXT,
     ),
     // A worker's files may include secrets, so the write role is not enough.
-    on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", Op::ClassicPutFile)
+    on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", Op::ShorthandPutFile)
         .doc("Store a file from the worker's disk", &[200, 404, 412], TEXT)
         .requires(Role::Admin),
-    on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", Op::ClassicDelete).doc(
+    on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", Op::ShorthandDelete).doc(
         "Delete a key",
         &[200, 404, 412],
         TEXT,
@@ -235,6 +250,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),
     unstable("GET", "/admin/backups/{id}", &["after"], Inspect, AdminOperation::ReadBackup),
+    unstable("POST", "/admin/backups/{id}", &[], Inspect, AdminOperation::ExportBackup),
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
 ];
 
@@ -312,7 +328,7 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
 
 /// Finds the endpoint of a request if it needs no token.
 pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
-    // Saves all other requests a search of the table.
+    // Avoids searching the table for all other requests.
     if !path.starts_with("/livez") && !path.starts_with("/readyz") {
         return None;
     }
@@ -381,7 +397,7 @@ mod tests {
     #[test]
     fn requests_match_their_rows() {
         for (method, path, expected) in [
-            ("GET", "/put/A/x/y/", (Op::ClassicPut, "A/x/y/")),
+            ("GET", "/put/A/x/y/", (Op::ShorthandPut, "A/x/y/")),
             ("HEAD", "/kv/a/b%2Fc/", (Op::Get, "a/b%2Fc/")),
             ("GET", "/kv", (Op::List, "")),
             ("GET", "/kv/", (Op::Get, "")),

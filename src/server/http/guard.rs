@@ -1,10 +1,10 @@
 //! Protection against cross-site requests and DNS rebinding.
 //!
-//! Any web page can make the user's browser send requests to a node, with cached Basic credentials attached, and the
-//! classic GET paths write. Browsers often do not reveal who caused a request: `Sec-Fetch-Site` is omitted on plain
-//! HTTP except to localhost and stays `none` across redirects, `Origin` is omitted on GET, and `Referer` can be
-//! suppressed. A browser must therefore prove that a request comes from this node's own page. Checking `Host` defeats
-//! DNS rebinding, after which a foreign page would have such proof.
+//! Any web page can make the user's browser send requests to a node, with cached Basic credentials attached, and
+//! the shorthand paths modify data even on GET. Browsers often do not reveal who caused a request: `Sec-Fetch-Site` is
+//! omitted on plain HTTP except to localhost and stays `none` across redirects, `Origin` is omitted on GET, and
+//! `Referer` can be suppressed. A browser must therefore prove that a request comes from this node's own page.
+//! Checking `Host` defeats DNS rebinding, after which a foreign page would have such proof.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::address::host_of;
@@ -58,9 +58,9 @@ impl Guard {
             .hint(hint))
     }
 
-    /// Rejects a request whose headers show that it is a prefetch or comes from another site; [`check_browser`] handles
-    /// those that show nothing. `host` is the `Host`, or the authority of an absolute request target. Errors with
-    /// [`ErrorCode::Forbidden`].
+    /// Rejects a request whose headers show that it is a prefetch or comes from another site; [`check_browser`]
+    /// handles requests without such headers. `host` is the `Host`, or the authority of an absolute request target.
+    /// Fails with [`ErrorCode::Forbidden`].
     pub fn check_site(&self, headers: &HeaderMap, host: Option<&[u8]>) -> Result<()> {
         let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
         let purpose = PURPOSES.into_iter().find_map(header).unwrap_or_default().to_ascii_lowercase();

@@ -3,7 +3,7 @@
 use super::call::{Call, content_length, header};
 use super::endpoint::{self, Access, Endpoint, Operation};
 use super::guard::{Guard, check_browser};
-use super::{admin, batch, classic, error, openapi, respond, values};
+use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role, printable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{FairSemaphore, GaugeGuard};
@@ -105,7 +105,8 @@ impl Handler {
         }
         let elapsed = started.elapsed();
         node.metrics.record(1, endpoint.label, response.status().as_u16(), elapsed);
-        // actix handles pipelined requests back to back without yielding, and reads can complete without ever waiting.
+        // actix handles pipelined requests back to back without yielding, and reads can complete without ever
+        // waiting.
         if endpoint.access != Access::Write && elapsed > YIELD_AFTER {
             tokio::task::yield_now().await;
         }
@@ -141,7 +142,7 @@ impl Handler {
         }
         if endpoint.modifies() || is_admin {
             match check_browser(method, headers, host) {
-                // `/master` and `/worker` still describe the node to a reader, but do not open it.
+                // With the read role, `/master` and `/worker` still report status but do not reopen a closed node.
                 Err(_) if endpoint.role == Role::Read => caller.role = Role::Read,
                 checked => checked?,
             }
@@ -181,12 +182,14 @@ impl Handler {
                 None => Ok(other_method(request)),
             },
             Operation::List => Box::pin(values::list(call)).await,
+            Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
+            Operation::Watch => Box::pin(watch::execute(call)).await,
             Operation::Batch => Box::pin(batch::execute(call, &self.batch_parsers)).await,
-            Operation::ClassicGet => Box::pin(classic::get(call)).await,
-            Operation::ClassicPut => Box::pin(classic::put(call)).await,
-            Operation::ClassicPutFile => Box::pin(classic::put_file(call)).await,
-            Operation::ClassicDelete => Box::pin(classic::delete(call)).await,
-            Operation::Clear => Box::pin(classic::clear(call)).await,
+            Operation::ShorthandGet => Box::pin(shorthand::get(call)).await,
+            Operation::ShorthandPut => Box::pin(shorthand::put(call)).await,
+            Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,
+            Operation::ShorthandDelete => Box::pin(shorthand::delete(call)).await,
+            Operation::Clear => Box::pin(shorthand::clear(call)).await,
             Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),
             Operation::Ready => admin::ready(&call, connection),

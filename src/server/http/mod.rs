@@ -1,9 +1,9 @@
 //! The HTTP API, as an adapter between actix and the node.
 //!
-//! `handler` authenticates a request, looks it up in the table of `endpoint`, applies the browser checks of `guard`,
-//! and calls one function of `values`, `batch`, `classic` or `admin`. That function builds a transaction for the
-//! router or an admin request for the node, and formats the result with `respond`. `error` maps error codes to
-//! statuses.
+//! `handler` authenticates a request, looks it up in the table of `endpoint`, applies the browser checks of
+//! `guard`, and calls one function of `values`, `batch`, `delete_prefix`, `watch`, `shorthand` or `admin`. That
+//! function builds a transaction for the router or an admin request for the node, and formats the result with
+//! `respond`. `error` maps error codes to statuses.
 //!
 //! Paths are split before they are percent-decoded, so keys and values can be arbitrary bytes. Request bodies and
 //! large responses are charged to the node's memory budgets, and nothing waits without a deadline.
@@ -12,7 +12,8 @@ mod admin;
 mod batch;
 mod body;
 mod call;
-mod classic;
+mod collections;
+mod delete_prefix;
 mod endpoint;
 mod error;
 mod guard;
@@ -22,7 +23,9 @@ mod openapi;
 mod params;
 mod respond;
 mod secret_files;
+mod shorthand;
 mod values;
+mod watch;
 
 pub use crate::node::percent::{decode as percent_decode, encode as percent_encode};
 pub use batch::{Batch, parse as parse_batch};

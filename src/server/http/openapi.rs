@@ -3,9 +3,10 @@
 //! Paths, methods, parameters and roles come from the table that dispatches requests. `openapi.json` adds the
 //! descriptions of parameters and the schemas of bodies. `make test-openapi` checks the result against running nodes.
 
-use super::endpoint::{Access, ENDPOINTS, Endpoint, Shape};
+use super::endpoint::{Access, ENDPOINTS, Endpoint, Operation, Shape};
 use super::error::PROBLEM;
 use super::respond;
+use super::watch::EVENT_STREAM;
 use crate::error::ErrorCode;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -35,6 +36,8 @@ pub fn document() -> HttpResponse {
 fn operation(endpoint: &Endpoint, method: &str) -> Value {
     let in_path = endpoint.template.split(['{', '}']).skip(1).step_by(2);
     let headers: &[&str] = match (endpoint.access, endpoint.template.contains("{key}")) {
+        _ if endpoint.operation == Operation::Watch => &["Last-Event-ID"],
+        _ if endpoint.operation == Operation::DeletePrefix => &[],
         (Access::Read, true) => &["If-Match", "If-None-Match", "Range"],
         (Access::Write, true) => &["If-Match", "If-None-Match", "Catstore-Request-Id"],
         (Access::Write, false) => &["Catstore-Request-Id"],
@@ -43,7 +46,7 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
     let names = in_path.chain(endpoint.parameters.iter().chain(headers).copied());
     let mut operation = json!({
         "summary": endpoint.summary,
-        "parameters": names.map(|name| component("parameters", name)).collect::<Value>(),
+        "parameters": names.map(|name| parameter(endpoint, name)).collect::<Value>(),
         "x-role": endpoint.role.as_str(),
     });
     if endpoint.is_public() {
@@ -65,11 +68,28 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
         let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
         operation["responses"][status.to_string()] = json!({ "description": reason, "content": content });
         if endpoint.label == "get" && matches!(status, 200 | 206 | 304) {
-            operation["responses"][status.to_string()]["headers"] =
-                json!({ "Catstore-TTL-Ms": component("headers", "Catstore-TTL-Ms") });
+            let response = &mut operation["responses"][status.to_string()];
+            for name in ["Catstore-Type", "Catstore-Length", "Catstore-Size", "Catstore-TTL-Ms"] {
+                response["headers"][name] = component("headers", name);
+            }
+            if status == 200 && method == "GET" {
+                // A string value may also be stored with this content type.
+                response["content"]["application/json"] =
+                    json!({ "schema": { "anyOf": [component("schemas", "CollectionPage"), {}] } });
+            }
         }
     }
     operation
+}
+
+/// Refers to a parameter. One that has a special meaning for an endpoint is described as `LABEL.NAME`.
+fn parameter(endpoint: &Endpoint, name: &str) -> Value {
+    match (endpoint.operation, name) {
+        (Operation::Watch, "key") | (Operation::DeletePrefix, "prefix" | "limit") => {
+            component("parameters", &format!("{}.{name}", endpoint.label))
+        }
+        _ => component("parameters", name),
+    }
 }
 
 /// `any` is the media type to use for [`Shape::Any`].
@@ -78,6 +98,7 @@ fn content(shape: Shape, any: &str) -> Value {
         Shape::Empty => json!({}),
         Shape::Any => json!({ any: {} }),
         Shape::Text => json!({ "text/plain": {} }),
+        Shape::Events => json!({ EVENT_STREAM: {} }),
         Shape::Json(name) => json!({ "application/json": { "schema": component("schemas", name) } }),
     }
 }

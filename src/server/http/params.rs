@@ -153,7 +153,7 @@ impl Query {
         self.text(name)?.as_deref().map(number).transpose()
     }
 
-    /// Removes a number that must be present.
+    /// Removes a required parameter and parses it as a number.
     pub fn required<T: std::str::FromStr>(&mut self, name: &str) -> Result<T> {
         number(&self.text(name)?.unwrap_or_default())
     }

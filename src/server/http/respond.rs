@@ -30,6 +30,12 @@ const CHECKSUM: HeaderName = HeaderName::from_static("catstore-checksum");
 const LAG: HeaderName = HeaderName::from_static("catstore-applied-lag");
 /// `Catstore-TTL-Ms`: the remaining time to live of a key, in milliseconds.
 pub const TTL: HeaderName = HeaderName::from_static("catstore-ttl-ms");
+/// `Catstore-Type`: the type of a key, as the Redis `TYPE` command reports it.
+pub const TYPE: HeaderName = HeaderName::from_static("catstore-type");
+/// `Catstore-Length`: the number of elements of a collection.
+const LENGTH: HeaderName = HeaderName::from_static("catstore-length");
+/// `Catstore-Size`: the approximate size of a collection in bytes.
+const SIZE: HeaderName = HeaderName::from_static("catstore-size");
 /// Bodies up to this size are not charged to the memory budget.
 const UNCHARGED_BYTES: u64 = 64 << 10;
 /// Larger bodies are passed to actix in pieces of this size. A connection buffers a copy of up to two.
@@ -84,16 +90,13 @@ pub fn set_lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
     response.headers_mut().insert(LAG, milliseconds.map_or(HeaderValue::from_static("unknown"), Into::into));
 }
 
-/// Evaluates the conditions and the range of a read against `meta`. Returns the response, and the bytes of the value
-/// that the caller must set as its body, if any.
+/// Evaluates the conditions and the range of a read against `meta`. Returns the response, and the bytes of the
+/// value that the caller must set as its body, if any.
 pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse, Option<Range<u64>>) {
     let (version, size) = (meta.version, meta.size);
     let names_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
     if names_version(IF_MATCH) == Some(false) {
-        let error = Error::new(ErrorCode::ConditionFailed, format!("the key has version {version}"));
-        let mut response = error::respond(&error);
-        set_etag(&mut response, version);
-        return (response, None);
+        return (version_mismatch(version), None);
     }
     let (mut response, body) = match requested_range(headers, meta) {
         _ if names_version(IF_NONE_MATCH) == Some(true) => {
@@ -129,41 +132,84 @@ pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse
             set_header(&mut response, CONTENT_ENCODING, encoding);
         }
     }
-    set_etag(&mut response, version);
-    set_header(&mut response, LAST_MODIFIED, &last_modified(meta));
+    describe_key(&mut response, meta);
     set_header(&mut response, CHECKSUM, &format!("crc32={:08X}", meta.checksum));
     (response, body)
+}
+
+/// Evaluates the conditions of a read of a collection, and returns `page` if they hold. Ranges are ignored.
+pub fn collection(meta: &Meta, page: &[u8], headers: &HeaderMap) -> HttpResponse {
+    let names_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), meta.version));
+    let mut response = match (names_version(IF_MATCH), names_version(IF_NONE_MATCH)) {
+        (Some(false), _) => return version_mismatch(meta.version),
+        (_, Some(true)) => HttpResponse::new(StatusCode::NOT_MODIFIED),
+        _ => json_bytes(page.to_vec()),
+    };
+    describe_key(&mut response, meta);
+    response.headers_mut().insert(LENGTH, meta.collection.map_or(0, |rows| rows.length).into());
+    response.headers_mut().insert(SIZE, meta.size.into());
+    response
+}
+
+fn version_mismatch(version: u64) -> HttpResponse {
+    let error = Error::new(ErrorCode::ConditionFailed, format!("the key has version {version}"));
+    let mut response = error::respond(&error);
+    set_etag(&mut response, version);
+    response
+}
+
+/// Sets the headers that keys of all types have.
+fn describe_key(response: &mut HttpResponse, meta: &Meta) {
+    set_etag(response, meta.version);
+    set_header(response, LAST_MODIFIED, &last_modified(meta));
+    response.headers_mut().insert(TYPE, HeaderValue::from_static(meta.value_type.as_str()));
 }
 
 /// The bytes that `Range` and `If-Range` select (RFC 9110, sections 13.1.5 and 14); empty if they lie outside the
 /// value. `None` selects the whole value, which is also the result for multiple or malformed ranges.
 fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
-    let (first, last) = headers.get(RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?.split_once('-')?;
+    let (first, last) = range_header(headers)?;
     if let Some(validator) = headers.get(IF_RANGE)
         && *validator != format!("\"{}\"", meta.version)
         && *validator != last_modified(meta)
     {
         return None;
     }
-    let number = |text: &str| text.parse::<u64>().ok();
     let range = match (first, last) {
-        ("", last) => meta.size.saturating_sub(number(last)?)..meta.size,
-        (first, "") => number(first)?..meta.size,
-        (first, last) if number(first)? > number(last)? => return None,
-        (first, last) => number(first)?..number(last)?.saturating_add(1).min(meta.size),
+        (None, last) => meta.size.saturating_sub(last?)..meta.size,
+        (Some(first), None) => first..meta.size,
+        (Some(first), Some(last)) => first..last.saturating_add(1).min(meta.size),
     };
     Some(range).filter(|_| meta.size > 0)
+}
+
+/// The two numbers of a `Range` header with one well-formed range.
+fn range_header(headers: &HeaderMap) -> Option<(Option<u64>, Option<u64>)> {
+    let (first, last) = headers.get(RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?.split_once('-')?;
+    let number = |text: &str| if text.is_empty() { Some(None) } else { text.parse::<u64>().ok().map(Some) };
+    let (first, last) = (number(first)?, number(last)?);
+    first.zip(last).is_none_or(|(first, last)| first <= last).then_some((first, last))
+}
+
+/// The `Range` header as the offsets of `GETRANGE`.
+pub fn range_offsets(headers: &HeaderMap) -> Option<(i64, i64)> {
+    let offset = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+    match range_header(headers)? {
+        (None, Some(0)) => Some((i64::MAX, -1)),
+        (None, suffix) => Some((-offset(suffix?), -1)),
+        (Some(first), last) => Some((offset(first), last.map_or(-1, offset))),
+    }
 }
 
 fn last_modified(meta: &Meta) -> String {
     HttpDate::from(SystemTime::UNIX_EPOCH + Duration::from_millis(meta.modified)).to_string()
 }
 
-/// Charges a large in-memory body to the caller's share of `budget` until it has been sent, and streams it in pieces
-/// because actix copies what it is given.
+/// Charges a large in-memory body to the caller's share of `budget` until it has been sent, and streams it in
+/// pieces because actix copies what it is given.
 ///
-/// If the body does not fit, the response becomes a 503, which means that nothing was written. Set `may_have_written`
-/// to exceed the budget instead.
+/// If the body does not fit, the response becomes a 503, which means that nothing was written. Set
+/// `may_have_written` to exceed the budget instead.
 pub fn charge(
     response: HttpResponse,
     budget: &Arc<MemoryBudget>,
@@ -242,6 +288,7 @@ mod tests {
             size: 10,
             chunks: None,
             indirect: false,
+            collection: None,
         };
         let headers =
             headers.iter().map(|(name, text)| (HeaderName::from_static(name), text.parse().unwrap()));

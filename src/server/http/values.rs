@@ -12,12 +12,13 @@
 use super::body::{self, BodyReader};
 use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
-use super::{error, respond};
+use super::{collections, error, respond};
 use crate::access::printable;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::export::PageQuery;
 use crate::kv::{
-    CHUNK_SIZE, ChunkedValue, Command, FinishUpload, Key, KeyCommand, ListQuery, Reply, StringCommand,
-    Transaction, Ttl, UploadCommand, UploadId, ValueData,
+    CHUNK_SIZE, ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply,
+    StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
 use crate::limits::blocking;
 use crate::router::Put;
@@ -33,8 +34,8 @@ use std::io;
 use std::ops::Range;
 
 const MAX_UPLOAD_ID_LEN: usize = 128;
-const DEFAULT_PAGE_KEYS: usize = 1000;
-const MAX_PAGE_KEYS: usize = 10_000;
+const DEFAULT_PAGE_LEN: usize = 1000;
+const MAX_PAGE_LEN: usize = 10_000;
 
 /// `GET` and `HEAD /kv/KEY`.
 pub async fn get(mut call: Call<'_>) -> Result<HttpResponse> {
@@ -46,29 +47,54 @@ pub async fn get(mut call: Call<'_>) -> Result<HttpResponse> {
         };
     }
     let mut response = read(&mut call, key).await?;
-    if !matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED) {
+    if response.headers().get(respond::TYPE).is_some_and(|name| name == "string") {
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     }
     Ok(response)
 }
 
-/// Reads `key`, honoring the method, the conditional and range headers, and the `consistency` parameter.
+/// Reads `key`, honoring the method, the conditional and range headers, and the query parameters.
 pub async fn read(call: &mut Call<'_>, key: Key) -> Result<HttpResponse> {
+    let offsets = respond::range_offsets(call.request.headers());
+    read_part(call, key, offsets).await
+}
+
+/// Implements [`read`]. With `offsets`, the group may return only those bytes.
+async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -> Result<HttpResponse> {
     let (stale, method) = (call.query.is_stale()?, call.request.method());
+    let (cursor, limit) = (call.query.text("cursor")?, page_limit(call)?);
     let transaction = match *method {
         Method::HEAD => Transaction::single(KeyCommand::Stat(key.clone())),
-        _ => Transaction::single(StringCommand::Get(key.clone())),
+        _ => Transaction::single(match offsets {
+            Some((start, end)) => StringCommand::GetPart { key: key.clone(), start, end },
+            None => StringCommand::Get(key.clone()),
+        }),
     };
     let options = call.options()?.stale(stale);
-    let (outcome, lag) = call.node.router.execute_with_lag(call.caller, transaction, options).await?;
+    let (outcome, mut lag) = call.node.router.execute_with_lag(call.caller, transaction, options).await?;
     let mut response = match outcome.into_reply() {
         Reply::Nil => error::respond(&not_found(&key)),
+        reply if is_collection(&reply) => {
+            let query = PageQuery { key, cursor, limit, with_state: false };
+            let (response, page_lag) = Box::pin(collections::read(call, query, stale)).await?;
+            lag = page_lag;
+            response
+        }
         Reply::Value(value) => {
             let (mut response, range) = respond::value(&value.meta, method, call.request.headers());
             if let Some(ttl) = value.ttl_ms {
                 response.headers_mut().insert(respond::TTL, ttl.into());
             }
             match (value.data, range) {
+                (ValueData::Inline(bytes), Some(range)) if bytes.len() as u64 == range.end - range.start => {
+                    response.set_body(BoxBody::new(bytes.0))
+                }
+                // `If-Range` did not match, so the whole value is needed after all.
+                (ValueData::Inline(bytes), Some(_))
+                    if offsets.is_some() && (bytes.len() as u64) < value.meta.size =>
+                {
+                    return Box::pin(read_part(call, key, None)).await;
+                }
                 (ValueData::Inline(bytes), Some(range)) => response.set_body(inline_body(bytes.0, range)),
                 (ValueData::Chunked(chunks), Some(range)) => {
                     response.set_body(Box::pin(chunked_body(call, &key, chunks, range)).await?)
@@ -84,14 +110,31 @@ pub async fn read(call: &mut Call<'_>, key: Key) -> Result<HttpResponse> {
     Ok(response)
 }
 
+/// Whether the reply to `GET` or `Stat` shows that the key is not a string.
+fn is_collection(reply: &Reply) -> bool {
+    match reply {
+        Reply::Value(value) => !value.meta.value_type.is_string(),
+        Reply::Error(error) => *error == CommandError::WRONG_TYPE,
+        _ => false,
+    }
+}
+
+/// The `limit` parameter of a listing or a collection.
+fn page_limit(call: &mut Call<'_>) -> Result<usize> {
+    match call.query.number("limit")?.unwrap_or(DEFAULT_PAGE_LEN) {
+        limit @ 1..=MAX_PAGE_LEN => Ok(limit),
+        _ => Err(bad_request(format!("limit must be between 1 and {MAX_PAGE_LEN}"))),
+    }
+}
+
 fn inline_body(value: Bytes, range: Range<u64>) -> BoxBody {
     let range = range.start as usize..range.end as usize;
     // A slice would keep the whole value in memory, but be charged only for its own length.
-    BoxBody::new(if range.len() == value.len() { value } else { Bytes::copy_from_slice(&value[range]) })
+    BoxBody::new(Bytes::copy_from_slice(&value[range]))
 }
 
-/// Streams a chunked value. The first piece is read before the head is sent, so that a failure can still be reported
-/// as an error. A later failure closes the connection.
+/// Streams a chunked value. The first piece is read before the head is sent, so that a failure can still be
+/// reported as an error. A later failure closes the connection.
 async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Range<u64>) -> Result<BoxBody> {
     let length = range.end - range.start;
     let mut chunks = call.node.router.open_chunks(call.caller, value, range, key);
@@ -178,10 +221,7 @@ pub async fn remove(
 
 /// `GET /kv`.
 pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
-    let limit = call.query.number("limit")?.unwrap_or(DEFAULT_PAGE_KEYS);
-    if !(1..=MAX_PAGE_KEYS).contains(&limit) {
-        return Err(bad_request(format!("limit must be between 1 and {MAX_PAGE_KEYS}")));
-    }
+    let limit = page_limit(&mut call)?;
     let values = call.query.choice("values", ["false", "true"])?;
     let prefix = call.caller.narrow(&call.query.bytes("prefix").unwrap_or_default())?.to_vec().into();
     let query = ListQuery { prefix, after: call.query.bytes("after").map(Into::into), limit, values };

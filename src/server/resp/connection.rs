@@ -1,5 +1,10 @@
 //! Executes the requests of one client.
 
+mod blocking;
+mod pubsub;
+
+use self::pubsub::{SubscriptionChange, message_of, next_delivery};
+use super::clients::Listing;
 use super::commands::{self, Args, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
 use super::parser::Arguments;
@@ -14,7 +19,7 @@ use crate::kv::{
 };
 use crate::limits::GaugeGuard;
 use crate::node::Node;
-use crate::router::{DEFAULT_TIMEOUT, Options, Put};
+use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
 use crate::server::socket::Socket;
 use bytes::Bytes;
 use std::io;
@@ -23,16 +28,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Pending commands are executed once they have this many bytes, or are this many.
+/// Pending commands are executed once their total size or their count reaches these limits.
 const MAX_PENDING_BYTES: usize = 1 << 20;
 const MAX_PENDING_COMMANDS: usize = 1024;
-/// Other connections get a turn after this many requests, or after one that took this long. Requests that are
-/// answered locally would otherwise never yield.
+/// A connection yields to others after this many requests, or after a request that took this long. Requests that
+/// are answered locally would otherwise never yield.
 const REQUESTS_PER_TURN: u64 = 256;
 const YIELD_AFTER: Duration = Duration::from_micros(100);
 /// How long an incomplete request may make no progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes that a connection may exchange before it authenticates. It never draws on the memory budgets.
+/// Bytes that a connection may exchange before it authenticates. They are not charged to the memory budgets.
 const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
 /// Small reads keep the replies to an unauthenticated pipeline small.
 const ANONYMOUS_READ_BYTES: u64 = 1024;
@@ -43,12 +48,15 @@ const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data 
 pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
     let _connected = GaugeGuard::new(&node.metrics.redis_connections);
     let id = node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) as i64 + 1;
+    let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id);
     let mut client = Client {
-        session: Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id),
+        listing: Listing::new(&session),
+        session,
         transport: Transport::new(Arc::clone(&node), socket),
         transaction: TransactionState::default(),
         pending: Vec::new(),
         requests: 0,
+        subscriber: None,
     };
     match client.run(&node).await {
         Ok(()) => client.transport.close().await,
@@ -58,12 +66,15 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
 
 struct Client {
     session: Session,
+    listing: Listing,
     transport: Transport,
     transaction: TransactionState,
     /// Consecutive commands on keys, which are submitted as one pipeline.
     pending: Vec<Transaction>,
     /// The number of requests so far.
     requests: u64,
+    /// Set while the client has subscriptions.
+    subscriber: Option<Box<Subscriber>>,
 }
 
 impl Client {
@@ -89,7 +100,8 @@ impl Client {
                     self.transport.read_now();
                     return self.process_input().await;
                 }
-                // The block delays creating the timer until the branch is enabled.
+                () = next_delivery(self.subscriber.as_deref()) => self.process_input().await?,
+                // The `async` block delays creating the timer until the branch is enabled.
                 () = async { tokio::time::sleep(REQUEST_TIMEOUT).await }, if is_mid_request => {
                     self.fail("ERR Protocol error: timed out waiting for the rest of the request");
                 }
@@ -97,7 +109,7 @@ impl Client {
         }
     }
 
-    /// Keeps the connection's slot in step with its authentication, and charges for its buffers.
+    /// Updates the connection's admission slot to match its authentication state, and charges for its buffers.
     fn check_limits(&mut self) {
         let Client { session, transport, .. } = self;
         if session.closing {
@@ -136,16 +148,29 @@ impl Client {
         self.session.closing = true;
     }
 
-    /// Executes all complete requests in the input buffer.
-    async fn process_input(&mut self) -> io::Result<()> {
-        // Removing a token from the token file also affects open connections.
+    /// Looks up the token again, because changes to the token file also affect open connections.
+    fn refresh_caller(&mut self) {
         self.session.caller = self.session.node.authenticate(&self.session.token);
         self.transport.set_token_id(self.session.caller.as_ref().and_then(|caller| caller.token_id));
+    }
+
+    /// Delivers pending messages, and executes all complete requests in the input buffer.
+    async fn process_input(&mut self) -> io::Result<()> {
+        self.refresh_caller();
+        if self.subscriber.is_some() {
+            Box::pin(self.deliver_messages()).await?;
+        }
         let before = self.requests;
         while !self.session.closing {
             match self.transport.parser.next(self.session.caller.is_none() && self.session.token.is_empty()) {
-                Ok(Some(arguments)) => self.handle(arguments).await?,
-                // Waiting for the client to read may have brought in more input.
+                Ok(Some(arguments)) => {
+                    // Executing the previous request may have taken any amount of time.
+                    if self.requests != before && self.pending.is_empty() {
+                        self.refresh_caller();
+                    }
+                    self.handle(arguments).await?;
+                }
+                // More input may arrive while waiting for the client to read the replies.
                 Ok(None) if !self.pending.is_empty() => self.execute_pending(true).await?,
                 Ok(None) => break,
                 Err(message) => {
@@ -177,7 +202,13 @@ impl Client {
             _ => None,
         };
         let command = match command {
-            Some(Ok(command)) if large_set(&command).is_none() => {
+            Some(Ok(command)) if large_set(&command).is_none() && command.block_timeout_ms().is_none() => {
+                // `PUBLISH` is routed differently from commands on keys, so they form separate pipelines.
+                let publishes = matches!(command, Command::Publish(_));
+                if self.pending.last().is_some_and(|last| message_of(last).is_some() != publishes) {
+                    self.execute_pending(true).await?;
+                    self.session.check_token_unchanged()?;
+                }
                 self.pending.push(Transaction::single(command));
                 self.transport.pending_request_bytes += size;
                 let is_full = self.transport.pending_request_bytes >= MAX_PENDING_BYTES
@@ -190,23 +221,43 @@ impl Client {
             command => command,
         };
 
-        self.execute_pending(true).await?;
+        if !self.pending.is_empty() {
+            self.execute_pending(true).await?;
+            self.session.check_token_unchanged()?;
+        }
         self.transport.pending_request_bytes = size;
         if size > UNCHARGED_BYTES && !self.transport.charge_input() {
             self.fail(NO_MEMORY);
             return Ok(());
         }
-        let started = Instant::now();
+        if let Ok(spec) = spec
+            && let Some(change) = SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
+        {
+            Box::pin(self.change_subscriptions(change, arguments)).await?;
+            self.transport.pending_request_bytes = 0;
+            return Ok(());
+        }
+        let mut started = Instant::now();
         let reply = match (spec, command) {
             (Err(error), _) => {
                 self.transaction.reject(&arguments[0]);
                 Err(error)
             }
             (_, Some(Err(error))) => Err(error),
+            (_, Some(Ok(command))) if command.block_timeout_ms().is_some() => {
+                let Some(reply) = Box::pin(self.block(command)).await? else {
+                    self.session.closing = true;
+                    return Ok(());
+                };
+                // Exclude the time spent blocked from the latency metric.
+                started = Instant::now();
+                Ok(reply)
+            }
             (_, Some(Ok(command))) => Box::pin(self.upload(&command)).await,
             (Ok(spec), None) => self.execute(spec, &arguments).await,
         };
         drop(arguments);
+        self.listing.update(&self.session);
         self.transport.pending_request_bytes = 0;
         let reply = reply.unwrap_or_else(Reply::Error);
         self.session.node.metrics.record(1, "redis", status_of(&reply), started.elapsed());
@@ -240,6 +291,7 @@ impl Client {
         if !spec.accepts(arguments.len()) {
             return Err(wrong_arity(spec.name));
         }
+        self.check_subscribed_mode(spec.name)?;
         // Checked before parsing, which allocates for each argument. The router checks the exact limits.
         if arguments.iter().map(Bytes::len).sum::<usize>() > MAX_TRANSACTION_BYTES
             && !matches!(spec.name, "set" | "setex" | "psetex" | "setnx")
@@ -261,7 +313,11 @@ impl Client {
             return self.transaction.enqueue(&self.session, spec, arguments);
         }
         if spec.name == "reset" {
-            self.transaction = TransactionState::default();
+            (self.transaction, self.subscriber) = (TransactionState::default(), None);
+        }
+        if spec.name == "ping" && arguments.len() <= 2 && self.is_subscribed_mode() {
+            let text = arguments.get(1).cloned().unwrap_or_default();
+            return Ok(Reply::Array(vec![Reply::Bytes("pong".into()), Reply::Bytes(text.into())]));
         }
         match spec.handler {
             Handler::Control(control) => {
@@ -285,6 +341,9 @@ impl Client {
             transport.pending_request_bytes = 0;
             return Ok(());
         }
+        if message_of(&transactions[0]).is_some() {
+            return Box::pin(self.publish(transactions, send_replies)).await;
+        }
         let mut remaining = transactions.len();
         let mut pipeline = session.node.router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
         while let Some(results) = pipeline.next().await {
@@ -302,10 +361,11 @@ impl Client {
             if remaining == 0 {
                 break;
             }
-            // The next portion may take a while, and the client should not wait for it to get this one.
+            // Send these replies now, because the next batch may take a while.
             transport.write_now().transpose()?;
             transport.charge_output();
             tokio::task::yield_now().await;
+            session.check_token_unchanged()?;
             started = Instant::now();
         }
         transport.pending_request_bytes = 0;
@@ -336,7 +396,7 @@ impl Client {
     }
 }
 
-/// Returns `command` as a `SET` if it stores one value of several chunks, and an upload can express it.
+/// Returns `command` as a `SET` if it stores a single multi-chunk value and can be executed as an upload.
 fn large_set(command: &Command) -> Option<Set> {
     match command {
         Command::String(StringCommand::Set(set @ Set { get: false, if_value: None, .. }))

@@ -1,6 +1,6 @@
 //! Encodes replies as RESP2 or RESP3, incrementally, so that a large reply is never held twice.
 
-use crate::kv::{ChunkedValue, Reply, ValueData};
+use crate::kv::{ChunkedValue, Reply, ValueData, format_double};
 use bytes::Bytes;
 
 /// Strings longer than this are handed to the caller rather than copied into the buffer.
@@ -19,7 +19,7 @@ pub(super) enum Step {
     Chunked(ChunkedValue),
 }
 
-/// The unencoded rest of a reply.
+/// The part of a reply that has not been encoded yet.
 pub(super) struct Encoder {
     next: Option<Reply>,
     /// The remaining elements of each open aggregate, innermost last.
@@ -68,8 +68,12 @@ impl Encoder {
             Reply::Status(text) => write_line(out, b'+', &text),
             Reply::Error(error) => write_line(out, b'-', &error.0),
             Reply::Integer(integer) => write_number(out, b':', integer),
-            Reply::Double(double) if self.resp3 => write_line(out, b',', &double.to_string()),
-            Reply::Double(double) => return write_bulk(out, double.to_string().into()),
+            Reply::Boolean(boolean) if self.resp3 => write_line(out, b'#', if boolean { "t" } else { "f" }),
+            Reply::Boolean(boolean) => write_number(out, b':', boolean.into()),
+            Reply::BigNumber(digits) if self.resp3 => write_line(out, b'(', &digits),
+            Reply::BigNumber(digits) => return write_bulk(out, digits.into()),
+            Reply::Double(double) if self.resp3 => write_line(out, b',', &format_double(double)),
+            Reply::Double(double) => return write_bulk(out, format_double(double).into()),
             Reply::Bytes(bytes) => return write_bulk(out, bytes.0),
             Reply::Value(value) => match value.data {
                 ValueData::Inline(bytes) => return write_bulk(out, bytes.0),
@@ -82,7 +86,13 @@ impl Encoder {
                 let (kind, length) = if self.resp3 { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
                 self.open(out, kind, length, pairs.into_iter().flat_map(<[Reply; 2]>::from).collect());
             }
-            Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) => {
+            Reply::PairMap(pairs) if self.resp3 => return self.encode_element(Reply::Map(pairs), out),
+            Reply::Pairs(pairs) if !self.resp3 => return self.encode_element(Reply::Map(pairs), out),
+            Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
+                let nested = pairs.into_iter().map(|(first, second)| Reply::Array(vec![first, second]));
+                self.open(out, b'*', nested.len(), nested.collect());
+            }
+            Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) | Reply::Head(_) => {
                 write_line(out, b'-', "ERR the reply has no representation in this protocol");
             }
         }

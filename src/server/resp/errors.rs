@@ -1,4 +1,4 @@
-//! Redis error replies. Clients decide by the first word of an error whether to retry.
+//! Redis error replies. Clients use the first word of an error to decide whether to retry.
 
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::kv::{CommandError, Reply};
@@ -6,7 +6,7 @@ use crate::kv::{CommandError, Reply};
 pub(super) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
 pub(super) const NO_AUTH: CommandError = CommandError::new("NOAUTH Authentication required.");
 
-/// Converts an error of the store into an error reply.
+/// Converts a store error into an error reply.
 pub(super) fn from_error(error: &Error) -> CommandError {
     let prefix = match error.code() {
         ErrorCode::CrossSlot => "CROSSSLOT",

@@ -7,17 +7,19 @@
 //! - `transport` buffers input and output, and applies backpressure.
 //!
 //! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of
-//! being submitted, because many clients retry after a longer silence. `docs/redis.md` describes the protocol
+//! being submitted, because many clients retry if it takes longer. `docs/redis.md` describes the protocol
 //! for users.
 
+mod blocked;
+mod clients;
 mod commands;
 mod connection;
 mod encoder;
 mod errors;
-mod glob;
 pub mod parser;
 mod session;
 mod transaction;
 mod transport;
 
+pub use commands::parse_script_call;
 pub(super) use connection::serve;

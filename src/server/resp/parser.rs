@@ -10,7 +10,8 @@ use std::ops::Range;
 const MAX_REQUEST_BYTES: usize = 64 << 20;
 /// Maximum number of arguments in a request.
 const MAX_ARGUMENTS: i64 = 1 << 17;
-/// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not keep them.
+/// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not
+/// hold on to the memory.
 const MAX_RETAINED_BYTES: usize = 64 << 10;
 /// The number of argument ranges whose allocation is kept between requests.
 const MAX_RETAINED_ARGUMENTS: usize = 64;
@@ -41,7 +42,7 @@ impl Parser {
         Parser { buffer, ..Parser::default() }
     }
 
-    /// Returns the memory that the incomplete requests take, in bytes.
+    /// Returns the memory used by incomplete requests, in bytes.
     pub fn bytes(&self) -> usize {
         self.buffer.len() + self.arguments.capacity() * size_of::<Range<usize>>()
     }
@@ -148,7 +149,7 @@ impl Parser {
     }
 }
 
-/// Rejects a line of another protocol, which a web page may have sent. After DNS rebinding a page can choose any
+/// Rejects a line from another protocol, which a web page may have sent. After DNS rebinding a page can choose any
 /// method and path, so `del /key HTTP/1.1` would be a valid command. WebRTC's binary messages contain NUL bytes.
 /// The error closes the connection, so whatever follows the line is not executed either.
 fn check_protocol(line: &[u8]) -> Result<(), String> {

@@ -6,6 +6,7 @@ use crate::kv::CommandError;
 use crate::node::Node;
 use crate::server::admission::Connection;
 use bytes::Bytes;
+use std::io;
 use std::sync::Arc;
 
 /// Which replies the client wants (`CLIENT REPLY`).
@@ -22,13 +23,13 @@ pub(super) enum ReplyMode {
 pub(super) struct Session {
     pub node: Arc<Node>,
     pub connection: Arc<Connection>,
-    /// The value of `CLIENT ID`, from 1.
+    /// The value of `CLIENT ID`. IDs start at 1.
     pub id: i64,
     pub name: Bytes,
     pub database: u8,
     /// The token that the client authenticated with, or empty.
     pub token: Vec<u8>,
-    /// What that token allowed when input last arrived. `None` if the client is not authenticated.
+    /// What that token allowed when it was last checked. `None` if the client is not authenticated.
     pub caller: Option<Caller>,
     pub resp3: bool,
     pub reply_mode: ReplyMode,
@@ -50,6 +51,15 @@ impl Session {
             reply_mode: ReplyMode::On,
             closing: false,
         }
+    }
+
+    /// Fails if the token's permissions have changed since `caller` was set. The connection is then closed, because
+    /// it holds commands that were accepted with the old ones.
+    pub(super) fn check_token_unchanged(&self) -> io::Result<()> {
+        if self.node.authenticate(&self.token) == self.caller {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
     }
 
     /// The authenticated client, or a `NOAUTH` error.

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Clients retry after about two seconds of silence, so a command must be answered sooner.
+/// Clients retry after about two seconds without a reply, so a command must be answered sooner.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
 /// The memory that a queued argument or a watched key takes in addition to its bytes.
 const OVERHEAD_BYTES: usize = 64;
@@ -39,7 +39,7 @@ pub(super) struct TransactionState {
     /// Whether a `WATCH` returned an error. A client that pipelines it with `EXEC` must not run the
     /// transaction unguarded.
     watch_failed: bool,
-    /// Its share of the node's memory for open transactions. Small ones need none.
+    /// The reservation from the node's budget for open transactions. Small transactions need none.
     memory: Option<Reservation>,
 }
 
@@ -219,6 +219,7 @@ impl TransactionState {
             .iter()
             .try_for_each(|(spec, _)| caller.check_role(spec.role))
             .map_err(|error| from_error(&error))?;
+        let could_split = self.watched.is_empty() && !session.node.view().split_transactions;
         let preconditions = self.watched.into_iter().map(|(key, expected)| Precondition { key, expected });
         let mut updated = session.clone();
         match execute_queued(&mut updated, &commands, preconditions.collect()).await {
@@ -231,6 +232,11 @@ impl TransactionState {
                 ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
                     format!("EXECABORT Transaction discarded because of: {error}").into()
                 }
+                ErrorCode::CrossSlot if could_split => format!(
+                    "CROSSSLOT {error}; a MULTI can also run non-atomically if the masters use \
+                     --cross-group-multi split"
+                )
+                .into(),
                 _ => from_error(&error),
             }),
         }
@@ -253,7 +259,7 @@ async fn execute_queued(
     if let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec))
         && (accesses.count() > 1 || !transaction.preconditions.is_empty())
     {
-        // A changed watched key takes precedence, so that the client retries as usual.
+        // A change to a watched key takes precedence, so that the client retries as usual.
         if submit(session, transaction).await?.is_none() {
             return Ok(None);
         }
@@ -264,6 +270,8 @@ async fn execute_queued(
 
     // `None` stands for the next reply of the transaction.
     let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
+    // A command such as `FLUSHALL` cannot be undone, so it runs only when the transaction can no longer abort.
+    let mut deferred = None;
     for (index, (spec, arguments)) in queued.iter().enumerate() {
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
@@ -273,9 +281,13 @@ async fn execute_queued(
                 }
                 Err(error) => Some(Reply::Error(error)),
             },
+            Handler::Keyspace(_) => {
+                deferred = Some((session.clone(), spec, arguments));
+                None
+            }
             _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
         };
-        reply_bytes += reply.as_ref().filter(|_| !is_keyspace(spec)).map_or(0, Reply::size);
+        reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > MAX_TRANSACTION_BYTES {
             return Err(too_many_bytes());
         }
@@ -284,7 +296,13 @@ async fn execute_queued(
             tokio::task::yield_now().await;
         }
     }
-    let Some(executed) = submit(session, transaction).await? else { return Ok(None) };
+    let executed = match deferred {
+        Some((mut session, spec, arguments)) => Some(vec![
+            commands::execute_locally(&mut session, spec, arguments).await.unwrap_or_else(Reply::Error),
+        ]),
+        None => submit(session, transaction).await?,
+    };
+    let Some(executed) = executed else { return Ok(None) };
     let mut executed = executed.into_iter();
     let incomplete = || Error::new(ErrorCode::UnknownOutcome, "the transaction's reply is incomplete");
     let replies = replies.into_iter().map(|reply| reply.or_else(|| executed.next()).ok_or_else(incomplete));

@@ -2,8 +2,8 @@
 //!
 //! Commands are executed only while the client accepts their replies. Input is still read meanwhile, because
 //! many clients send a whole pipeline before they read anything. Both buffers are charged to the node's
-//! memory budgets. A client that neither reads nor leaves room for more input is disconnected by the TCP user
-//! timeout.
+//! memory budgets. A client that still does not read once the input buffer is full is disconnected by the TCP
+//! user timeout.
 
 use super::encoder::{Encoder, Step, write_line, write_number};
 use super::parser::Parser;
@@ -25,7 +25,7 @@ pub(super) const UNCHARGED_BYTES: usize = 64 << 10;
 /// Execution pauses while this much output is unsent.
 const OUTPUT_HIGH_WATER: usize = 64 << 10;
 /// A client that has sent this much input without reading is probably blocked in a write. Execution then
-/// continues until [`MAX_UNSENT_BYTES`] of output are buffered, because replies are often the smaller part.
+/// continues until [`MAX_UNSENT_BYTES`] of output are buffered, because replies are often smaller than requests.
 const LONG_PIPELINE_BYTES: usize = 1 << 20;
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 /// Maximum input that is read ahead while execution is paused.
@@ -95,6 +95,11 @@ impl Transport {
         self.output.len() - self.sent
     }
 
+    /// Whether [`Transport::transfer`] has anything to write or flush.
+    pub(super) fn has_output(&self) -> bool {
+        self.unsent() > 0 || self.needs_flush
+    }
+
     /// Updates the charge for input. Returns `false` if the budget cannot cover it.
     pub(super) fn charge_input(&mut self) -> bool {
         let bytes = self.parser.bytes() + self.pending_request_bytes;
@@ -143,7 +148,8 @@ impl Transport {
     ) -> io::Result<()> {
         let mut encoder = Encoder::new(reply, resp3);
         loop {
-            // Waiting is boxed because it is rare, and would enlarge the future of every connection.
+            // The futures that wait are boxed, because they are rarely needed and would otherwise enlarge every
+            // connection's future.
             match encoder.encode(&mut self.output, self.sent + OUTPUT_HIGH_WATER) {
                 Step::Done => return Ok(()),
                 Step::Full => Box::pin(self.wait_for_client()).await?,
@@ -158,6 +164,15 @@ impl Transport {
                 }
             }
         }
+    }
+
+    /// Like [`Transport::write_reply`] for a pub/sub message or confirmation.
+    pub(super) async fn write_push(&mut self, elements: Vec<Reply>, resp3: bool) -> io::Result<()> {
+        write_number(&mut self.output, if resp3 { b'>' } else { b'*' }, elements.len() as i64);
+        for element in elements {
+            self.write_reply(element, resp3, None).await?;
+        }
+        Ok(())
     }
 
     async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -176,7 +191,8 @@ impl Transport {
         let mut piece = match chunks.next().await {
             Ok(piece) => piece,
             Err(error) => {
-                // The command may have been a write, such as `GETDEL`, so the error must not invite a retry.
+                // The command may have been a write, such as `GETDEL`, so the error must not be one that clients
+                // retry.
                 self.write_error(&format!("ERR the command was executed, but {}", error.detail()));
                 return Ok(());
             }
@@ -192,7 +208,8 @@ impl Transport {
 
     /// Sends output until execution may continue, reading ahead meanwhile.
     async fn wait_for_client(&mut self) -> io::Result<()> {
-        // Only output postpones the deadline. Otherwise a trickle of input could hold any amount of memory.
+        // Only progress on output resets the deadline. Otherwise, a client could hold on to any amount of memory
+        // by trickling input.
         let mut deadline = None;
         while self.unsent() >= OUTPUT_HIGH_WATER {
             if let Some(written) = self.write_now() {
@@ -218,7 +235,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Writes as much output as the socket accepts without waiting. Returns `None` if that is nothing.
+    /// Writes as much output as the socket accepts without waiting. Returns `None` if nothing was written.
     pub(super) fn write_now(&mut self) -> Option<io::Result<()>> {
         if self.unsent() == 0 {
             return None;
@@ -289,7 +306,7 @@ impl Transport {
         }
     }
 
-    /// Sends the remaining output and closes the connection. Does not wait if memory is short.
+    /// Sends the remaining output and closes the connection. Does not wait if memory is low.
     pub(super) async fn close(mut self) {
         let limit = if self.charge_input() & self.charge_output() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let finish = async {

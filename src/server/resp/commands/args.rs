@@ -3,7 +3,8 @@
 use crate::cluster::slots::DATABASE_COUNT;
 use crate::codec::Blob;
 use crate::kv::wall_clock_ms;
-use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, parse_integer};
+use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer};
+use crate::server::resp::errors::SYNTAX;
 use crate::server::resp::session::Session;
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -16,6 +17,8 @@ pub(in crate::server::resp) struct Args<'a> {
     pub(super) database: u8,
     /// The client's token, which owns the scripts that it loads.
     pub(super) token_id: Option<u64>,
+    /// Whether the arguments may name a script to load or run.
+    pub(super) allows_scripts: bool,
 }
 
 /// How a time argument is expressed.
@@ -35,7 +38,12 @@ pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 impl<'a> Args<'a> {
     pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
         let token_id = session.caller.as_ref().and_then(|caller| caller.token_id);
-        Args { arguments, database: session.database, token_id }
+        Args { arguments, database: session.database, token_id, allows_scripts: session.node.allows_scripts }
+    }
+
+    /// The arguments of a command that a script calls.
+    pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
+        Args { arguments, database, token_id: None, allows_scripts: false }
     }
 
     /// The number of arguments, including the command name.
@@ -86,6 +94,22 @@ impl<'a> Args<'a> {
         parse_integer(self.get(index)).ok_or(CommandError::NOT_AN_INTEGER)
     }
 
+    /// Parses the argument at `index` as an integer of at least `min`. Any other text fails with `error`.
+    pub(super) fn at_least(&self, index: usize, min: u64, error: &'static str) -> Result<u64, CommandError> {
+        let integer = parse_integer(self.get(index)).and_then(|integer| u64::try_from(integer).ok());
+        integer.filter(|integer| *integer >= min).ok_or(CommandError::new(error))
+    }
+
+    /// Parses the timeout of a blocking command, which is in seconds, as milliseconds. 0 means no limit.
+    pub(super) fn timeout_ms(&self, index: usize) -> Result<u64, CommandError> {
+        let seconds = parse_double(self.get(index))
+            .ok_or(CommandError::new("ERR timeout is not a float or out of range"))?;
+        let timeout = (seconds * 1000.0).ceil();
+        // In Redis, a timeout that overflows becomes negative.
+        let is_valid = (0.0..i64::MAX as f64).contains(&timeout);
+        is_valid.then_some(timeout as u64).ok_or(CommandError::new("ERR timeout is negative"))
+    }
+
     /// Parses the argument at `index` as the number of a database.
     pub(super) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
         let database = u8::try_from(self.integer(index)?).ok().filter(|database| *database < DATABASE_COUNT);
@@ -101,6 +125,51 @@ impl<'a> Args<'a> {
             _ => time.filter(|time| time.checked_add(wall_clock_ms() as i64).is_some()).map(Expiry::In),
         };
         expiry.ok_or_else(|| self.invalid_expiry())
+    }
+
+    /// The arguments from `index` on, without copying them.
+    pub(super) fn blobs(&self, index: usize) -> Vec<Blob> {
+        self.rest(index).iter().cloned().map(Blob).collect()
+    }
+
+    /// Parses `cursor [MATCH pattern] [COUNT count]`, which follows the key.
+    pub(super) fn scan_options(&self) -> Result<ScanOptions, CommandError> {
+        let cursor = std::str::from_utf8(self.get(2)).ok().and_then(|text| text.parse().ok());
+        let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
+        let mut options = ScanOptions { cursor, pattern: None, count: 10 };
+        for index in (3..self.len()).step_by(2) {
+            match &self.option(index)[..] {
+                _ if index + 1 == self.len() => return Err(SYNTAX),
+                "MATCH" => options.pattern = Some(self.blob(index + 1)),
+                "COUNT" => match self.integer(index + 1)? {
+                    count @ 1.. => options.count = count.unsigned_abs(),
+                    _ => return Err(SYNTAX),
+                },
+                _ => return Err(SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Parses `[count [with]]`, which follows the key, into the count and whether the option `with` is present.
+    pub(super) fn random_count(&self, with: &str) -> Result<Option<(i64, bool)>, CommandError> {
+        if self.len() < 3 {
+            return Ok(None);
+        }
+        let (count, has_option) = (self.integer(2)?, self.len() > 3);
+        if count == i64::MIN {
+            // This is Redis' message, including the missing "be".
+            return Err(
+                format!("ERR value is out of range, value must between -{0} and {0}", i64::MAX).into()
+            );
+        }
+        if self.len() > 4 || (has_option && self.option(3) != with) {
+            return Err(SYNTAX);
+        }
+        if has_option && count.abs() > i64::MAX / 2 {
+            return Err(CommandError::new("ERR value is out of range"));
+        }
+        Ok(Some((count, has_option)))
     }
 
     pub(super) fn invalid_expiry(&self) -> CommandError {

@@ -26,7 +26,7 @@ pub(super) fn host_and_port(address: &str) -> (&str, i64) {
 
 /// Whether a majority of the group's voters is up.
 fn has_quorum(group: &GroupView, down: &BTreeSet<u32>) -> bool {
-    // A node that has not learned who votes assumes that every member does.
+    // A node that does not know the voters yet assumes that every member is one.
     let knows_voters = group.members.iter().any(|member| member.voter);
     let voters = group.members.iter().filter(|member| member.voter || !knows_voters);
     2 * voters.clone().filter(|member| !down.contains(&member.index)).count() > voters.count()

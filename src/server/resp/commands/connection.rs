@@ -3,6 +3,8 @@
 use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session};
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
+use crate::server::resp::blocked::{self, Unblock};
+use crate::server::resp::clients;
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 use crate::server::resp::session::{ReplyMode, Session};
 use bytes::Bytes;
@@ -21,7 +23,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 /// The Redis version that catstore reports. Clients use it to decide which commands to send.
-pub(super) const VERSION: &str = "7.4.0";
+pub(super) const VERSION: &str = "7.0.15";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
 
@@ -137,19 +139,22 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("id", 2) => Reply::Integer(session.id),
         ("getname", 2) if session.name.is_empty() => Reply::Nil,
         ("getname", 2) => bulk(session.name.to_vec()),
-        ("list", _) => {
-            return Err(CommandError::new(
-                "ERR CLIENT LIST is not supported; use CLIENT INFO or INFO clients",
-            ));
-        }
-        ("info", 2) => {
-            let (name, resp) = (String::from_utf8_lossy(&session.name), if session.resp3 { 3 } else { 2 });
-            bulk(format!("id={} name={name} db={} resp={resp} cmd=client\n", session.id, session.database))
-        }
+        ("list", 2) => bulk(clients::list(session)?),
+        ("list", _) => return Err(CommandError::new("ERR CLIENT LIST does not support filters")),
+        ("info", 2) => bulk(clients::describe(session)),
         ("setinfo", 4) | ("no-evict" | "no-touch", 3) => Reply::Ok,
         ("setname", 3) => {
             session.name = client_name(args.get(2))?;
             Reply::Ok
+        }
+        ("unblock", 3 | 4) => {
+            let how = match &args.option(3)[..] {
+                _ if args.len() == 3 => Unblock::Timeout,
+                "TIMEOUT" => Unblock::Timeout,
+                "ERROR" => Unblock::Error,
+                _ => return Err(CommandError::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+            };
+            Reply::from_bool(blocked::unblock(session.caller()?, args.integer(2)?, how))
         }
         ("reply", 3) => {
             session.reply_mode = match &args.option(2)[..] {

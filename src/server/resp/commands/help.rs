@@ -10,7 +10,7 @@ use crate::server::resp::session::Session;
 pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
 
 /// The help text of each command, by lower-case name.
-const TEXTS: [(&str, &str); 7] = [
+const TEXTS: [(&str, &str); 11] = [
     (
         "client",
         "CLIENT <subcommand> [<arg> ...]. Subcommands are:
@@ -20,6 +20,8 @@ ID
     Return the ID of this connection.
 INFO
     Return information about this connection.
+LIST
+    Return information about the connections to this node.
 NO-EVICT (ON|OFF)
     Accepted for compatibility. Has no effect.
 NO-TOUCH (ON|OFF)
@@ -29,7 +31,9 @@ REPLY (ON|OFF|SKIP)
 SETINFO <option> <value>
     Accepted for compatibility. Has no effect.
 SETNAME <name>
-    Set the name of this connection.",
+    Set the name of this connection.
+UNBLOCK <clientid> [TIMEOUT|ERROR]
+    End the blocking command of a client of this node.",
     ),
     (
         "cluster",
@@ -65,7 +69,9 @@ LIST
         "config",
         "CONFIG <subcommand> [<arg> ...]. Subcommands are:
 GET <pattern> [<pattern> ...]
-    Return the read-only parameters that match a glob pattern.",
+    Return the read-only parameters that match a glob pattern.
+SET <parameter> <value> [<parameter> <value> ...]
+    Accept and ignore the parameters that tune the encodings of Redis.",
     ),
     (
         "function",
@@ -80,21 +86,66 @@ USAGE <key>
     Return the approximate number of bytes that <key> and its value occupy.",
     ),
     (
+        "object",
+        "OBJECT <subcommand> [<arg> ...]. Subcommands are:
+ENCODING <key>
+    Return the encoding that Redis would typically use for the value of <key>.
+REFCOUNT <key>
+    Accepted for compatibility. Returns 1 if <key> exists.",
+    ),
+    (
+        "pubsub",
+        "PUBSUB <subcommand> [<arg> ...]. Subcommands are:
+CHANNELS [<pattern>]
+    Return the channels that have subscribers on any node and match <pattern>.
+NUMPAT
+    Return the number of distinct patterns that have subscribers on any node.
+NUMSUB [<channel> ...]
+    Return the number of subscribers of each channel on all nodes, not counting patterns.",
+    ),
+    (
         "script",
         "SCRIPT <subcommand> [<arg> ...]. Subcommands are:
 EXISTS <sha1> [<sha1> ...]
     Return whether each of the scripts is available.
 FLUSH
     Remove the loaded scripts from the script cache.
+KILL
+    Accepted for compatibility. Scripts are stopped when they reach their time limit.
 LOAD <script>
-    Load a script and return its SHA-1 digest. Only the lock scripts of common clients are supported.",
+    Load a script and return its SHA-1 digest.",
+    ),
+    (
+        "xgroup",
+        "XGROUP <subcommand> [<arg> ...]. Subcommands are:
+CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
+    Create a consumer group. MKSTREAM also creates a missing stream.
+CREATECONSUMER <key> <group> <consumer>
+    Create a consumer.
+DELCONSUMER <key> <group> <consumer>
+    Remove a consumer and its pending entries.
+DESTROY <key> <group>
+    Remove a consumer group.
+SETID <key> <group> <id|$> [ENTRIESREAD <count>]
+    Set the last delivered ID of a consumer group.",
+    ),
+    (
+        "xinfo",
+        "XINFO <subcommand> [<arg> ...]. Subcommands are:
+CONSUMERS <key> <group>
+    Return the consumers of a group.
+GROUPS <key>
+    Return the consumer groups of a stream.
+STREAM <key> [FULL [COUNT <count>]]
+    Return information about a stream.",
     ),
 ];
 
 /// The last lines of every help text.
 const FOOTER: [&str; 2] = ["HELP", "    Print this help."];
 
-fn text(command: &[u8]) -> Option<&'static str> {
+/// Returns the help text of a command that has subcommands.
+pub(super) fn text(command: &[u8]) -> Option<&'static str> {
     TEXTS.iter().find(|(name, _)| command.eq_ignore_ascii_case(name.as_bytes())).map(|(_, text)| *text)
 }
 

@@ -3,7 +3,7 @@
 use super::args::TimeUnit;
 use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, TWO_KEYS, data, excerpt};
 use crate::kv::{CommandError, ExpireFlags, KeyCommand};
-use crate::server::resp::errors::SYNTAX;
+use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const READ: &str = "readonly fast";
 const WRITE: &str = "write fast";
@@ -16,6 +16,8 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("expireat", -3, WRITE, ONE_KEY, |args| expire(args, TimeUnit::UnixSeconds)),
     data("expiretime", 2, READ, ONE_KEY, |args| ttl(args, TimeUnit::UnixSeconds)),
     data("memory", -2, "readonly", (2, 2, 1), memory),
+    data("move", 3, WRITE, ONE_KEY, move_key),
+    data("object", -2, "readonly", (2, 2, 1), object),
     data("persist", 2, WRITE, ONE_KEY, |args| Ok(KeyCommand::Persist(args.key(1)?).into())),
     data("pexpire", -3, WRITE, ONE_KEY, |args| expire(args, TimeUnit::Milliseconds)),
     data("pexpireat", -3, WRITE, ONE_KEY, |args| expire(args, TimeUnit::UnixMilliseconds)),
@@ -83,6 +85,25 @@ fn expire(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
 fn memory(args: &Args<'_>) -> ParseResult {
     match &args.option(1)[..] {
         "USAGE" => Ok(KeyCommand::MemoryUsage(args.key(2)?).into()),
+        _ => Err(args.unknown_subcommand()),
+    }
+}
+
+/// `MOVE key database`
+fn move_key(args: &Args<'_>) -> ParseResult {
+    let database = args.database_at(2)?;
+    if database == args.database {
+        return Err(CommandError::new("ERR source and destination objects are the same"));
+    }
+    Ok(KeyCommand::Move { from: args.key(1)?, to: args.key_in(database, 1)? }.into())
+}
+
+/// `OBJECT ENCODING key` and `OBJECT REFCOUNT key`
+fn object(args: &Args<'_>) -> ParseResult {
+    match &args.option(1)[..] {
+        "ENCODING" if args.len() == 3 => Ok(KeyCommand::Encoding(args.key(2)?).into()),
+        "REFCOUNT" if args.len() == 3 => Ok(KeyCommand::ReferenceCount(args.key(2)?).into()),
+        name @ ("ENCODING" | "REFCOUNT") => Err(wrong_arity(&format!("object|{}", name.to_lowercase()))),
         _ => Err(args.unknown_subcommand()),
     }
 }

@@ -4,12 +4,12 @@ use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
 use crate::access::Caller;
 use crate::cluster::slots::database_prefix;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::glob::{Matcher, fixed_prefix};
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::blocking;
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::server::resp::errors::{SYNTAX, from_error};
-use crate::server::resp::glob::{Matcher, fixed_prefix};
 use crate::server::resp::session::Session;
 use crate::system::random_u64;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     row("scan", -2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(scan(session, args)))),
 ];
 
-/// Maximum memory of a `KEYS` reply, counting [`KEY_OVERHEAD`] bytes per key.
+/// Maximum size of a `KEYS` reply, counting [`KEY_OVERHEAD`] bytes per key.
 const MAX_KEYS_REPLY_BYTES: usize = 64 << 20;
 const KEY_OVERHEAD: usize = 64;
 /// Maximum number of keys that are fetched at a time.
@@ -77,18 +77,19 @@ async fn random_key(session: &Session) -> CommandResult {
 async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
     let cursor = std::str::from_utf8(args.get(1)).ok().and_then(|text| text.parse::<u64>().ok());
     let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
-    let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], 10, true);
+    let (mut pattern, mut count, mut value_type) = (&b"*"[..], 10, None);
     for index in (2..args.len()).step_by(2) {
         match &args.option(index)[..] {
             _ if index + 1 == args.len() => return Err(SYNTAX),
             "MATCH" => pattern = args.get(index + 1),
             "COUNT" => count = args.integer(index + 1)?,
-            "TYPE" => wants_strings = args.get(index + 1).eq_ignore_ascii_case(b"string"),
+            "TYPE" => value_type = Some(args.get(index + 1)),
             _ => return Err(SYNTAX),
         }
     }
     let limit = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
-    let (listing, router, resumed) = (Listing::new(session)?, &session.node.router, cursor != 0);
+    let listing = Listing { value_type, ..Listing::new(session)? };
+    let (router, resumed) = (&session.node.router, cursor != 0);
     let step = async {
         let after = if resumed { Some(router.resume_cursor(listing.caller, cursor).await?) } else { None };
         let page = listing.matching_page(pattern, after, limit).await?;
@@ -96,7 +97,7 @@ async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
         Ok((next.transpose()?.unwrap_or(0), page.keys))
     };
     let (next, keys) = step.await.map_err(|error: Error| from_error(&error))?;
-    let keys = keys.into_iter().filter(|_| wants_strings).map(bulk).collect();
+    let keys = keys.into_iter().map(bulk).collect();
     Ok(Reply::Array(vec![bulk(next.to_string()), Reply::Array(keys)]))
 }
 
@@ -112,13 +113,21 @@ struct Listing<'a> {
     node: &'a Node,
     caller: &'a Caller,
     database_prefix: Vec<u8>,
+    /// If set, only keys whose type has this name are listed.
+    value_type: Option<&'a [u8]>,
     started: Instant,
 }
 
 impl<'a> Listing<'a> {
     fn new(session: &'a Session) -> Result<Listing<'a>, CommandError> {
         let (caller, database_prefix) = (session.caller()?, database_prefix(session.database));
-        Ok(Listing { node: &session.node, caller, database_prefix, started: Instant::now() })
+        Ok(Listing {
+            node: &session.node,
+            caller,
+            database_prefix,
+            value_type: None,
+            started: Instant::now(),
+        })
     }
 
     async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
@@ -206,7 +215,10 @@ impl<'a> Listing<'a> {
         let query = ListQuery { prefix, after, limit, values: false };
         let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
         let name = |key: &[u8]| key.get(self.database_prefix.len()..).unwrap_or_default().to_vec();
-        let keys = page.keys.iter().map(|listed| name(&listed.key.0)).collect();
+        let has_type =
+            |actual: &str| self.value_type.is_none_or(|name| name.eq_ignore_ascii_case(actual.as_bytes()));
+        let listed = page.keys.iter().filter(|listed| has_type(listed.key_type.as_str()));
+        let keys = listed.map(|listed| name(&listed.key.0)).collect();
         Ok(Page { keys, after: page.after.map(|after| name(&after.0)) })
     }
 }

@@ -4,16 +4,24 @@
 //! matching file of [`crate::kv::types`].
 
 mod args;
+mod bitmap;
 mod cluster;
 mod connection;
+mod hash;
 mod help;
 mod key;
 mod keyspace;
+mod list;
+mod pubsub;
 mod script;
 mod server;
+mod set;
+mod sorted_set;
+mod stream;
 mod string;
 
 pub(super) use args::{Args, excerpt};
+pub use script::parse_script_call;
 
 use super::session::Session;
 use crate::access::Role;
@@ -51,7 +59,9 @@ pub(super) enum Handler {
     Data(fn(&Args<'_>) -> ParseResult),
     /// Answered from the state of the session or the node.
     Session(fn(&mut Session, &Args<'_>) -> CommandResult),
-    /// Involves every group.
+    /// Like `Session`, but waits for work on another thread.
+    Offloaded(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
+    /// Operates on the whole keyspace, and therefore involves every group.
     Keyspace(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
     /// Controls a transaction.
     Control(Control),
@@ -127,20 +137,28 @@ const TRANSACTION_COMMANDS: &[Spec] = &[
     row("watch", -2, "noscript loading stale fast", ALL_KEYS, Handler::Control(Control::Watch)),
 ];
 
+/// The tables of all topics, with their titles in `docs/redis.md`.
+const TOPICS: &[(&str, &[Spec])] = &[
+    ("Strings", string::COMMANDS),
+    ("Hashes", hash::COMMANDS),
+    ("Lists", list::COMMANDS),
+    ("Sets", set::COMMANDS),
+    ("Sorted sets", sorted_set::COMMANDS),
+    ("Streams", stream::COMMANDS),
+    ("Bitmaps", bitmap::COMMANDS),
+    ("Keys and expiry", key::COMMANDS),
+    ("Keyspace", keyspace::COMMANDS),
+    ("Pub/sub", pubsub::COMMANDS),
+    ("Scripts", script::COMMANDS),
+    ("Transactions", TRANSACTION_COMMANDS),
+    ("Connection", connection::COMMANDS),
+    ("Server", server::COMMANDS),
+    ("Cluster", cluster::COMMANDS),
+];
+
 /// All commands.
 fn all() -> impl Iterator<Item = &'static Spec> {
-    [
-        string::COMMANDS,
-        key::COMMANDS,
-        keyspace::COMMANDS,
-        script::COMMANDS,
-        TRANSACTION_COMMANDS,
-        connection::COMMANDS,
-        server::COMMANDS,
-        cluster::COMMANDS,
-    ]
-    .into_iter()
-    .flatten()
+    TOPICS.iter().flat_map(|(_, specs)| *specs)
 }
 
 /// Finds a command by name, ignoring case.
@@ -168,7 +186,7 @@ pub(super) async fn execute_locally(
     let args = Args::new(arguments, session);
     match spec.handler {
         Handler::Session(run) => run(session, &args),
-        Handler::Keyspace(run) => run(session, &args).await,
+        Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
         // Only `UNWATCH` gets here, inside a transaction. `EXEC` forgets the watched keys anyway.
         Handler::Control(_) => Ok(Reply::Ok),
         Handler::Data(_) => Err(format!("ERR '{}' cannot be executed here", spec.name).into()),
@@ -190,4 +208,46 @@ fn bulk(bytes: impl Into<Vec<u8>>) -> Reply {
 /// A map with constant field names.
 fn fields<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE_START: &str = "<!-- Generated: UPDATE_DOCS=1 cargo test --lib documented_command_table -->\n";
+    const TABLE_END: &str = "<!-- End of the generated table -->\n";
+
+    /// Returns the name of a command, followed by the subcommands that its help text lists.
+    fn describe(spec: &Spec) -> String {
+        let lines = help::text(spec.name.as_bytes()).unwrap_or_default().lines().skip(1);
+        let usages = lines.filter(|line| line.starts_with(char::is_uppercase));
+        let mut subcommands: Vec<_> = usages.filter_map(|line| line.split(' ').next()).collect();
+        subcommands.dedup();
+        let name = spec.name.to_ascii_uppercase();
+        if subcommands.is_empty() {
+            format!("`{name}`")
+        } else {
+            format!("`{name}` (`{}`)", subcommands.join("`, `"))
+        }
+    }
+
+    #[test]
+    fn documented_command_table_is_current() {
+        let mut table = "| Category | Commands |\n|---|---|\n".to_owned();
+        for (title, specs) in TOPICS {
+            let mut commands: Vec<_> = specs.iter().collect();
+            commands.sort_by_key(|spec| spec.name);
+            let commands: Vec<_> = commands.into_iter().map(describe).collect();
+            table += &format!("| {title} | {} |\n", commands.join(", "));
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md");
+        let document = std::fs::read_to_string(path).unwrap();
+        let (before, rest) = document.split_once(TABLE_START).unwrap();
+        let (documented, after) = rest.split_once(TABLE_END).unwrap();
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(path, [before, TABLE_START, &table, TABLE_END, after].concat()).unwrap();
+        } else {
+            assert!(documented == table, "docs/redis.md is out of date; rerun this test with UPDATE_DOCS=1");
+        }
+    }
 }

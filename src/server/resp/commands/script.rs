@@ -1,189 +1,219 @@
-//! `EVAL` for the lock scripts of common clients. There is no interpreter: a script is recognized by the digest
-//! of its normalized text, and executed as the equivalent command.
+//! `EVAL`, `EVALSHA` and `SCRIPT`, and the parser for the commands that scripts call.
+//!
+//! The node that a client is connected to remembers the text of its scripts, and sends it to the leader with each
+//! call. [`crate::kv`] runs it there.
 
-use super::{Args, CommandResult, NO_KEYS, ParseResult, Spec, bulk, data, session};
-use crate::kv::{CommandError, Condition, Expiry, LockCommand, Reply, Set, Ttl};
+use super::{
+    Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
+};
+use crate::kv::{
+    Command, CommandError, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
+};
+use crate::limits::{FairSemaphore, blocking};
+use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
+use bytes::Bytes;
 use parking_lot::Mutex;
-use sha1::{Digest, Sha1};
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::LazyLock;
+use std::time::Duration;
+
+const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
+const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
 
 pub(super) const COMMANDS: &[Spec] = &[
-    data("eval", -3, "noscript", NO_KEYS, |args| {
-        eval(args, load(args.token_id, args.get(1)).map(|(script, _)| script))
-    }),
-    data("evalsha", -3, "noscript", NO_KEYS, |args| eval(args, by_digest(args.get(1)))),
+    data("eval", -3, WRITES, NO_KEYS, |args| eval(args, by_text, false)),
+    data("eval_ro", -3, READS, NO_KEYS, |args| eval(args, by_text, true)),
+    data("evalsha", -3, WRITES, NO_KEYS, |args| eval(args, by_digest, false)),
+    data("evalsha_ro", -3, READS, NO_KEYS, |args| eval(args, by_digest, true)),
     session("function", -2, "noscript", function),
-    session("script", -2, "noscript", script),
+    row(
+        "script",
+        -2,
+        "noscript",
+        NO_KEYS,
+        Handler::Offloaded(|session, args| Box::pin(script(session, args))),
+    ),
 ];
 
-/// A recognized script. `ARGV[1]` is the owner of the lock, or the value, and `ARGV[2]` is a TTL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Script {
-    Release,
-    Renew,
-    RenewSeconds,
-    /// Adds to the remaining TTL if `ARGV[3]` is 0.
-    Extend,
-    Acquire,
-    Reacquire,
-    /// `SET NX` with a TTL in seconds.
-    Add,
-}
+/// The limits of one token's cache. Beyond them, the least recently used scripts are evicted.
+const MAX_CACHED_SCRIPTS: usize = 1024;
+const MAX_CACHED_BYTES: usize = 8 << 20;
 
-/// The digests of the scripts of redis-py 3 to 8, Redlock for Node 4 and 5, Laravel, and the documentation of
-/// `SET`.
-const KNOWN: [(&str, Script); 13] = [
-    ("436c6eb9061c0fd6bb5eb9f0ccd80873a070bd03", Script::Release),
-    ("32d6fd580cdceb6f529d9a7af0fea145cea58101", Script::Release),
-    ("1f37489385113287b5c4277ce97ce91eee27e161", Script::Release),
-    ("fc85e1c73468e80dd838916e38400e59d4687047", Script::Release),
-    ("176c4cdf6099774baa754c4892167064ec752ab7", Script::Renew),
-    ("505b4fd89e892e83b7df5eab3edc6b6e7050197c", Script::Renew),
-    ("add55a5216bb8b2ac89d381b43cab17e01074ac9", Script::Renew),
-    ("8d5c9bebd5f6232ded2ce04f4dc330203dcbadc8", Script::RenewSeconds),
-    ("549c5774470b9ecc1a0f48a2fea86a36eb945186", Script::Extend),
-    ("4ef8b6a426f51c2967f283605724f93d3c63631e", Script::Extend),
-    ("f14c4d39c6b54ea9c8eaf1a2b46e290282b7ba79", Script::Acquire),
-    ("436aef7398e1893f2610b38d7ecb472d92f1fdd8", Script::Reacquire),
-    ("c3d81cfd3d4fa75bf7abe249df4ffc10374f0fde", Script::Add),
-];
+/// Limits the number of scripts that `SCRIPT LOAD` compiles concurrently.
+static COMPILERS: LazyLock<FairSemaphore> = LazyLock::new(|| FairSemaphore::new(2));
+const COMPILER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum length of a script. The known ones have less than 2 KiB.
-const MAX_SCRIPT_BYTES: usize = 64 << 10;
-/// The number of scripts that are cached for one token. Beyond it, that token's oldest script is evicted.
-const MAX_CACHED_SCRIPTS: usize = 256;
+/// The cache of each token. Caches are isolated from each other, except that all admins share one.
+static CACHES: LazyLock<Mutex<HashMap<Option<u64>, ScriptCache>>> = LazyLock::new(Mutex::default);
 
-/// The scripts that clients can name by their SHA-1 digest.
-///
-/// Any client can use any cached script, but it can only evict or flush what was loaded with its own token.
+/// The scripts that a token's clients can invoke by digest.
 #[derive(Default)]
 struct ScriptCache {
-    /// Each script, and the number of tokens that loaded it.
-    scripts: HashMap<String, (Script, usize)>,
-    /// The digests that each token loaded, oldest first.
-    loaded: HashMap<Option<u64>, VecDeque<String>>,
+    /// Each script, with the value of `uses` when it was last used.
+    scripts: HashMap<ScriptDigest, (Script, u64)>,
+    bytes: usize,
+    uses: u64,
 }
-
-static CACHE: LazyLock<Mutex<ScriptCache>> = LazyLock::new(Mutex::default);
 
 impl ScriptCache {
-    fn insert(&mut self, token_id: Option<u64>, digest: &String, script: Script) {
-        let loaded = self.loaded.entry(token_id).or_default();
-        if loaded.contains(digest) {
+    fn get(&mut self, digest: &str) -> Option<Script> {
+        let (script, last_used) = self.scripts.get_mut(digest)?;
+        self.uses += 1;
+        *last_used = self.uses;
+        Some(script.clone())
+    }
+
+    fn insert(&mut self, script: &Script) {
+        if self.get(script.digest()).is_some() {
             return;
         }
-        loaded.push_back(digest.clone());
-        self.scripts.entry(digest.clone()).or_insert((script, 0)).1 += 1;
-        if loaded.len() > MAX_CACHED_SCRIPTS
-            && let Some(oldest) = loaded.pop_front()
+        self.bytes += script.size();
+        while (self.scripts.len() >= MAX_CACHED_SCRIPTS || self.bytes > MAX_CACHED_BYTES)
+            && let Some((oldest, _)) = self.scripts.values().min_by_key(|(_, last_used)| *last_used).cloned()
         {
-            self.release(oldest);
+            self.scripts.remove(oldest.digest());
+            self.bytes -= oldest.size();
         }
-    }
-
-    fn release(&mut self, digest: String) {
-        if let Entry::Occupied(mut entry) = self.scripts.entry(digest) {
-            entry.get_mut().1 -= 1;
-            if entry.get().1 == 0 {
-                entry.remove();
-            }
-        }
+        self.uses += 1;
+        self.scripts.insert(script.digest().clone(), (script.clone(), self.uses));
     }
 }
 
-fn digest(text: &[u8]) -> String {
-    Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+fn with_cache<T>(token_id: Option<u64>, action: impl FnOnce(&mut ScriptCache) -> T) -> T {
+    action(CACHES.lock().entry(token_id).or_default())
 }
 
-/// Removes comments and whitespace, and normalizes case and quotes.
-fn normalize(text: &[u8]) -> Vec<u8> {
-    let lines = text.split(|byte| *byte == b'\n');
-    let code =
-        lines.map(|line| &line[..line.windows(2).position(|pair| pair == b"--").unwrap_or(line.len())]);
-    let bytes = code.flatten().filter(|byte| !byte.is_ascii_whitespace());
-    bytes.map(|byte| if *byte == b'\'' { b'"' } else { byte.to_ascii_lowercase() }).collect()
+/// The number of scripts in the cache of the session's token.
+pub(super) fn cached_count(session: &Session) -> usize {
+    with_cache(session.caller.as_ref().and_then(|caller| caller.token_id), |cache| cache.scripts.len())
 }
 
-/// Recognizes and caches a script. Returns it with its SHA-1 digest.
-fn load(token_id: Option<u64>, text: &[u8]) -> Result<(Script, String), CommandError> {
-    if text.len() > MAX_SCRIPT_BYTES {
-        return Err(format!("ERR the script exceeds {MAX_SCRIPT_BYTES} bytes; see docs/redis.md").into());
+fn cached(token_id: Option<u64>, digest: &[u8]) -> Option<Script> {
+    let digest = str::from_utf8(digest).ok().filter(|digest| digest.len() == 40)?.to_ascii_lowercase();
+    with_cache(token_id, |cache| cache.get(&digest))
+}
+
+fn by_text(args: &Args<'_>) -> Result<Script, CommandError> {
+    Script::new(args.get(1)).inspect(|script| with_cache(args.token_id, |cache| cache.insert(script)))
+}
+
+fn by_digest(args: &Args<'_>) -> Result<Script, CommandError> {
+    cached(args.token_id, args.get(1))
+        .ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
+}
+
+/// `EVAL script numkeys key... argument...` and its variants.
+fn eval(
+    args: &Args<'_>,
+    find_script: fn(&Args<'_>) -> Result<Script, CommandError>,
+    read_only: bool,
+) -> ParseResult {
+    if !args.allows_scripts {
+        return Err(SCRIPTS_DISABLED);
     }
-    let normalized = digest(&normalize(text));
-    let known = KNOWN.iter().find(|(known, _)| *known == normalized).map(|(_, script)| *script);
-    let script = known.ok_or(CommandError::new(
-        "ERR unsupported script: catstore has no Lua interpreter and recognizes only the lock scripts of \
-         common clients; see docs/redis.md",
-    ))?;
-    let digest = digest(text);
-    CACHE.lock().insert(token_id, &digest, script);
-    Ok((script, digest))
-}
-
-/// The script whose text has this SHA-1 digest.
-fn by_digest(digest: &[u8]) -> Result<Script, CommandError> {
-    let digest = (digest.len() == 40).then(|| String::from_utf8_lossy(digest).to_ascii_lowercase());
-    let script = digest.and_then(|digest| CACHE.lock().scripts.get(&digest).map(|(script, _)| *script));
-    script.ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
-}
-
-/// `SCRIPT FLUSH`: drops the scripts that only this token loaded.
-fn flush(token_id: Option<u64>) {
-    let mut cache = CACHE.lock();
-    for digest in cache.loaded.remove(&token_id).unwrap_or_default() {
-        cache.release(digest);
-    }
-}
-
-/// `EVAL script numkeys key... argument...` and `EVALSHA`.
-fn eval(args: &Args<'_>, script: Result<Script, CommandError>) -> ParseResult {
     let count = usize::try_from(args.integer(2)?)
         .map_err(|_| CommandError::new("ERR Number of keys can't be negative"))?;
     if count > args.len() - 3 {
         return Err(CommandError::new("ERR Number of keys can't be greater than number of args"));
     }
-    let (script, owner) = (script?, args.blob(3 + count));
-    let ttl = |factor: i64| args.integer(4 + count).map(|ttl| ttl.saturating_mul(factor));
-    let key = || match count {
-        1 => args.key(3),
-        _ => Err(CommandError::new("ERR this script is supported with only one key")),
-    };
-    Ok(match script {
-        Script::Release => LockCommand::Release { keys: args.keys(3..3 + count)?, owner }.into(),
-        Script::Renew => LockCommand::Renew { key: key()?, owner, ttl_ms: ttl(1)? }.into(),
-        Script::RenewSeconds => LockCommand::Renew { key: key()?, owner, ttl_ms: ttl(1000)? }.into(),
-        Script::Extend => {
-            LockCommand::Extend { key: key()?, owner, ttl_ms: ttl(1)?, add: args.get(5 + count) == b"0" }
-                .into()
-        }
-        Script::Acquire => LockCommand::Acquire { key: key()?, owner, ttl_ms: ttl(1)? }.into(),
-        Script::Reacquire => LockCommand::Reacquire { key: key()?, owner, ttl_ms: ttl(1)? }.into(),
-        Script::Add => {
-            let set = Set::new(key()?, owner);
-            Set { condition: Condition::Absent, ttl: Ttl::Until(Expiry::In(ttl(1000)?)), ..set }.into()
-        }
-    })
+    let keys = (3..3 + count).map(|index| args.blob(index)).collect();
+    let arguments = (3 + count..args.len()).map(|index| args.blob(index)).collect();
+    Ok(Command::Script(Box::new(ScriptCommand::new(
+        find_script(args)?,
+        args.database,
+        keys,
+        arguments,
+        read_only,
+    ))))
 }
 
-fn script(_: &mut Session, args: &Args<'_>) -> CommandResult {
-    match &args.option(1)[..] {
-        "FLUSH" => {
-            flush(args.token_id);
+async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
+    match (&args.option(1)[..], args.len()) {
+        ("FLUSH", length) => {
+            if length > 3 || length == 3 && !matches!(&args.option(2)[..], "ASYNC" | "SYNC") {
+                return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+            }
+            with_cache(args.token_id, std::mem::take);
             Ok(Reply::Ok)
         }
-        "LOAD" if args.len() == 3 => Ok(bulk(load(args.token_id, args.get(2))?.1)),
-        "EXISTS" => {
-            let exists = args.rest(2).iter().map(|digest| Reply::from_bool(by_digest(digest).is_ok()));
-            Ok(Reply::Array(exists.collect()))
+        ("LOAD", 3) if !args.allows_scripts => Err(SCRIPTS_DISABLED),
+        ("LOAD", 3) => {
+            let script = Script::new(args.get(2))?;
+            if cached(args.token_id, script.digest().as_bytes()).is_none() {
+                check_syntax(session, script.clone()).await?;
+                with_cache(args.token_id, |cache| cache.insert(&script));
+            }
+            Ok(bulk(script.digest().as_bytes()))
+        }
+        ("EXISTS", 3..) => {
+            let exists = |digest: &Bytes| Reply::from_bool(cached(args.token_id, digest).is_some());
+            Ok(Reply::Array(args.rest(2).iter().map(exists).collect()))
+        }
+        // The leader stops a script long before Redis would allow it to be killed.
+        ("KILL", 2) => Err(CommandError::new("NOTBUSY No scripts in execution right now.")),
+        (name @ ("LOAD" | "EXISTS" | "KILL"), _) => {
+            Err(wrong_arity(&format!("script|{}", name.to_lowercase())))
         }
         _ => Err(args.unknown_subcommand()),
     }
 }
 
-/// There are no functions, so flushing them succeeds.
+/// Compiles `script` without occupying the network thread.
+async fn check_syntax(session: &Session, script: Script) -> Result<(), CommandError> {
+    let caller = session.caller()?;
+    let permit = tokio::time::timeout(COMPILER_WAIT_TIMEOUT, COMPILERS.acquire_for(caller.tenant())).await;
+    let permit = permit.map_err(|_| CommandError::new("TRYAGAIN too many scripts are being compiled"))?;
+    let token_id = caller.token_id;
+    let checked = blocking(move || {
+        let _permit = permit;
+        Ok(script.check_syntax(token_id))
+    });
+    checked.await.map_err(|error| from_error(&error))?
+}
+
+/// Redis functions are not supported, so `FUNCTION FLUSH` succeeds as a no-op.
 fn function(_: &mut Session, args: &Args<'_>) -> CommandResult {
     if args.option(1) == "FLUSH" { Ok(Reply::Ok) } else { Err(args.unknown_subcommand()) }
+}
+
+/// Parses the arguments of `redis.call`. This is the [`crate::kv::ScriptParser`] of a worker.
+///
+/// # Errors
+///
+/// The command is unknown or not available to scripts, or its arguments are invalid.
+pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
+    const NOT_ALLOWED: CommandError = CommandError::new("ERR This Redis command is not allowed from script");
+    let args = Args::in_script(arguments, database);
+    let spec = find(args.get(0)).ok_or(CommandError::new("ERR Unknown Redis command called from script"))?;
+    if !spec.accepts(args.len()) {
+        return Err(CommandError::new("ERR Wrong number of args calling Redis command from script"));
+    }
+    match (spec.name, spec.handler) {
+        _ if has_flag(spec.flags, "noscript") => Err(NOT_ALLOWED),
+        (name @ ("xread" | "xreadgroup"), _) if has_block_option(&args) => {
+            Err(format!("ERR {name} command is not allowed with BLOCK option from scripts").into())
+        }
+        (_, Handler::Data(parse)) => parse(&args).map(ScriptCall::Command),
+        ("ping", _) if args.len() == 1 => Ok(ScriptCall::Reply(Reply::Status("PONG".into()))),
+        ("ping", _) if args.len() > 2 => Err(wrong_arity("ping")),
+        ("ping" | "echo", _) => Ok(ScriptCall::Reply(Reply::Bytes(args.blob(1)))),
+        ("select", _) => args.database_at(1).map(ScriptCall::Select),
+        ("time", _) => Ok(ScriptCall::Time),
+        ("keys", _) => Ok(ScriptCall::Keys(args.blob(1))),
+        _ => Err(NOT_ALLOWED),
+    }
+}
+
+/// Whether `BLOCK` is among the options of `XREAD` or `XREADGROUP`.
+fn has_block_option(args: &Args<'_>) -> bool {
+    let mut index = 1;
+    loop {
+        index += match &args.option(index)[..] {
+            "GROUP" => 3,
+            "COUNT" => 2,
+            "NOACK" => 1,
+            option => return option == "BLOCK",
+        };
+    }
 }

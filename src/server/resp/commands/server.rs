@@ -4,13 +4,14 @@ use super::cluster::host_and_port;
 use super::connection::VERSION;
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
+use crate::kv::Reply;
+use crate::kv::glob::Matcher;
 use crate::kv::wall_clock_ms;
-use crate::kv::{CommandError, Reply};
 use crate::node::Node;
 use crate::node::metrics::{peak_resident_bytes, resident_bytes};
 use crate::router::Options;
-use crate::server::resp::errors::from_error;
-use crate::server::resp::glob::Matcher;
+use crate::server::resp::blocked;
+use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -66,11 +67,12 @@ fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
 }
 
 /// The fields of `INFO replication`, separated by spaces. Client libraries refuse to write to a node that
-/// reports `role:slave`, so `role` says whether the node accepts writes, and `raft_role` whether it leads.
+/// reports `role:slave`, so `role` indicates whether the node accepts writes, and `raft_role` whether it is the
+/// leader.
 fn replication_info(node: &Node) -> String {
     let role = if node.check_health().is_ok() { "master" } else { "slave" };
     let raft_role = Some(node.stats().raft.role).filter(|role| !role.is_empty()).unwrap_or("none");
-    format!("role:{role} raft_role:{raft_role}")
+    format!("role:{role} raft_role:{raft_role} connected_slaves:0")
 }
 
 /// `WAIT REPLICAS TIMEOUT`: the number of followers that are certain to have every acknowledged write. That is
@@ -83,11 +85,33 @@ fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
 }
 
+/// Whether `CONFIG SET name value` would change nothing that a client can observe: the setting already has this
+/// value, or it tunes the in-memory encodings of Redis.
+fn is_harmless_setting(name: &[u8], value: &[u8]) -> bool {
+    const ENCODING_PREFIXES: [&str; 6] =
+        ["hash-max-", "list-max-", "list-compress-", "set-max-", "zset-max-", "stream-node-max-"];
+    let name = super::excerpt(name).to_ascii_lowercase();
+    let mut settings = SETTINGS.split(' ').filter_map(|setting| setting.split_once('='));
+    ENCODING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || settings.any(|(known, current)| known == name && current.as_bytes() == value)
+}
+
+fn config_set(args: &Args<'_>) -> CommandResult {
+    let Some(pair) = args.rest(2).chunks_exact(2).find(|pair| !is_harmless_setting(&pair[0], &pair[1]))
+    else {
+        return Ok(Reply::Ok);
+    };
+    let name = super::excerpt(&pair[0]);
+    Err(format!("ERR CONFIG SET cannot change '{name}'; catstore is configured on the command line").into())
+}
+
 fn config(_: &mut Session, args: &Args<'_>) -> CommandResult {
-    if args.option(1) != "GET" || args.len() < 3 {
-        return Err(CommandError::new(
-            "ERR only CONFIG GET is supported; catstore is configured on the command line",
-        ));
+    match args.option(1).as_str() {
+        "GET" if args.len() > 2 => {}
+        "SET" if args.len() > 2 && args.len().is_multiple_of(2) => return config_set(args),
+        "GET" => return Err(wrong_arity("config|get")),
+        "SET" => return Err(wrong_arity("config|set")),
+        _ => return Err(args.unknown_subcommand()),
     }
     args.check_count()?;
     if args.rest(2).iter().any(|pattern| pattern.len() > MAX_CONFIG_PATTERN_BYTES) {
@@ -148,24 +172,38 @@ async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     Ok(bulk(sections.join("\r\n")))
 }
 
+/// Formats a size both in bytes and in the human-readable form shown by dashboards such as Sidekiq's.
+fn memory_info(name: &str, bytes: u64) -> String {
+    format!("{name}:{bytes} {name}_human:{:.2}M ", bytes as f64 / f64::from(1 << 20))
+}
+
 /// The fields of an `INFO` section, separated by spaces; `None` if the section is unavailable.
 async fn info_section(session: &Session, title: &str) -> Option<String> {
     let (node, load) = (&session.node, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
     Some(match title {
         "Server" => format!(
             "redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:{} \
-             process_id:{} tcp_port:{} uptime_in_seconds:{}",
+             process_id:{} tcp_port:{} uptime_in_seconds:{} uptime_in_days:{}",
             usize::BITS,
             std::process::id(),
             host_and_port(node.address()).1,
             node.started_at.elapsed().as_secs(),
+            node.started_at.elapsed().as_secs() / 86_400,
         ),
-        "Clients" => format!("connected_clients:{} blocked_clients:0", load(&node.metrics.redis_connections)),
+        "Clients" => format!(
+            "connected_clients:{} blocked_clients:{}",
+            load(&node.metrics.redis_connections),
+            blocked::count()
+        ),
         "Memory" => {
-            let used = resident_bytes().map(|bytes| format!("used_memory:{bytes} used_memory_rss:{bytes}"));
-            let peak = peak_resident_bytes().map(|bytes| format!("used_memory_peak:{bytes}"));
+            let used = resident_bytes()
+                .map(|bytes| memory_info("used_memory", bytes) + &memory_info("used_memory_rss", bytes));
+            let peak = peak_resident_bytes().map(|bytes| memory_info("used_memory_peak", bytes));
             let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
-            format!("{used} {peak} maxmemory:0 maxmemory_policy:noeviction")
+            let scripts = super::script::cached_count(session);
+            format!(
+                "{used} {peak} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
+            )
         }
         "Persistence" => "loading:0 aof_enabled:1 aof_rewrite_in_progress:0".into(),
         "Stats" => format!(
@@ -176,7 +214,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Replication" => replication_info(node),
         "Cluster" => "cluster_enabled:0".into(),
         "Keyspace" => {
-            // Like DBSIZE, this is not for tokens that are limited to a prefix.
+            // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
             let caller = session.caller.as_ref().filter(|caller| caller.check_key(b"").is_ok())?;
             let counts = node.router.count(caller, Options::new(INFO_TIMEOUT)).await.ok()?;
             let used = counts.iter().enumerate().filter(|(_, count)| count.keys > 0);

@@ -66,8 +66,8 @@ fn get_expire(args: &Args<'_>) -> ParseResult {
     let option = args.option(2);
     let ttl = match (time_unit(&option), args.len()) {
         (_, 2) => return Ok(StringCommand::Get(args.key(1)?).into()),
-        (_, 3) if option == "PERSIST" => Ttl::Never,
-        (Some(unit), 4) => ttl(args, 3, unit)?,
+        (_, 3) if option == "PERSIST" => Ok(Ttl::Never),
+        (Some(unit), 4) => ttl(args, 3, unit),
         _ => return Err(SYNTAX),
     };
     Ok(StringCommand::GetExpire { key: args.key(1)?, ttl }.into())

@@ -92,7 +92,8 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Checks that `index` names a group. A group has the index of the worker that created it, so a clone's does not.
+/// Checks that `index` names a group. A group has the index of the worker that created it, so the
+/// index of a clone does not name a group.
 fn check_group(node: &Node, index: u32) -> Result<()> {
     let view = node.view();
     if view.group(index).is_some() || node.group() == Some(index) {

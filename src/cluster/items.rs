@@ -1,0 +1,185 @@
+//! The JSON form of collections, which `GET /kv/KEY` returns and backups store.
+
+use super::json::JsonBytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The data type of a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyType {
+    /// A byte string.
+    #[default]
+    String,
+    /// A map from fields to values.
+    Hash,
+    /// A sequence of values.
+    List,
+    /// A set of values.
+    Set,
+    /// A set of members that are ordered by score.
+    #[serde(rename = "zset")]
+    SortedSet,
+    /// A log of entries, with consumer groups.
+    Stream,
+}
+
+impl KeyType {
+    /// The name that the Redis `TYPE` command reports.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            KeyType::String => "string",
+            KeyType::Hash => "hash",
+            KeyType::List => "list",
+            KeyType::Set => "set",
+            KeyType::SortedSet => "zset",
+            KeyType::Stream => "stream",
+        }
+    }
+
+    /// The inverse of [`KeyType::as_str`].
+    pub fn from_name(name: &str) -> Option<KeyType> {
+        use KeyType::{Hash, List, Set, SortedSet, Stream, String};
+        [String, Hash, List, Set, SortedSet, Stream].into_iter().find(|key_type| key_type.as_str() == name)
+    }
+}
+
+impl fmt::Display for KeyType {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.as_str())
+    }
+}
+
+/// One page of a collection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CollectionPage {
+    /// The type of the collection.
+    #[serde(rename = "type")]
+    pub key_type: KeyType,
+    /// The key's version. Pages with the same version show the same state.
+    pub version: u64,
+    /// The number of elements in the whole collection.
+    pub length: u64,
+    /// The elements on this page.
+    pub items: Vec<Item>,
+    /// The cursor of the next page, absent on the last page. A page can be short without being the last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// An element of a collection or, in a backup, a part of the state of a stream.
+///
+/// A stream is backed up in this order: each group followed by its consumers and its pending entries in ID order,
+/// then the entries, then [`Item::StreamState`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+pub enum Item {
+    /// An element of a list or a set.
+    Value(JsonBytes),
+    /// A field of a hash.
+    Field {
+        /// The name of the field.
+        field: JsonBytes,
+        /// Its value.
+        value: JsonBytes,
+    },
+    /// A member of a sorted set.
+    Scored {
+        /// The member.
+        member: JsonBytes,
+        /// Its score. This is a string because JSON numbers cannot represent infinity.
+        score: String,
+    },
+    /// An entry of a stream.
+    Entry {
+        /// The entry ID, such as `1700000000000-0`.
+        id: String,
+        /// The fields and their values, in order.
+        fields: Vec<(JsonBytes, JsonBytes)>,
+    },
+    /// A consumer group.
+    Group {
+        /// The name of the group.
+        group: JsonBytes,
+        /// The ID of the last entry that was delivered to it.
+        last_delivered_id: String,
+        /// The number of entries that it has read, if that is known.
+        entries_read: Option<u64>,
+    },
+    /// A consumer.
+    Consumer {
+        /// The name of its group.
+        group: JsonBytes,
+        /// The name of the consumer.
+        consumer: JsonBytes,
+    },
+    /// An entry that was delivered and has not been acknowledged. It may have been deleted from the stream.
+    Pending {
+        /// The group that it was delivered to.
+        group: JsonBytes,
+        /// The consumer that owns it.
+        consumer: JsonBytes,
+        /// The entry ID.
+        id: String,
+        /// The time of the last delivery, in milliseconds since the Unix epoch.
+        delivered_at: u64,
+        /// The number of deliveries.
+        deliveries: u64,
+    },
+    /// The counters of a stream.
+    StreamState {
+        /// The greatest ID that was ever added.
+        last_id: String,
+        /// The number of entries that were ever added.
+        entries_added: u64,
+        /// The greatest ID that was deleted with `XDEL`.
+        max_deleted_id: String,
+    },
+}
+
+impl Item {
+    /// Whether the item counts toward the length of its collection.
+    pub fn is_element(&self) -> bool {
+        matches!(self, Item::Value(_) | Item::Field { .. } | Item::Scored { .. } | Item::Entry { .. })
+    }
+
+    /// The approximate size in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Item::Value(value) => value.0.len(),
+            Item::Field { field, value } => field.0.len() + value.0.len(),
+            Item::Scored { member, score } => member.0.len() + score.len(),
+            Item::Entry { id, fields } => {
+                id.len() + fields.iter().map(|(field, value)| field.0.len() + value.0.len()).sum::<usize>()
+            }
+            Item::Group { group, .. } => group.0.len(),
+            Item::Consumer { group, consumer } | Item::Pending { group, consumer, .. } => {
+                group.0.len() + consumer.0.len()
+            }
+            Item::StreamState { .. } => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_item_has_a_distinct_json_form() {
+        let forms = [
+            r#""a""#,
+            r#"{"base64":"/w=="}"#,
+            r#"{"field":"f","value":{"base64":"/w=="}}"#,
+            r#"{"member":"m","score":"-inf"}"#,
+            r#"{"id":"1-0","fields":[["f","v"],["f","w"]]}"#,
+            r#"{"group":"g","last_delivered_id":"1-0","entries_read":null}"#,
+            r#"{"group":"g","consumer":"c"}"#,
+            r#"{"group":"g","consumer":"c","id":"1-0","delivered_at":5,"deliveries":2}"#,
+            r#"{"last_id":"1-0","entries_added":1,"max_deleted_id":"0-0"}"#,
+        ];
+        for form in forms {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<Item>(form).unwrap()).unwrap(), form);
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! `DELETE /kv?prefix=P`: deletes all keys that start with a prefix.
+
+use super::call::Call;
+use super::params::bad_request;
+use super::respond;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::kv::Key;
+use crate::router::PrefixDeletion;
+use actix_web::HttpResponse;
+
+const MAX_LIMIT: usize = 10_000;
+
+/// Handles the request.
+pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
+    // Check the prefix before narrowing it. Otherwise, an unset shell variable would delete all keys that a
+    // prefix-scoped token can access.
+    let Some(prefix) = call.query.bytes("prefix").filter(|prefix| !prefix.is_empty()) else {
+        return Err(bad_request("the prefix is missing or empty; nothing was deleted")
+            .hint("use DELETE /kv?prefix=PREFIX, or `catstore clear --all` to delete all keys"));
+    };
+    if call.unconditional_request_id("delete the keys one by one instead")?.is_some() {
+        return Err(bad_request("Catstore-Request-Id is not supported for a deletion by prefix")
+            .hint("omit the header; a repeated request also deletes the keys that were written in between"));
+    }
+    let prefix: Blob = call.caller.narrow(&prefix)?.to_vec().into();
+    let after: Option<Blob> = call.query.bytes("after").map(Into::into);
+    for bound in after.iter().chain([&prefix]).filter(|bound| !bound.is_empty()) {
+        Key::from_stored(bound.clone())?;
+    }
+    let limit = call.query.number("limit")?;
+    if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {
+        return Err(bad_request(format!("limit must be between 1 and {MAX_LIMIT}")));
+    }
+    let deletion = PrefixDeletion { prefix, after, limit };
+    let deleted = call.node.router.delete_prefix(call.caller, deletion, call.options()?).await?;
+    Ok(respond::json(&deleted, false))
+}

@@ -1,0 +1,220 @@
+//! `GET /watch`: changes as server-sent events (WHATWG HTML, section 9.2).
+//!
+//! The response body pulls a batch of events from the router only when the previous one has been written. A client
+//! that stops reading therefore holds one batch, which the router accounts for, and one encoded piece of it.
+//!
+//! A stream ends after a `reset`, when the node stops, when the client closes its side, and when the token loses
+//! its permissions. Any other failure simply ends it too: the client resumes from its last event, and that request
+//! reports the error if it persists.
+
+use super::call::Call;
+use super::params::bad_request;
+use crate::access::Caller;
+use crate::cluster::view::{ChangedKey, JsonBytes, WatchReset};
+use crate::error::Result;
+use crate::kv::Key;
+use crate::kv::changes::{ChangeKind, Cursor, Event, EventKind, Filter, KeyChange};
+use crate::kv::export::key_type;
+use crate::limits::{Reservation, blocking};
+use crate::node::Node;
+use crate::router::{WatchOptions, Watcher};
+use crate::server::admission::Connection;
+use crate::server::socket::ReadAhead;
+use actix_web::HttpResponse;
+use actix_web::http::Version;
+use actix_web::http::header::HeaderName;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io::Write as _;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
+
+/// The media type of the stream.
+pub const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// Events are encoded and passed to actix in pieces of about this size.
+const PIECE_BYTES: usize = 32 << 10;
+/// A stream may hold this much encoded data without being charged. The memory of its connection slot covers it.
+const UNCHARGED_BYTES: usize = 128 << 10;
+/// Approximate size of an encoded event in addition to its key and value.
+const EVENT_OVERHEAD: usize = 256;
+
+/// Starts a watch. Every write that begins after the response head was sent is part of the stream.
+pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
+    let options = WatchOptions {
+        filter: filter(&mut call)?,
+        since: cursor(&mut call)?,
+        initial: call.query.choice("initial", ["false", "true"])?,
+        values: call.query.choice("values", ["false", "true"])?,
+    };
+    let watcher = call.node.router.watch(call.caller, options, call.options()?.timeout).await?;
+    let connection: &Arc<Connection> = call.request.conn_data().expect("set by on_connect");
+    let read_ahead: &Rc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
+    let sender = Box::new(Sender {
+        node: Arc::clone(call.node),
+        connection: Arc::clone(connection),
+        caller: call.caller.clone(),
+        watcher,
+        events: VecDeque::new(),
+        encoded: Bytes::new(),
+        reservation: None,
+        is_last_batch: false,
+    });
+    let pieces = stream::unfold(sender, async |mut sender| {
+        let piece = sender.next_piece().await.inspect_err(|error| log::debug!("ending a watch: {error}"));
+        Some((Ok::<_, Infallible>(piece.ok()??), sender))
+    });
+    let interrupted = interrupted(Arc::clone(call.node), Arc::clone(connection), Rc::clone(read_ahead));
+
+    let mut response = HttpResponse::Ok();
+    // nginx would otherwise hold events back until its buffer is full.
+    response.content_type(EVENT_STREAM).insert_header(("x-accel-buffering", "no")).force_close();
+    let mut response = response.streaming(pieces.take_until(interrupted));
+    response.head_mut().no_chunking(call.request.version() < Version::HTTP_11);
+    Ok(response)
+}
+
+fn filter(call: &mut Call<'_>) -> Result<Filter> {
+    match (call.query.bytes("prefix"), call.query.bytes("key")) {
+        (Some(_), Some(_)) => Err(bad_request("`prefix` and `key` cannot be combined").hint("send only one")),
+        (None, Some(key)) => Ok(Filter { prefix: Key::from_stored(key.into())?.into_blob(), exact: true }),
+        (prefix, None) => Ok(Filter { prefix: prefix.unwrap_or_default().into(), exact: false }),
+    }
+}
+
+/// The header takes precedence, because an `EventSource` reconnects with its original URL.
+fn cursor(call: &mut Call<'_>) -> Result<Option<Cursor>> {
+    match call.header(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
+        Some(id) => String::from_utf8_lossy(id).parse().map(Some),
+        None => call.query.text("since")?.map(|text| text.parse()).transpose(),
+    }
+}
+
+/// Completes when the node stops, the client closes its side, or the connection's token is revoked.
+async fn interrupted(node: Arc<Node>, connection: Arc<Connection>, read_ahead: Rc<ReadAhead>) {
+    // The handler has returned by now, but the connection must not be closed as idle.
+    connection.set_busy(true);
+    // Needs no waker of its own: both conditions wake the connection's task, which polls the body.
+    let is_over = || read_ahead.is_at_end() || !connection.is_admitted();
+    let mut stopping = node.stopping.subscribe();
+    tokio::select! {
+        _ = stopping.wait_for(|stopping| *stopping) => {}
+        () = poll_fn(|_| if is_over() { Poll::Ready(()) } else { Poll::Pending }) => {}
+    }
+}
+
+/// Turns the events of a watcher into pieces of a response body.
+struct Sender {
+    node: Arc<Node>,
+    connection: Arc<Connection>,
+    /// The permissions with which the watch was started.
+    caller: Caller,
+    watcher: Watcher,
+    /// The part of the current batch that has not been encoded.
+    events: VecDeque<Event>,
+    /// Encoded events that have not been sent.
+    encoded: Bytes,
+    /// Covers `encoded` if that is large.
+    reservation: Option<Reservation>,
+    is_last_batch: bool,
+}
+
+impl Sender {
+    /// Returns the next piece, or `None` at the end of the stream.
+    async fn next_piece(&mut self) -> Result<Option<Bytes>> {
+        if self.encoded.is_empty() {
+            self.reservation = None;
+            if !self.events.is_empty() {
+                // Let the other connections of this thread run between the pieces of a large batch.
+                tokio::task::yield_now().await;
+            } else if self.is_last_batch {
+                return Ok(None);
+            } else {
+                self.fetch_batch().await?;
+            }
+            self.encoded = self.encode_piece().await?;
+        }
+        // A token's prefix can change while the token remains valid.
+        let current = self.connection.with_token(|token| self.node.authenticate(token));
+        if current.is_none_or(|current| current.prefix() != self.caller.prefix()) {
+            return Ok(None);
+        }
+        Ok(Some(match self.encoded.len() {
+            0..=PIECE_BYTES => std::mem::take(&mut self.encoded),
+            _ => self.encoded.split_to(PIECE_BYTES),
+        }))
+    }
+
+    async fn fetch_batch(&mut self) -> Result<()> {
+        // An idle watcher keeps no buffers.
+        self.events = VecDeque::new();
+        self.events = self.watcher.next().await?.into();
+        if self.events.back().is_some_and(|event| matches!(event.kind, EventKind::Reset(_))) {
+            self.node.metrics.watch_resets.fetch_add(1, Relaxed);
+            self.is_last_batch = true;
+        }
+        Ok(())
+    }
+
+    /// Encodes the next events: one that is large, or as many small ones as fit into a piece.
+    async fn encode_piece(&mut self) -> Result<Bytes> {
+        let (mut piece, mut total, mut changes) = (Vec::new(), 0, 0);
+        while let Some(event) = self.events.pop_front() {
+            total += weight(&event);
+            changes += u64::from(matches!(event.kind, EventKind::Change(_)));
+            if weight(&event) > PIECE_BYTES {
+                piece = blocking(move || Ok(encode(&event, piece))).await?;
+            } else {
+                piece = encode(&event, piece);
+            }
+            if total.max(piece.len()) >= PIECE_BYTES {
+                break;
+            }
+        }
+        // Escaping can make a value six times as long as what the router has accounted for.
+        if piece.len() > UNCHARGED_BYTES {
+            piece.shrink_to_fit();
+            let budget = self.node.reply_memory.for_token(self.caller.token_id);
+            self.reservation.insert(budget.reserve()).grow(piece.len())?;
+        }
+        self.node.metrics.watch_events.fetch_add(changes, Relaxed);
+        Ok(piece.into())
+    }
+}
+
+/// The approximate size of an encoded event, without escapes.
+fn weight(event: &Event) -> usize {
+    let EventKind::Change(change) = &event.kind else { return EVENT_OVERHEAD };
+    EVENT_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, |value| value.len())
+}
+
+/// Appends an event to `piece`. JSON escapes line breaks, so a key or value cannot forge an event.
+fn encode(event: &Event, mut piece: Vec<u8>) -> Vec<u8> {
+    // Writing to a vector cannot fail, and the API's types always serialize.
+    let _ = write!(piece, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor);
+    let _ = match &event.kind {
+        EventKind::Change(change) => serde_json::to_writer(&mut piece, &changed_key(change)),
+        EventKind::Reset(reason) => {
+            serde_json::to_writer(&mut piece, &WatchReset { reason: reason.as_str().to_owned() })
+        }
+        // An `EventSource` ignores events without data.
+        EventKind::Synced | EventKind::Progress => serde_json::to_writer(&mut piece, &serde_json::Map::new()),
+    };
+    piece.extend_from_slice(b"\n\n");
+    piece
+}
+
+fn changed_key(change: &KeyChange) -> ChangedKey {
+    ChangedKey {
+        key: JsonBytes(change.key.to_vec()),
+        key_type: key_type(change.value_type),
+        version: change.version,
+        size: matches!(change.kind, ChangeKind::Put).then_some(change.size),
+        value: change.value.as_ref().map(|value| JsonBytes(value.to_vec())),
+    }
+}

@@ -1,0 +1,55 @@
+//! The clients of this process that are waiting in a blocking command.
+
+use crate::access::{Caller, Role};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+/// By client ID.
+static BLOCKED: Mutex<BTreeMap<i64, Entry>> = Mutex::new(BTreeMap::new());
+
+struct Entry {
+    token_id: Option<u64>,
+    interrupt: oneshot::Sender<Unblock>,
+}
+
+/// How `CLIENT UNBLOCK` ends a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unblock {
+    Timeout,
+    Error,
+}
+
+/// A guard that lists a client as blocked until the guard is dropped.
+pub(super) struct Registration {
+    client: i64,
+    /// Completes on `CLIENT UNBLOCK`.
+    pub unblocked: oneshot::Receiver<Unblock>,
+}
+
+impl Registration {
+    pub(super) fn new(client: i64, caller: &Caller) -> Registration {
+        let (interrupt, unblocked) = oneshot::channel();
+        BLOCKED.lock().insert(client, Entry { token_id: caller.token_id, interrupt });
+        Registration { client, unblocked }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        BLOCKED.lock().remove(&self.client);
+    }
+}
+
+/// The number of blocked clients.
+pub(super) fn count() -> usize {
+    BLOCKED.lock().len()
+}
+
+/// Ends the wait of `client`, if `caller` is an admin or has the same token. Returns whether it was waiting.
+pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> bool {
+    let mut blocked = BLOCKED.lock();
+    let is_allowed = |entry: &Entry| caller.role == Role::Admin || entry.token_id == caller.token_id;
+    blocked.get(&client).is_some_and(is_allowed)
+        && blocked.remove(&client).is_some_and(|entry| entry.interrupt.send(how).is_ok())
+}

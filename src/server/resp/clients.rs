@@ -1,0 +1,95 @@
+//! The Redis clients of this process, for `CLIENT LIST`. Job queues use it to find their workers by name.
+
+use super::session::Session;
+use crate::access::Role;
+use crate::kv::CommandError;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// Bounds the reply to `CLIENT LIST`, and the time that it takes on a network thread.
+const MAX_LISTED_CLIENTS: usize = 10_000;
+
+/// By client ID.
+static CLIENTS: Mutex<BTreeMap<i64, Entry>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, PartialEq, Eq)]
+struct Entry {
+    token_id: Option<u64>,
+    address: SocketAddr,
+    name: Bytes,
+    database: u8,
+    resp3: bool,
+}
+
+impl Entry {
+    fn of(session: &Session) -> Entry {
+        Entry {
+            token_id: session.caller.as_ref().and_then(|caller| caller.token_id),
+            address: session.connection.address,
+            name: session.name.clone(),
+            database: session.database,
+            resp3: session.resp3,
+        }
+    }
+
+    fn describe(&self, id: i64) -> String {
+        let Entry { address, database, .. } = self;
+        let (name, resp) = (String::from_utf8_lossy(&self.name), if self.resp3 { 3 } else { 2 });
+        format!("id={id} addr={address} name={name} db={database} resp={resp}\n")
+    }
+}
+
+/// A guard that keeps a client listed until the guard is dropped.
+pub(super) struct Listing {
+    id: i64,
+    /// A copy of the listed entry, so that commands that change nothing do not take the lock.
+    entry: Entry,
+}
+
+impl Listing {
+    pub(super) fn new(session: &Session) -> Listing {
+        let listing = Listing { id: session.id, entry: Entry::of(session) };
+        CLIENTS.lock().insert(listing.id, listing.entry.clone());
+        listing
+    }
+
+    /// Publishes the changes that a command made to `session`.
+    pub(super) fn update(&mut self, session: &Session) {
+        let entry = Entry::of(session);
+        if entry != self.entry {
+            CLIENTS.lock().insert(self.id, entry.clone());
+            self.entry = entry;
+        }
+    }
+}
+
+impl Drop for Listing {
+    fn drop(&mut self) {
+        CLIENTS.lock().remove(&self.id);
+    }
+}
+
+/// The reply to `CLIENT INFO`.
+pub(super) fn describe(session: &Session) -> String {
+    Entry::of(session).describe(session.id)
+}
+
+/// The reply to `CLIENT LIST`: the clients with the same token, or all clients for an admin.
+pub(super) fn list(session: &Session) -> Result<String, CommandError> {
+    let caller = session.caller()?;
+    let clients: Vec<(i64, Entry)> = CLIENTS
+        .lock()
+        .iter()
+        .filter(|(_, entry)| caller.role == Role::Admin || entry.token_id == caller.token_id)
+        .take(MAX_LISTED_CLIENTS + 1)
+        .map(|(id, entry)| (*id, entry.clone()))
+        .collect();
+    if clients.len() > MAX_LISTED_CLIENTS {
+        return Err(
+            format!("ERR CLIENT LIST is limited to {MAX_LISTED_CLIENTS} clients; use INFO clients").into()
+        );
+    }
+    Ok(clients.iter().map(|(id, entry)| entry.describe(*id)).collect())
+}

@@ -1,0 +1,66 @@
+//! Pub/sub commands. The connection itself executes those that change its subscriptions.
+
+use super::{Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, data, row, session};
+use crate::access::Role;
+use crate::codec::Blob;
+use crate::kv::{Command, CommandError, Message, Reply};
+use crate::router::Topic;
+use crate::server::resp::errors::{from_error, wrong_arity};
+use crate::server::resp::session::Session;
+
+const SUBSCRIPTION: &str = "pubsub noscript loading stale";
+
+pub(super) const COMMANDS: &[Spec] = &[
+    session("psubscribe", -2, SUBSCRIPTION, in_transaction),
+    data("publish", 3, "pubsub loading stale fast", NO_KEYS, publish),
+    Spec {
+        role: Role::Read,
+        ..row(
+            "pubsub",
+            -2,
+            "loading stale",
+            NO_KEYS,
+            Handler::Keyspace(|session, args| Box::pin(pubsub(session, args))),
+        )
+    },
+    session("punsubscribe", -1, SUBSCRIPTION, in_transaction),
+    session("subscribe", -2, SUBSCRIPTION, in_transaction),
+    session("unsubscribe", -1, SUBSCRIPTION, in_transaction),
+];
+
+/// Rejects a subscription command inside `MULTI`. Such commands send one reply per channel or pattern, which the
+/// reply to `EXEC` cannot represent.
+fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
+    Err(CommandError::new("ERR Command not allowed inside a transaction"))
+}
+
+fn publish(args: &Args<'_>) -> ParseResult {
+    Ok(Command::Publish(Message { channel: args.blob(1), payload: args.blob(2) }))
+}
+
+/// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT`, for the whole cluster.
+async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
+    args.check_count()?;
+    let (router, caller) = (&session.node.router, session.caller()?);
+    let reply = match (&args.option(1)[..], args.len()) {
+        ("CHANNELS", 2 | 3) => {
+            let filter = (args.len() == 3).then(|| args.blob(2));
+            let channels = router.list_topics(caller, Topic::Channel, filter).await;
+            channels.map(|channels| Reply::Array(channels.into_iter().map(Reply::Bytes).collect()))
+        }
+        ("NUMPAT", 2) => {
+            let patterns = router.list_topics(caller, Topic::Pattern, None).await;
+            patterns.map(|patterns| Reply::Integer(patterns.len() as i64))
+        }
+        ("NUMPAT", _) => return Err(wrong_arity("pubsub|numpat")),
+        ("NUMSUB", _) => {
+            let channels: Vec<Blob> = args.rest(2).iter().cloned().map(Blob).collect();
+            router.count_subscribers(caller, channels.clone()).await.map(|counts| {
+                let pair = |(channel, count)| [Reply::Bytes(channel), Reply::Integer(count as i64)];
+                Reply::Array(channels.into_iter().zip(counts).flat_map(pair).collect())
+            })
+        }
+        _ => return Err(args.unknown_subcommand()),
+    };
+    reply.map_err(|error| from_error(&error))
+}

@@ -1,0 +1,75 @@
+//! Waits for a blocking command while watching the connection.
+
+use super::Client;
+use super::pubsub::next_delivery;
+use crate::kv::{Command, CommandError, Reply};
+use crate::router::Options;
+use crate::server::resp::blocked::{Registration, Unblock};
+use crate::server::resp::errors::from_error;
+use crate::server::resp::transaction::COMMAND_TIMEOUT;
+use std::cell::Cell;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum input that is buffered while the client is blocked. Reading continues in order to detect a disconnect.
+const MAX_READ_AHEAD_BYTES: usize = 16 << 20;
+/// How often the token of a blocked client is checked again.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a wait was ended before its timeout.
+#[derive(Debug, Clone, Copy)]
+enum Interruption {
+    Unblocked(Unblock),
+    Shutdown,
+}
+
+impl Client {
+    /// Executes a blocking command, and sends the earlier replies meanwhile. Returns `None` if the connection is
+    /// to be closed without a reply.
+    pub(super) async fn block(&mut self, command: Command) -> io::Result<Option<Reply>> {
+        let node = Arc::clone(&self.session.node);
+        let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
+        let mut registration = Registration::new(self.session.id, &caller);
+        let (mut stopping, interruption) = (node.stopping.subscribe(), Cell::new(None));
+        let interrupt = async {
+            interruption.set(Some(tokio::select! {
+                Ok(how) = &mut registration.unblocked => Interruption::Unblocked(how),
+                _ = stopping.wait_for(|stopping| *stopping) => Interruption::Shutdown,
+            }));
+        };
+        let options = Options::new(COMMAND_TIMEOUT);
+        // Returning early drops this future, which cancels the wait at the leader.
+        let mut execution = pin!(node.router.execute_blocking(&caller, command, options, interrupt));
+        let mut token_checks = tokio::time::interval(TOKEN_CHECK_INTERVAL);
+        let result = loop {
+            if self.transport.end_of_input {
+                return Ok(None);
+            }
+            let may_read =
+                self.transport.parser.buffer.len() < MAX_READ_AHEAD_BYTES && self.transport.charge_input();
+            let (max_read, may_transfer) =
+                (if may_read { u64::MAX } else { 0 }, may_read || self.transport.has_output());
+            tokio::select! {
+                biased;
+                result = &mut execution => break result,
+                transferred = self.transport.transfer(max_read), if may_transfer => drop(transferred?),
+                () = next_delivery(self.subscriber.as_deref()) => self.deliver_messages().await?,
+                _ = token_checks.tick(), if node.tokens.is_some() => {
+                    if self.session.check_token_unchanged().is_err() {
+                        return Ok(None);
+                    }
+                }
+            }
+        };
+        Ok(match (result, interruption.get()) {
+            (Ok(Reply::NilArray), Some(Interruption::Shutdown)) => None,
+            (Ok(Reply::NilArray), Some(Interruption::Unblocked(Unblock::Error))) => {
+                Some(Reply::Error(CommandError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK")))
+            }
+            (Ok(reply), _) => Some(reply),
+            (Err(error), _) => Some(Reply::Error(from_error(&error))),
+        })
+    }
+}

@@ -1,0 +1,184 @@
+//! Publishing, subscriptions, and the delivery of messages to the client.
+
+use super::Client;
+use crate::codec::Blob;
+use crate::kv::{Command, CommandError, Message, Reply, Transaction};
+use crate::router::{Delivery, Subscriber, Topic};
+use crate::server::resp::errors::{from_error, status_of};
+use crate::server::resp::parser::Arguments;
+use std::io;
+use std::time::Instant;
+
+/// A connection yields to others after this many messages or subscriptions.
+const PUSHES_PER_TURN: usize = 256;
+
+/// A command that changes the subscriptions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SubscriptionChange {
+    name: &'static str,
+    topic: Topic,
+    subscribes: bool,
+}
+
+impl SubscriptionChange {
+    pub(super) fn of(name: &'static str) -> Option<SubscriptionChange> {
+        let (topic, subscribes) = match name {
+            "subscribe" => (Topic::Channel, true),
+            "unsubscribe" => (Topic::Channel, false),
+            "psubscribe" => (Topic::Pattern, true),
+            "punsubscribe" => (Topic::Pattern, false),
+            _ => return None,
+        };
+        Some(SubscriptionChange { name, topic, subscribes })
+    }
+}
+
+/// Returns the message if `transaction` is a single `PUBLISH`, which does not involve any group.
+pub(super) fn message_of(transaction: &Transaction) -> Option<&Message> {
+    match &transaction.commands[..] {
+        [Command::Publish(message)] => Some(message),
+        _ => None,
+    }
+}
+
+/// Waits until `subscriber` has something to deliver. Cancel safe.
+pub(super) async fn next_delivery(subscriber: Option<&Subscriber>) {
+    match subscriber {
+        Some(subscriber) => subscriber.mailbox().ready().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Client {
+    /// Whether the connection is in RESP2's subscribed mode, where replies must look like messages.
+    pub(super) fn is_subscribed_mode(&self) -> bool {
+        self.subscriber.is_some() && !self.session.resp3
+    }
+
+    /// Rejects the commands that subscribed mode does not allow.
+    pub(super) fn check_subscribed_mode(&self, name: &'static str) -> Result<(), CommandError> {
+        if !self.is_subscribed_mode()
+            || SubscriptionChange::of(name).is_some()
+            || matches!(name, "ping" | "quit" | "reset")
+        {
+            return Ok(());
+        }
+        let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
+        Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into())
+    }
+
+    /// Executes a pipeline that consists of `PUBLISH` commands.
+    pub(super) async fn publish(&mut self, pending: Vec<Transaction>, send_replies: bool) -> io::Result<()> {
+        let Client { session, transport, .. } = self;
+        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
+        let (messages, started) = (pending.iter().filter_map(message_of).cloned().collect(), Instant::now());
+        let results = session.node.router.publish(caller, messages).await;
+        let elapsed = started.elapsed();
+        transport.pending_request_bytes = 0;
+        for result in results {
+            let reply = match result {
+                Ok(receivers) => Reply::Integer(receivers as i64),
+                Err(error) => Reply::Error(from_error(&error)),
+            };
+            session.node.metrics.record(1, "redis", status_of(&reply), elapsed);
+            if send_replies {
+                transport.write_reply(reply, session.resp3, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes `(P)SUBSCRIBE` or `(P)UNSUBSCRIBE`. Like messages, the confirmations ignore `CLIENT REPLY`.
+    pub(super) async fn change_subscriptions(
+        &mut self,
+        SubscriptionChange { name: command, topic, subscribes }: SubscriptionChange,
+        arguments: Arguments,
+    ) -> io::Result<()> {
+        // `AUTH` may have changed the permissions earlier in this pipeline.
+        self.deliver_messages().await?;
+        let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
+        let subscriber =
+            self.subscriber.get_or_insert_with(|| Box::new(self.session.node.router.subscriber(caller)));
+        let mut names: Vec<Option<Blob>> = match &arguments[1..] {
+            [] => subscriber.names(topic).into_iter().map(Some).collect(),
+            names => names.iter().map(|name| Some(Blob(name.clone()))).collect(),
+        };
+        if names.is_empty() {
+            names.push(None);
+        }
+        let mut checked = names.iter().flatten().filter(|_| subscribes);
+        if let Err(error) = checked.try_for_each(|name| subscriber.check(topic, name)) {
+            self.transport.write_reply(Reply::Error(from_error(&error)), self.session.resp3, None).await?;
+            names.clear();
+        }
+        for (index, name) in names.into_iter().enumerate() {
+            let Some(subscriber) = &mut self.subscriber else { break };
+            let result = match &name {
+                Some(name) if subscribes => subscriber.subscribe(topic, name),
+                Some(name) => {
+                    subscriber.unsubscribe(topic, name);
+                    Ok(())
+                }
+                None => Ok(()),
+            };
+            let count = Reply::Integer(subscriber.count() as i64);
+            if !subscribes {
+                // No message may follow the confirmation.
+                self.deliver_messages().await?;
+            }
+            let resp3 = self.session.resp3;
+            match result {
+                Ok(()) => {
+                    let elements =
+                        [Reply::Bytes(command.into()), name.map_or(Reply::Nil, Reply::Bytes), count];
+                    self.transport.write_push(elements.into(), resp3).await?;
+                }
+                Err(error) => {
+                    self.transport.write_reply(Reply::Error(from_error(&error)), resp3, None).await?
+                }
+            }
+            if (index + 1).is_multiple_of(PUSHES_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
+        }
+        self.subscriber.take_if(|subscriber| subscriber.count() == 0);
+        Ok(())
+    }
+
+    /// Writes the messages that have arrived so far.
+    ///
+    /// # Errors
+    ///
+    /// If the connection has to be closed, because the client is too slow or its permissions have changed.
+    pub(super) async fn deliver_messages(&mut self) -> io::Result<()> {
+        let Client { session, transport, subscriber: Some(subscriber), .. } = self else { return Ok(()) };
+        let caller = session.node.authenticate(&session.token);
+        if caller.is_none_or(|caller| caller.prefix() != subscriber.caller().prefix()) {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "the subscriber's token has changed",
+            ));
+        }
+        let mailbox = subscriber.mailbox();
+        for delivered in 1..=mailbox.pending() {
+            let Some(Delivery { pattern, message }) = mailbox.peek() else { break };
+            let kind = if pattern.is_some() { "pmessage" } else { "message" };
+            let elements = [Some(kind.into()), pattern, Some(message.channel), Some(message.payload)];
+            let elements = elements.into_iter().flatten().map(Reply::Bytes).collect();
+            tokio::select! {
+                biased;
+                written = transport.write_push(elements, session.resp3) => written?,
+                () = mailbox.closed() => break,
+            }
+            mailbox.acknowledge();
+            if delivered.is_multiple_of(PUSHES_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
+        }
+        if mailbox.is_closed() {
+            log::warn!("disconnecting Redis client {}: it reads pub/sub messages too slowly", session.id);
+            return Err(io::Error::other("the subscriber is too slow"));
+        }
+        Ok(())
+    }
+}
