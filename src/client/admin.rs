@@ -56,7 +56,7 @@ impl Client {
         let address = self.worker_address(index)?;
         // `GET /worker` would reopen a closed worker, so `/health` is checked first.
         match self.query_node(&address, Method::GET, "/health") {
-            // A worker without a free client slot still reports its status.
+            // A worker at its connection limit still reports its status.
             Err(error) if error.code() != ErrorCode::Overloaded => Err(error),
             _ => parse_json(self.query_node(&address, Method::GET, "/worker")?),
         }
@@ -173,7 +173,7 @@ impl Client {
     /// # Errors
     ///
     /// - [`ErrorCode::NotFound`] if the worker does not exist.
-    /// - [`ErrorCode::Conflict`] if the cluster cannot do without the worker or group.
+    /// - [`ErrorCode::Conflict`] if the worker or group cannot be removed safely.
     /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn drain(&self, request: DrainRequest) -> Result<DrainReply> {
         self.change_topology("/admin/drain", &request, request.dry_run)
@@ -220,13 +220,24 @@ impl Client {
     /// - [`ErrorCode::ValueUnrecoverable`] if a value is corrupt and no replica has an intact copy.
     pub fn read_backup(&self, backup: &BackupView, after: &[u8]) -> Result<Vec<u8>> {
         let path = format!("/admin/backups/{}?after={}", backup.id, percent_encode(after));
+        self.fetch_backup(backup, &NodeRequest::idempotent(Method::GET, path))
+    }
+
+    /// Returns the next batch of collections in a backup. `range` and the result are in the nodes' binary encoding.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::read_backup`].
+    pub fn export_backup(&self, backup: &BackupView, range: &[u8]) -> Result<Vec<u8>> {
+        // The range can be too long for a URL.
+        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
+        self.fetch_backup(backup, &request.body("application/octet-stream", range))
+    }
+
+    fn fetch_backup(&self, backup: &BackupView, request: &NodeRequest<'_>) -> Result<Vec<u8>> {
         let deadline = Instant::now() + self.timeout / 3;
         loop {
-            let result = self.send_to_node(
-                &backup.node,
-                &NodeRequest::idempotent(Method::GET, &path),
-                MAX_ATTEMPT_TIMEOUT,
-            );
+            let result = self.send_to_node(&backup.node, request, MAX_ATTEMPT_TIMEOUT);
             match result.and_then(NodeResponse::bytes).map_err(|failure| failure.error) {
                 Err(error)
                     if error.code().retry_advice() != RetryAdvice::Never && Instant::now() < deadline =>

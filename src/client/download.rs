@@ -4,9 +4,11 @@
 //! the value still has the same version.
 
 use super::Client;
+use super::collection::key_type;
 use super::http::NodeRequest;
 use super::kv::{key_path, not_found_as_none, validate_key};
 use super::routes::Target;
+use crate::cluster::view::KeyType;
 use crate::error::{Error, ErrorCode, Result};
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{channel, sync_channel};
@@ -102,7 +104,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`ErrorCode::OutOfRange`] if `resume` is not empty and the value is not longer than that
-    /// prefix.
+    /// prefix, and [`ErrorCode::BadRequest`] if the key is a collection.
     ///
     /// # Examples
     ///
@@ -132,6 +134,12 @@ impl Client {
             request.headers.extend(resume.version.map(|version| ("If-Range", format!("\"{version}\""))));
         }
         let Some(response) = not_found_as_none(self.execute(target, &request, Ok))? else { return Ok(None) };
+        let key_type = key_type(&response);
+        if key_type != KeyType::String {
+            let error =
+                Error::new(ErrorCode::BadRequest, format!("the key holds a {key_type}, not a string"));
+            return Err(error.hint("read it with `Client::collection_page`"));
+        }
         // Extracts the start offset and the total size from a header such as `bytes 5-9/10`.
         let parse_range = |text: &str| {
             let mut numbers =

@@ -41,7 +41,7 @@ pub(super) struct NodeRequest<'a> {
 }
 
 impl<'a> NodeRequest<'a> {
-    /// Creates a read, or another request that has the same effect however often it is sent.
+    /// Creates a read, or any other request that has the same effect no matter how many times it is sent.
     pub fn idempotent(method: Method, path: impl Into<String>) -> NodeRequest<'a> {
         let (headers, path) = (Vec::new(), path.into());
         NodeRequest {
@@ -283,8 +283,8 @@ impl NodeResponse {
 
 /// Classifies an attempt that did not produce a complete response.
 ///
-/// Only errors that can occur solely while connecting prove that nothing was sent. After any other transport
-/// error, the outcome of a write is unknown.
+/// An error proves that nothing was sent only if it cannot occur after the connection is established. After any
+/// other transport error, the outcome of a write is unknown.
 fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: Duration) -> AttemptError {
     use io::ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
     const CONNECT_ERRORS: [io::ErrorKind; 4] =

@@ -164,6 +164,7 @@ impl Client {
     ///
     /// - [`ErrorCode::RequestTooLarge`] if the value is larger than [`MAX_BUFFERED_BYTES`]. Use
     ///   [`Client::download`] instead.
+    /// - [`ErrorCode::BadRequest`] if the key is a collection. Use [`Client::collection_page`] instead.
     /// - [`ErrorCode::Corrupt`] if the value does not match its checksum.
     /// - [`ErrorCode::Conflict`] if the transfer was interrupted and the value changed before it could
     ///   resume.

@@ -20,22 +20,28 @@
 
 mod address;
 mod admin;
+mod collection;
+mod delete_prefix;
 mod download;
+mod event_stream;
 mod http;
 mod kv;
 mod retry;
 mod routes;
 mod stat;
 mod upload;
+mod watch;
 
 #[cfg(test)]
 mod tests;
 
+pub use crate::cluster::view::{ChangedKey, CollectionPage, Item, KeyType, WatchReset};
 pub use address::parse_address;
 pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{Condition, PutOptions, PutResponse, Scan, Value};
 pub use stat::KeyStat;
 pub use upload::ReadSeek;
+pub use watch::{Watch, WatchEvent, WatchEventKind, WatchOptions};
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::CaBundle;

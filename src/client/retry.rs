@@ -2,12 +2,12 @@
 //!
 //! - A permanent error ends the request. So does an unknown outcome, unless the request is idempotent. Writes
 //!   become idempotent by carrying a request ID.
-//! - After any other failure, the next candidate node is tried. The client backs off first if the error asks
-//!   it to wait or if every candidate has been tried. The backoff is exponential, and the topology is
-//!   refreshed after each one.
+//! - After any other failure, the next candidate node is tried. The client backs off first if the node is
+//!   overloaded or unavailable, if the request was misdirected, or if every candidate has been tried. The backoff
+//!   is exponential, and the topology is refreshed after each one.
 //! - Once an attempt may have been applied, only a reply from the state machine settles the request. Any
-//!   other rejection proves that *that* attempt wrote nothing, but not that the earlier one did not. If no
-//!   such reply arrives before the deadline, the request fails with [`ErrorCode::UnknownOutcome`].
+//!   other rejection proves only that the rejected attempt wrote nothing; the earlier one may still have been
+//!   applied. If no such reply arrives before the deadline, the request fails with [`ErrorCode::UnknownOutcome`].
 
 use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::routes::{Candidates, Target};
@@ -62,7 +62,7 @@ struct AttemptState {
 fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
     match (code, code.retry_advice()) {
         _ if state.outcome_unknown && !state.is_idempotent => RetryAction::GiveUp,
-        // A store that an operator closed or whose disk failed does not recover by waiting. Only another
+        // A store that an operator closed or whose disk failed will not recover on its own. Only another
         // member of the group can serve the request.
         (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal, _) if state.members_left => {
             RetryAction::NextNode
@@ -81,7 +81,7 @@ fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
 
 /// Returns an exponential backoff with jitter, between 50% and 100% of the nominal delay, so that clients do
 /// not retry in lockstep.
-fn backoff(backoff_count: u32) -> Duration {
+pub(super) fn backoff(backoff_count: u32) -> Duration {
     let nominal = INITIAL_BACKOFF.saturating_mul(1 << backoff_count.min(16)).min(MAX_BACKOFF);
     let jitter = getrandom::u32().map_or(0.5, |random| f64::from(random) / f64::from(u32::MAX));
     nominal.mul_f64(0.5 + 0.5 * jitter)

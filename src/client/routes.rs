@@ -150,7 +150,7 @@ impl Client {
     }
 
     /// Returns whether a response's `epoch` is newer than the cached topology and the rate limit allows a
-    /// refresh. Returning `true` restarts the rate limit.
+    /// refresh. Returning `true` starts a new rate-limit interval.
     pub(super) fn should_refresh_routes(&self, epoch: Option<u64>) -> bool {
         let mut routes = self.routes();
         let is_due = routes.last_refresh.is_none_or(|at| at.elapsed() >= MIN_REFRESH_INTERVAL);

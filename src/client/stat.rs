@@ -1,9 +1,11 @@
 //! Reading the metadata of a key without downloading its value.
 
 use super::Client;
+use super::collection::key_type;
 use super::http::NodeRequest;
 use super::kv::{key_path, not_found_as_none, validate_key};
 use super::routes::Target;
+use crate::cluster::view::KeyType;
 use crate::error::Result;
 use std::time::Duration;
 use ureq::http::Method;
@@ -12,11 +14,15 @@ use ureq::http::Method;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyStat {
-    /// Size of the value in bytes.
+    /// The type of the key.
+    pub key_type: KeyType,
+    /// The number of elements, or `None` for a string.
+    pub length: Option<u64>,
+    /// Size of the value in bytes. For a collection, the approximate size of its contents.
     pub size: u64,
     /// Version of the value.
     pub version: u64,
-    /// Content type of the value.
+    /// Content type of the value. Empty for a collection.
     pub content_type: String,
     /// Time of the last write, as an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
     pub last_modified: Option<String>,
@@ -39,15 +45,21 @@ impl Client {
             // An empty value has no range, so it is returned in full.
             let size = match response.header("Content-Range") {
                 Some(range) => range.rsplit_once('/').and_then(|(_, size)| size.parse().ok()),
-                None => response.parse_header("Content-Length"),
+                None => {
+                    response.parse_header("Catstore-Size").or_else(|| response.parse_header("Content-Length"))
+                }
             };
+            let key_type = key_type(&response);
+            let content_type = response.header("Content-Type").filter(|_| key_type == KeyType::String);
             let (Some(size), Some(version)) = (size, response.parse_header("ETag")) else {
                 return Err(response.protocol_error("the response has no version or no length").into());
             };
             let stat = KeyStat {
+                key_type,
+                length: response.parse_header("Catstore-Length"),
                 size,
                 version,
-                content_type: response.header("Content-Type").unwrap_or_default().to_owned(),
+                content_type: content_type.unwrap_or_default().to_owned(),
                 last_modified: response.header("Last-Modified").map(str::to_owned),
                 ttl: response.parse_header("Catstore-TTL-Ms").map(Duration::from_millis),
             };

@@ -22,7 +22,7 @@ use ureq::http::Method;
 pub(super) const CHUNK_SIZE: usize = 1 << 20;
 /// Maximum number of chunks in flight.
 const MAX_CONCURRENT_CHUNKS: usize = 8;
-/// The server accepts a chunk only within this distance of the first missing one.
+/// The server accepts a chunk only if it is within this many chunks of the first missing one.
 const CHUNK_WINDOW: u64 = 16;
 
 /// A seekable source for [`Client::put_file`], such as a [`File`](std::fs::File) or a [`Cursor`](io::Cursor).

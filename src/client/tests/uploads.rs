@@ -80,7 +80,7 @@ fn resumed_upload_sends_only_missing_chunks() {
         assert_eq!((stored.version, stored.created), (7, true));
         let store = store.lock();
         assert!(store.chunks.values().flatten().eq(&content));
-        // Chunks of different content are discarded, and the upload restarts.
+        // If the stored chunks do not match the file, they are discarded and the upload restarts.
         let sent = LARGE_SIZE - stored_chunks * CHUNK_SIZE;
         assert_eq!(
             (store.received_bytes, store.abort_count),
