@@ -10,7 +10,8 @@ use std::ops::Deref;
 /// Large enough for most messages, so that encoding allocates once.
 const INITIAL_CAPACITY: usize = 256;
 
-/// A reference-counted byte string. Under [`decode`], it shares the memory of the input instead of copying it.
+/// A reference-counted byte string. When produced by [`decode`], it shares the memory of the input instead of
+/// copying it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Blob(pub Bytes);
 

@@ -100,6 +100,7 @@ fn exit_code(code: ErrorCode) -> u8 {
         | ErrorCode::Conflict
         | ErrorCode::ValueTooLarge
         | ErrorCode::RequestTooLarge
+        | ErrorCode::CursorExpired
         | ErrorCode::DiskFull
         | ErrorCode::Io => 4,
         ErrorCode::Corrupt

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::thread::{self, Builder};
 
-/// Memory budgets have their full size with at least this much memory, and shrink proportionally below it.
+/// The amount of memory at which budgets reach their full size. With less, they shrink proportionally.
 const FULL_BUDGET_MEMORY: u64 = 2 << 30;
 /// The memory limit to assume if it cannot be determined.
 const FALLBACK_MEMORY_LIMIT: u64 = 512 << 20;

@@ -1,4 +1,7 @@
-//! The backup archive format: a tar file with one entry per key.
+//! The backup archive format: a tar file with one entry per string, and one or more per collection.
+//!
+//! A collection is a sequence of adjacent *parts*, each of which is a [`crate::cluster::view::CollectionPage`] in
+//! JSON. They are named `KEY%part-000001.json` and so on.
 //!
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
@@ -23,10 +26,14 @@ const MAX_FILE_NAME_LEN: usize = 255;
 const MAX_USTAR_NAME_LEN: usize = 100;
 /// Maximum size of the headers of one entry. The `tar` crate reads them into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
+/// Maximum size of a part of a collection, which is parsed in memory.
+const MAX_PART_BYTES: u64 = 64 << 20;
 
 const PAX_KEY: &str = "SCHILY.xattr.user.catstore.key";
 const PAX_CHECKSUM: &str = "SCHILY.xattr.user.catstore.check";
 const PAX_EXPIRES: &str = "SCHILY.xattr.user.catstore.expires";
+const PAX_BLOCKS: &str = "SCHILY.xattr.user.catstore.blocks";
+const PAX_PART: &str = "SCHILY.xattr.user.catstore.part";
 const PAX_CONTENT_TYPE: &str = "SCHILY.xattr.user.mime_type";
 const PAX_ENCODING: &str = "SCHILY.xattr.user.encoding";
 
@@ -44,6 +51,26 @@ pub struct ArchiveEntry {
     pub expires_at_ms: Option<u64>,
     /// Size of the value in bytes.
     pub size: u64,
+    /// Set if the entry is a part of a collection.
+    pub part: Option<PartNumber>,
+    /// Whether the value is a string that was modified in place, and must remain modifiable.
+    pub is_block_string: bool,
+}
+
+/// The position of an entry within its collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PartNumber {
+    /// The part number, starting at 1.
+    pub number: u64,
+    /// Whether the entry completes the collection.
+    pub is_last: bool,
+}
+
+impl PartNumber {
+    fn parse(text: &str) -> Option<PartNumber> {
+        let number = text.strip_suffix(" last");
+        Some(PartNumber { number: number.unwrap_or(text).parse().ok()?, is_last: number.is_some() })
+    }
 }
 
 /// The totals stored in the last entry.
@@ -58,13 +85,32 @@ pub struct ArchiveIndex {
 }
 
 impl ArchiveEntry {
-    /// Returns the checksum of the key, content type and expiry time, combined with the value's CRC-32.
+    /// Whether this is the only or the last entry of its key.
+    pub fn completes_key(&self) -> bool {
+        self.part.is_none_or(|part| part.is_last)
+    }
+
+    /// The value of [`PAX_PART`]. Empty for a string.
+    fn part_text(&self) -> String {
+        let format = |part: PartNumber| format!("{}{}", part.number, if part.is_last { " last" } else { "" });
+        self.part.map(format).unwrap_or_default()
+    }
+
+    /// Returns the checksum of the key, content type, expiry time and part number, combined with the value's
+    /// CRC-32. Because the checksum covers the part number, older builds without collection support reject a
+    /// collection's parts instead of restoring them as strings.
     fn checksum(&self, value_crc: u32) -> String {
         let mut crc = crc32fast::Hasher::new();
         let expires = self.expires_at_ms.unwrap_or_default().to_le_bytes();
-        [&self.key, self.content_type.as_bytes(), &expires, &value_crc.to_le_bytes()]
-            .iter()
-            .for_each(|part| crc.update(part));
+        [
+            &self.key,
+            self.content_type.as_bytes(),
+            &expires,
+            &value_crc.to_le_bytes(),
+            self.part_text().as_bytes(),
+        ]
+        .iter()
+        .for_each(|part| crc.update(part));
         format!("{:08x}", crc.finalize())
     }
 }
@@ -129,11 +175,14 @@ impl<W: Write> ArchiveWriter<W> {
     /// Writes the headers of an entry. `value_crc` is the CRC-32 of its value. The caller must then write the
     /// value and call [`ArchiveWriter::end_entry`].
     pub fn begin_entry(&mut self, entry: &ArchiveEntry, value_crc: u32) -> io::Result<()> {
-        let name = file_name(&entry.key);
+        self.index.keys += u64::from(entry.completes_key());
+        let suffix = entry.part.map(|part| format!("%part-{:06}.json", part.number)).unwrap_or_default();
+        let (name, part) = (file_name(&entry.key, &suffix), entry.part_text());
         let (content_type, encoding) =
             entry.content_type.split_once('\n').unwrap_or((&entry.content_type, ""));
         let expires = entry.expires_at_ms.map(|at| at.to_string()).unwrap_or_default();
-        let key = if name.contains("%~") { encode(&entry.key) } else { String::new() };
+        let key =
+            if name.contains("%~") || entry.part.is_some() { encode(&entry.key) } else { String::new() };
         let path = if name.len() > MAX_USTAR_NAME_LEN { &name } else { "" };
         let checksum = entry.checksum(value_crc);
         let records = [
@@ -142,6 +191,8 @@ impl<W: Write> ArchiveWriter<W> {
             (PAX_CONTENT_TYPE, content_type),
             (PAX_ENCODING, encoding),
             (PAX_EXPIRES, &expires),
+            (PAX_BLOCKS, if entry.is_block_string { "true" } else { "" }),
+            (PAX_PART, &part),
             (PAX_CHECKSUM, &checksum),
         ];
         let present = records.iter().filter(|(_, text)| !text.is_empty());
@@ -166,7 +217,6 @@ impl<W: Write> ArchiveWriter<W> {
 
     /// Finishes an entry whose value has `size` bytes.
     pub fn end_entry(&mut self, size: u64) -> io::Result<()> {
-        self.index.keys += 1;
         self.index.bytes += size;
         // Pad to a multiple of the tar block size.
         self.write_all(&[0; 512][..(size.next_multiple_of(512) - size) as usize])
@@ -198,11 +248,13 @@ pub fn read_entries(
     let (crc, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
     let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
     let mut found = ArchiveIndex::default();
+    // The key and the number of the part that must come next.
+    let mut unfinished: Option<(Vec<u8>, u64)> = None;
     for entry in archive.entries().map_err(tar_error)? {
         let mut entry = entry.map_err(tar_error)?;
         let (path, size) = (entry.path_bytes().into_owned(), entry.size());
         let name = text::escape(&path[..path.len().min(MAX_FILE_NAME_LEN)]);
-        // A sparse entry expands to any size that it claims, before its checksum can be verified.
+        // A sparse entry could expand to an arbitrary size before its checksum is verified.
         if entry.header().entry_type() != EntryType::Regular {
             return Err(corrupt_archive(&format!(
                 "{name} is not a regular file, so this is not a catstore backup"
@@ -234,6 +286,10 @@ pub fn read_entries(
                 name if name == PAX_CHECKSUM.as_bytes() => checksum = text,
                 name if name == PAX_CONTENT_TYPE.as_bytes() => metadata.content_type = text,
                 name if name == PAX_ENCODING.as_bytes() => encoding = format!("\n{text}"),
+                name if name == PAX_BLOCKS.as_bytes() => metadata.is_block_string = true,
+                name if name == PAX_PART.as_bytes() => {
+                    metadata.part = Some(PartNumber::parse(&text).ok_or_else(bad_metadata)?)
+                }
                 name if name == PAX_EXPIRES.as_bytes() => {
                     metadata.expires_at_ms = Some(text.parse().map_err(|_| bad_metadata())?)
                 }
@@ -247,10 +303,22 @@ pub fn read_entries(
         }
         metadata.key = decode(key.as_bytes()).map_err(|_| bad_metadata())?;
         metadata.content_type += &encoding;
+        let part = metadata.part.map(|part| (metadata.key.clone(), part.number));
+        if unfinished.take() != part.clone().filter(|(_, number)| *number != 1) {
+            return Err(corrupt_archive(&format!("a part of a collection is missing before {name}")));
+        }
+        if part.is_some() && size > MAX_PART_BYTES {
+            return Err(corrupt_archive(&format!("{name} is too large for a part of a collection")));
+        }
+        unfinished = part.filter(|_| !metadata.completes_key()).map(|(key, number)| (key, number + 1));
         let mut value =
             EntryReader { reader: &mut entry, crc: crc32fast::Hasher::new(), expected: checksum, name, size };
         visit(&metadata, &mut value)?;
-        found = ArchiveIndex { keys: found.keys + 1, bytes: found.bytes + size, ..found };
+        found = ArchiveIndex {
+            keys: found.keys + u64::from(metadata.completes_key()),
+            bytes: found.bytes + size,
+            ..found
+        };
     }
     found.crc32 = crc.get();
     let mut trailer = found.trailer();
@@ -258,7 +326,7 @@ pub fn read_entries(
         .into_inner()
         .read_exact(&mut trailer)
         .map_err(|_| corrupt_archive("it is truncated: the index is missing"))?;
-    if trailer == found.trailer() {
+    if trailer == found.trailer() && unfinished.is_none() {
         Ok(found)
     } else {
         Err(corrupt_archive("it does not match the checksum in its index"))
@@ -301,7 +369,8 @@ impl Read for EntryReader<'_> {
     }
 }
 
-fn corrupt_archive(reason: &str) -> Error {
+/// Returns the error for an archive that cannot be restored.
+pub fn corrupt_archive(reason: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("the archive is corrupt: {reason}"))
 }
 
@@ -318,14 +387,14 @@ pub fn content_type(entry: &ArchiveEntry) -> String {
     }
 }
 
-/// Returns the file name for a key. A name that is too long is truncated and ends with `%~` and a hash of the
-/// key.
-fn file_name(key: &[u8]) -> String {
+/// Returns the file name for a key. A name that is too long is truncated, and `%~` and a hash of the key are
+/// inserted before `suffix`.
+fn file_name(key: &[u8], suffix: &str) -> String {
     let name = encode(key);
-    if name.len() <= MAX_FILE_NAME_LEN {
-        return name;
+    if name.len() + suffix.len() <= MAX_FILE_NAME_LEN {
+        return name + suffix;
     }
-    let end = format!("%~{}", &blake3::hash(key).to_hex()[..16]);
+    let end = format!("%~{}{suffix}", &blake3::hash(key).to_hex()[..16]);
     let mut length = MAX_FILE_NAME_LEN - end.len();
     while !name.is_char_boundary(length) {
         length -= 1;
@@ -397,6 +466,8 @@ mod tests {
                         expires_at_ms: expires,
                         size,
                         modified_secs: 0,
+                        is_block_string: number == 1,
+                        part: (number >= 4).then_some(PartNumber { number: 1, is_last: true }),
                     },
                     value,
                 )
@@ -421,9 +492,12 @@ mod tests {
             (b"..", "%2E%2E"),
             ("é a\u{7f}\u{85}".as_bytes(), "é a%7F%C2%85"),
         ] {
-            assert_eq!((file_name(key), decode(name.as_bytes()).ok()), (name.to_owned(), Some(key.to_vec())));
+            assert_eq!(
+                (file_name(key, ""), decode(name.as_bytes()).ok()),
+                (name.to_owned(), Some(key.to_vec()))
+            );
         }
-        let [first, second] = [b'a', b'b'].map(|end| file_name(&[b"x".repeat(300), vec![end]].concat()));
+        let [first, second] = [b'a', b'b'].map(|end| file_name(&[b"x".repeat(300), vec![end]].concat(), ""));
         assert!(
             first.len() == MAX_FILE_NAME_LEN && second.len() == MAX_FILE_NAME_LEN && first != second,
             "{first}"

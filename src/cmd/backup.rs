@@ -3,22 +3,26 @@
 //!
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times.
 
-use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader};
+use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader, PartNumber};
+use super::loader::{Draft, Loader, Rejection};
 use super::options::{ClientArgs, arg_bytes};
-use super::{get, output, progress, signals, text};
+use super::{get, import, output, progress, signals, text};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix, slot, split_database};
-use crate::cluster::view::BackupView;
+use crate::cluster::view::{BackupView, CollectionPage, KeyType};
+use crate::codec;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
-use crate::kv::backup::{BackupRow, before_chunks, before_keys, read_chunk};
+use crate::kv::backup::{BackupRow, Export, ExportRange, Part, before_chunks, before_keys, read_chunk};
+use crate::kv::{Meta, ValueType};
 use crate::server::http::MAX_TTL_MS;
 use crate::system::{lower_thread_priority, parallel_map_while};
+use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -41,7 +45,7 @@ pub struct Args {
     /// Archive to write, replaced atomically; omit it or use `-` for standard output
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Back up only keys with this prefix
+    /// Back up only keys with this prefix, in every database
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
     #[command(flatten)]
@@ -54,7 +58,7 @@ pub struct RestoreArgs {
     /// Archive to read; omit it or use `-` for standard input
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Prepend this prefix to every key
+    /// Prepend this prefix to every key, within its database
     #[arg(long, value_name = "PREFIX", default_value = "")]
     into: OsString,
     /// Verify the archive without contacting a cluster
@@ -137,7 +141,17 @@ impl Args {
             } else {
                 0
             };
-            match self.write_group(&client, &mut archive, &missing, name) {
+            let written = match begin_group(&client, &missing) {
+                // The client has already retried for much longer than a failover takes.
+                Err(error) if error.code().is_unavailable() || error.code() == ErrorCode::Unreachable => {
+                    return Err(error);
+                }
+                Err(error) => Err(error),
+                Ok((group, backup)) => {
+                    self.write_group(&client, group, &backup, &mut archive, &missing, name)
+                }
+            };
+            match written {
                 Ok(slots) => missing = missing.difference(&slots),
                 Err(error) => {
                     let can_roll_back = archive.index == before || can_truncate;
@@ -171,21 +185,19 @@ impl Args {
         Ok(file)
     }
 
-    /// Backs up the group that owns the first of the `missing` slots. Writes only keys in missing slots, and
-    /// returns the slots that it covered.
+    /// Archives and releases the snapshot of `group`. Writes only keys in `missing` slots, and returns the
+    /// slots that it covered.
     fn write_group(
         &self,
         client: &Client,
+        group: u32,
+        backup: &BackupView,
         archive: &mut Archive,
         missing: &SlotSet,
         name: &str,
     ) -> Result<SlotSet> {
-        let (prefix, view) = (arg_bytes(&self.prefix), client.cached_view());
-        let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
-        let group = owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
-        let (backup, now) = (client.begin_backup(group)?, now_ms());
-
-        let mut rows = BackupRows { client, backup: &backup, rows: VecDeque::new(), next: None };
+        let (prefix, now) = (arg_bytes(&self.prefix), now_ms());
+        let mut rows = BackupRows { client, backup, rows: VecDeque::new(), next: None };
         // The intersection of the missing slots and those in the snapshot.
         let slots = missing.difference(&missing.difference(&backup.slots));
         if slots.is_empty() {
@@ -193,11 +205,13 @@ impl Args {
         }
         let bar = progress::bytes_bar(&format!("group {group}"), backup.bytes);
 
+        let filter = KeyFilter { slots: &slots, clock: backup.clock, now };
         let mut chunked = BTreeMap::new();
         // A prefix applies to each of the 16 Redis databases. Without one, a single pass covers all keys.
         for database in 0..if prefix.is_empty() { 1 } else { DATABASE_COUNT } {
             let prefix = &[&database_prefix(database), prefix].concat()[..];
             (rows.rows, rows.next) = (VecDeque::new(), Some(before_keys(prefix)));
+            let mut collections = None;
             while let Some(BackupRow::Key(key, record)) =
                 rows.next_if(|row| matches!(row, BackupRow::Key(..)))?
             {
@@ -205,19 +219,27 @@ impl Args {
                 if !key.starts_with(prefix) && key.as_slice() > prefix {
                     break;
                 }
-                let is_expired = meta.expires.is_some_and(|at| at <= backup.clock);
-                if is_expired || !slots.contains(slot) || !key.starts_with(prefix) {
+                let Some(entry) = filter.entry(key, meta).filter(|entry| entry.key.starts_with(prefix))
+                else {
                     continue;
-                }
-                let (size, modified) = (meta.size, meta.modified / 1000);
-                let entry = ArchiveEntry {
-                    key,
-                    content_type: meta.content_type.clone(),
-                    modified_secs: modified,
-                    // Convert from the group's clock, which may differ from the wall clock.
-                    expires_at_ms: meta.expires.map(|at| now + (at - backup.clock)),
-                    size,
                 };
+                let size = entry.size;
+                match meta.value_type {
+                    ValueType::String => {}
+                    ValueType::BlockString
+                    | ValueType::Hash
+                    | ValueType::List
+                    | ValueType::Set
+                    | ValueType::SortedSet
+                    | ValueType::Stream => {
+                        let (first, count) = collections.map_or_else(
+                            || (entry.key.clone(), 0),
+                            |Collections { first, count, .. }| (first, count),
+                        );
+                        collections = Some(Collections { first, last: entry.key, count: count + 1 });
+                        continue;
+                    }
+                }
                 if let Some(chunks) = meta.chunks {
                     chunked.insert((slot, chunks.upload), (entry, meta.checksum));
                     continue;
@@ -226,6 +248,9 @@ impl Args {
                 let written = written.and_then(|()| archive.write_all(record.value()));
                 written.and_then(|()| archive.end_entry(size)).map_err(write_error(name))?;
                 bar.inc(size);
+            }
+            if let Some(collections) = collections {
+                collections.write(&rows, &filter, archive, &bar, name)?;
             }
         }
         for (id, (entry, checksum)) in chunked {
@@ -250,6 +275,106 @@ impl Args {
     }
 }
 
+/// Takes a snapshot of the group that owns the first of the `missing` slots.
+fn begin_group(client: &Client, missing: &SlotSet) -> Result<(u32, BackupView)> {
+    let view = client.cached_view();
+    let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
+    let group = owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
+    Ok((group, client.begin_backup(group)?))
+}
+
+/// Selects the keys of a group's snapshot that belong in the archive.
+struct KeyFilter<'a> {
+    slots: &'a SlotSet,
+    /// The time of the snapshot on the group's clock and on the wall clock.
+    clock: u64,
+    now: u64,
+}
+
+impl KeyFilter<'_> {
+    /// Returns the entry for a key, unless it has expired or is outside `slots`.
+    fn entry(&self, key: Vec<u8>, meta: &Meta) -> Option<ArchiveEntry> {
+        let is_live = meta.expires.is_none_or(|at| at > self.clock);
+        (is_live && self.slots.contains(slot(&key))).then(|| ArchiveEntry {
+            key,
+            content_type: meta.content_type.clone(),
+            modified_secs: meta.modified / 1000,
+            expires_at_ms: meta.expires.map(|at| self.now.saturating_add(at - self.clock)),
+            size: meta.size,
+            part: None,
+            is_block_string: meta.value_type == ValueType::BlockString,
+        })
+    }
+}
+
+/// The collections and block strings among the records that have been read.
+struct Collections {
+    first: Vec<u8>,
+    last: Vec<u8>,
+    count: u64,
+}
+
+impl Collections {
+    /// Fetches and archives the collections and block strings, and checks that none is missing.
+    fn write(
+        self,
+        rows: &BackupRows<'_>,
+        filter: &KeyFilter<'_>,
+        archive: &mut Archive,
+        bar: &ProgressBar,
+        name: &str,
+    ) -> Result<()> {
+        let (mut next, expected_keys) =
+            (Some(ExportRange::new(self.first, self.last)), archive.index.keys + self.count);
+        let (mut number, mut elements, mut string) = (0, 0, None);
+        while let Some(range) = next {
+            let export = rows.export(&range)?;
+            next = export.next;
+            for Part { key, meta, data, is_last } in export.parts {
+                let Some(entry) = filter.entry(key, &meta) else { continue };
+                bar.inc(data.len() as u64);
+                if meta.value_type.is_string() {
+                    // The entry's checksum precedes its value.
+                    let (file, hasher) = string.get_or_insert_with(|| {
+                        (tempfile::spooled_tempfile(MAX_BUFFERED_VALUE as usize), crc32fast::Hasher::new())
+                    });
+                    hasher.update(&data);
+                    file.write_all(&data).map_err(write_error("a temporary file"))?;
+                    elements += data.len() as u64;
+                } else {
+                    let page = parse_page(&entry, &data)?;
+                    number += 1;
+                    elements += page.items.iter().filter(|item| item.is_element()).count() as u64;
+                    let (size, part) = (data.len() as u64, Some(PartNumber { number, is_last }));
+                    let written = archive
+                        .begin_entry(&ArchiveEntry { size, part, ..entry.clone() }, crc32fast::hash(&data));
+                    written.and_then(|()| archive.write_all(&data)).map_err(write_error(name))?;
+                    archive.end_entry(size).map_err(write_error(name))?;
+                }
+                if !is_last {
+                    continue;
+                }
+                if meta.collection.is_none_or(|collection| collection.length != elements) {
+                    let detail = format!("the value of {} is incomplete", text::escape(&entry.key));
+                    return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
+                }
+                (number, elements) = (0, 0);
+                if let Some((mut file, hasher)) = string.take() {
+                    let written = file.rewind().and_then(|()| archive.begin_entry(&entry, hasher.finalize()));
+                    let written = written.and_then(|()| io::copy(&mut file, archive));
+                    written.and_then(|size| archive.end_entry(size)).map_err(write_error(name))?;
+                }
+            }
+        }
+        match archive.index.keys == expected_keys {
+            true => Ok(()),
+            false => {
+                Err(Error::new(ErrorCode::Corrupt, "the node did not return all collections of its snapshot"))
+            }
+        }
+    }
+}
+
 /// A cursor over the rows of a group's snapshot. Fetches rows on demand and releases the snapshot when
 /// dropped.
 struct BackupRows<'a> {
@@ -267,6 +392,13 @@ impl Drop for BackupRows<'_> {
 }
 
 impl BackupRows<'_> {
+    fn export(&self, range: &ExportRange) -> Result<Export> {
+        let malformed =
+            |error| Error::new(ErrorCode::Corrupt, "the node sent malformed collections").cause(error);
+        let bytes = self.client.export_backup(self.backup, &codec::encode(range).map_err(malformed)?)?;
+        codec::decode(&bytes.into()).map_err(malformed)
+    }
+
     /// Returns the next row if it satisfies `predicate`.
     fn next_if(&mut self, predicate: impl Fn(&BackupRow) -> bool) -> Result<Option<BackupRow>> {
         while let Some(after) = self.next.take_if(|_| self.rows.is_empty()) {
@@ -280,7 +412,11 @@ impl BackupRows<'_> {
     /// Advances to the chunks of the value `id` (slot and upload ID), which must sort after all rows returned
     /// so far.
     fn seek(&mut self, id: (u16, u64)) {
-        let is_before = |row: &BackupRow| !matches!(row, BackupRow::Chunk(other, _) if *other >= id);
+        let is_before = |row: &BackupRow| match row {
+            BackupRow::Key(..) => true,
+            BackupRow::Chunk(other, _) => *other < id,
+            BackupRow::Member => false,
+        };
         while self.rows.front().is_some_and(is_before) {
             self.rows.pop_front();
         }
@@ -310,20 +446,23 @@ impl RestoreArgs {
             .map_err(|error| Error::new(ErrorCode::Usage, format!("cannot read {name}")).cause(error))?;
         let bar = progress::bytes_bar(&name, metadata.len());
         let length = metadata.is_file().then_some(metadata.len());
-        let reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
+        let mut reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
+        // An archive starts with a PAX header, never with the name of a key.
+        if reader.fill_buf().map_err(read_error)?.starts_with(b"REDIS") {
+            return Err(import::rdb_error());
+        }
         let (index, expired) = match self.dry_run {
             true => (archive::read_entries(reader, length, verify_entry)?, 0),
             false => self.restore(reader, length)?,
         };
         bar.finish_and_clear();
         let ArchiveIndex { keys, bytes, .. } = index;
-        let verb = if self.dry_run { "verified" } else { "restored" };
+        let totals = format!("{}, {}", text::pluralize(keys, "key"), text::format_bytes(bytes));
+        if self.dry_run {
+            return output::write(format!("{}: verified {totals}\n", text::sanitize(&name)).as_bytes());
+        }
         let expired_note = if expired > 0 { format!("; skipped {expired} expired") } else { String::new() };
-        output::eprint_if_terminal(format!(
-            "{name}: {verb} {}, {}{expired_note}",
-            text::pluralize(keys, "key"),
-            text::format_bytes(bytes)
-        ));
+        output::eprint_if_terminal(format!("{name}: restored {totals}{expired_note}"));
         Ok(())
     }
 
@@ -331,8 +470,17 @@ impl RestoreArgs {
     /// keys skipped because they had expired.
     fn restore(&self, reader: impl Read, length: Option<u64>) -> Result<(ArchiveIndex, u64)> {
         let client = self.client.connect()?;
+        let (mut loader, mut draft) = (Loader::new(&client, &self.client)?, None);
         let (sender, receiver) = sync_channel::<PendingPut>(RESTORE_CONCURRENCY);
         let (receiver, failed, done) = (Mutex::new(receiver), OnceLock::new(), AtomicU64::new(0));
+        let rejected = AtomicU64::new(0);
+        let reject = |key: &[u8], reason: &str| {
+            rejected.fetch_add(1, Relaxed);
+            output::eprint_line(format!("cannot restore \"{}\": {reason}", text::escape(key)));
+        };
+        let report_rejections = |loader: &mut Loader<'_>| {
+            loader.rejections.drain(..).for_each(|Rejection { key, reason }| reject(&key, &reason));
+        };
         let put = |_: &()| {
             loop {
                 let next = receiver.lock().recv();
@@ -343,6 +491,7 @@ impl RestoreArgs {
                 let options = PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
                 match client.put_with(&key, value, options) {
                     Ok(_) => _ = done.fetch_add(1, Relaxed),
+                    Err(error) if error.code() == ErrorCode::ValueTooLarge => reject(&key, error.detail()),
                     Err(error) => _ = failed.set(error.context(&text::escape(&key))),
                 }
             }
@@ -358,18 +507,38 @@ impl RestoreArgs {
                     .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(MAX_TTL_MS)));
                 let key = self.target(&entry.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
-                    expired += 1;
+                    expired += u64::from(entry.completes_key());
+                    draft.take().into_iter().for_each(|draft| loader.abandon(draft));
                     return verify_entry(entry, value);
                 }
                 let content_type = archive::content_type(entry);
-                if entry.size > MAX_BUFFERED_VALUE {
+                if let Some(part) = entry.part {
+                    let page = read_page(entry, value)?;
+                    if part.number == 1 {
+                        draft = Some(Draft::new(key, page.key_type));
+                    }
+                    draft.as_mut().map_or(Ok(()), |draft| loader.extend(draft, page.items))?;
+                    let Some(draft) = draft.take_if(|_| part.is_last) else { return Ok(()) };
+                    loader.finish(draft, entry.expires_at_ms)?;
+                    report_rejections(&mut loader);
+                } else if entry.size > MAX_BUFFERED_VALUE {
                     let mut file = tempfile::tempfile().map_err(read_error)?;
                     io::copy(value, &mut file).and_then(|_| file.rewind()).map_err(read_error)?;
                     value.verify(entry)?;
-                    let options =
-                        PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
-                    client.put_file(&key, &mut file, options)?;
-                    done.fetch_add(1, Relaxed);
+                    if entry.is_block_string {
+                        loader.put_blocks(key, &mut file, entry.size, entry.expires_at_ms)?;
+                        report_rejections(&mut loader);
+                    } else {
+                        let options =
+                            PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
+                        match client.put_file(&key, &mut file, options) {
+                            Ok(_) => _ = done.fetch_add(1, Relaxed),
+                            Err(error) if error.code() == ErrorCode::ValueTooLarge => {
+                                reject(&key, error.detail())
+                            }
+                            Err(error) => return Err(error.context(&text::escape(&key))),
+                        }
+                    }
                 } else {
                     let mut bytes = Vec::with_capacity(entry.size as usize);
                     value.read_to_end(&mut bytes).map_err(read_error)?;
@@ -382,8 +551,18 @@ impl RestoreArgs {
             });
             drop(sender);
         });
-        match failed.into_inner().map_or(read, Err) {
-            Ok(index) => Ok((index, expired)),
+        draft.into_iter().for_each(|draft| loader.abandon(draft));
+        let flushed = loader.flush();
+        report_rejections(&mut loader);
+        done.fetch_add(loader.written, Relaxed);
+        match failed.into_inner().map_or(read, Err).and_then(|index| flushed.map(|()| index)) {
+            Ok(index) => match rejected.into_inner() {
+                0 => Ok((index, expired)),
+                count => {
+                    let detail = format!("the cluster rejected {}", text::pluralize(count, "key"));
+                    Err(Error::new(ErrorCode::Conflict, detail).hint("all other keys were restored"))
+                }
+            },
             Err(error) => {
                 let detail = match done.into_inner() {
                     done if done < sent => format!("at least {done} of the first {sent} keys were restored"),
@@ -413,8 +592,27 @@ impl RestoreArgs {
 
 /// Reads a value to the end and verifies its checksum.
 fn verify_entry(entry: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<()> {
+    if entry.part.is_some() {
+        return read_page(entry, value).map(drop);
+    }
     io::copy(value, &mut io::sink()).map_err(read_error)?;
     value.verify(entry)
+}
+
+/// Reads and verifies a part of a collection.
+fn read_page(entry: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<CollectionPage> {
+    let mut json = Vec::new();
+    value.read_to_end(&mut json).map_err(read_error)?;
+    value.verify(entry)?;
+    parse_page(entry, &json)
+}
+
+fn parse_page(entry: &ArchiveEntry, json: &[u8]) -> Result<CollectionPage> {
+    let page =
+        serde_json::from_slice(json).ok().filter(|page: &CollectionPage| page.key_type != KeyType::String);
+    page.ok_or_else(|| {
+        archive::corrupt_archive(&format!("a part of {} is malformed", text::escape(&entry.key)))
+    })
 }
 
 fn now_ms() -> u64 {

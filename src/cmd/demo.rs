@@ -145,10 +145,11 @@ impl DemoNode {
         output::write(format!("$ {} {}\n", program(), arguments.join(" ")).as_bytes())?;
         let mut child = Command::new(std::env::current_exe().map_err(spawn_error)?)
             .args(arguments)
-            // The user's `CATSTORE_*` variables must not affect the demo.
+            // The user's `CATSTORE_*` variables must not affect the demo, except for the number of threads.
             .env_clear()
             .env(EXIT_WITH_PARENT_ENV, "1")
             .env("RUST_LOG", "error")
+            .envs(std::env::var_os("CATSTORE_THREADS").map(|threads| ("CATSTORE_THREADS", threads)))
             .current_dir(dir)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -1,8 +1,9 @@
-//! `catstore get KEY`: prints a value, or writes it to a file.
+//! `catstore get KEY`: prints a value or the elements of a collection, or writes them to a file.
 
-use super::options::{ClientArgs, arg_bytes};
+use super::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use super::{output, progress, signals, text};
-use crate::client::{Client, Download, MAX_BUFFERED_BYTES, ResumePoint, ValueMetadata};
+use crate::client::{Client, CollectionPage, Download, Item, MAX_BUFFERED_BYTES, ResumePoint, ValueMetadata};
+use crate::cluster::slots::split_database;
 use crate::error::{Error, ErrorCode, Result};
 use std::ffi::OsString;
 use std::fs::{File, Permissions};
@@ -27,6 +28,8 @@ pub struct Args {
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
@@ -35,10 +38,21 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let is_stdout = |path: &PathBuf| ["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name);
-        let metadata = match &self.output {
-            Some(path) if !is_stdout(path) => self.download_to_path(&client, path)?,
-            None if output::is_terminal() => self.print_to_terminal(&client)?,
-            _ => self.copy(&client, &mut io::stdout())?,
+        let path = self.output.as_ref().filter(|path| !is_stdout(path));
+        let downloaded = match path {
+            Some(path) => self.download_to_path(&client, path),
+            None if self.output.is_none() && output::is_terminal() => self.print_to_terminal(&client),
+            None => self.copy(&client, &mut io::stdout()),
+        };
+        let metadata = match downloaded {
+            // A collection cannot be downloaded.
+            Err(error) if error.code() == ErrorCode::BadRequest => {
+                return match path {
+                    Some(path) => self.save_collection(&client, path),
+                    None => self.copy_collection(&client, output::write),
+                };
+            }
+            result => result?,
         };
         if let Some(lag) = metadata.replica_lag {
             let key = text::escape(arg_bytes(&self.key));
@@ -49,8 +63,43 @@ impl Args {
         Ok(())
     }
 
+    /// Passes the lines of each page of a collection to `write`.
+    fn copy_collection(&self, client: &Client, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        let key = &self.database.key(&self.key)[..];
+        let fetch = |cursor: Option<&str>| {
+            client.collection_page(key, cursor, self.stale)?.ok_or_else(|| key_not_found(key))
+        };
+        let mut page: CollectionPage = fetch(None)?;
+        let first_version = page.version;
+        loop {
+            write(page.items.iter().map(format_item).collect::<String>().as_bytes())?;
+            let Some(cursor) = &page.cursor else { break };
+            page = fetch(Some(cursor))?;
+        }
+        if page.version != first_version {
+            let key = text::escape(arg_bytes(&self.key));
+            output::eprint_line(format!(
+                "{key} changed while it was read; elements may be missing or repeated"
+            ));
+        }
+        Ok(())
+    }
+
+    fn save_collection(&self, client: &Client, path: &Path) -> Result<()> {
+        let copy = |file: &mut File| {
+            self.copy_collection(client, |lines| file.write_all(lines).map_err(write_error(path)))
+        };
+        let Some(target) = replaceable_target(path)? else {
+            return copy(&mut File::options().append(true).open(path).map_err(write_error(path))?);
+        };
+        let (mut file, temp_path) = create_sibling_temp_file(&target, 0o666).map_err(write_error(path))?;
+        signals::remove_on_signal(&temp_path)?;
+        copy(&mut file)?;
+        replace_file(&file, temp_path, &target)
+    }
+
     fn download<'a>(&self, client: &'a Client, resume_point: ResumePoint) -> Result<Download<'a>> {
-        let key = arg_bytes(&self.key);
+        let key = &self.database.key(&self.key)[..];
         client.download(key, self.stale, resume_point)?.ok_or_else(|| match self.stale {
             true => key_not_found(key).hint("a lagging replica may not have it yet; retry without --stale"),
             false => key_not_found(key),
@@ -85,14 +134,8 @@ impl Args {
     }
 
     fn download_to_path(&self, client: &Client, path: &Path) -> Result<ValueMetadata> {
-        let existing = std::fs::metadata(path).ok();
-        // These paths refer to open descriptors. The shell may have opened one for appending, so the file
-        // must not be replaced.
-        let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|root| path.starts_with(root));
-        if !is_descriptor && existing.is_none_or(|existing| existing.is_file()) {
-            // Replace the target of a symbolic link rather than the link itself.
-            let target = std::fs::canonicalize(path).or_else(|_| std::path::absolute(path));
-            return self.download_to_file(client, &target.map_err(write_error(path))?);
+        if let Some(target) = replaceable_target(path)? {
+            return self.download_to_file(client, &target);
         }
         if self.resume {
             let detail =
@@ -125,18 +168,16 @@ impl Args {
             file.set_len(0).map_err(write_error(target))?;
             result = self.download_remainder(client, &mut file);
         }
+        let is_not_a_string =
+            |error: &Error| matches!(error.code(), ErrorCode::NotFound | ErrorCode::BadRequest);
         let metadata = match result {
-            Err(error) if self.resume && !is_mismatch(&error) && error.code() != ErrorCode::NotFound => {
+            Err(error) if self.resume && !is_mismatch(&error) && !is_not_a_string(&error) => {
                 let _ = temp_path.keep();
                 return Err(error.hint("run the same command again to resume the download"));
             }
             result => result?,
         };
-        if let Ok(existing) = std::fs::metadata(target) {
-            file.set_permissions(existing.permissions()).map_err(write_error(target))?;
-        }
-        temp_path.persist(target).map_err(|error| write_error(target)(error.error))?;
-        Ok(metadata)
+        replace_file(&file, temp_path, target).map(|()| metadata)
     }
 
     /// Creates a temporary file next to `target`. With `--resume`, reopens the one that an earlier run left.
@@ -177,6 +218,42 @@ impl Args {
     }
 }
 
+/// Formats an element as a line of escaped, tab-separated columns.
+fn format_item(item: &Item) -> String {
+    let columns: Vec<&[u8]> = match item {
+        Item::Value(value) => vec![&value.0],
+        Item::Field { field, value } => vec![&field.0, &value.0],
+        Item::Scored { member, score } => vec![&member.0, score.as_bytes()],
+        Item::Entry { id, fields } => {
+            let strings = fields.iter().flat_map(|(field, value)| [&field.0[..], &value.0[..]]);
+            std::iter::once(id.as_bytes()).chain(strings).collect()
+        }
+        Item::Group { .. } | Item::Consumer { .. } | Item::Pending { .. } | Item::StreamState { .. } => {
+            return String::new();
+        }
+    };
+    columns.into_iter().map(text::escape).collect::<Vec<_>>().join("\t") + "\n"
+}
+
+/// Returns the file to replace for `path`, or `None` if `path` must be appended to instead.
+fn replaceable_target(path: &Path) -> Result<Option<PathBuf>> {
+    // These paths refer to open descriptors. The shell may have opened one for appending.
+    let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|root| path.starts_with(root));
+    if is_descriptor || std::fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {
+        return Ok(None);
+    }
+    // Replace the target of a symbolic link rather than the link itself.
+    std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).map(Some).map_err(write_error(path))
+}
+
+/// Renames a temporary file to `target`, preserving the permissions of `target`.
+fn replace_file(file: &File, temp_path: TempPath, target: &Path) -> Result<()> {
+    if let Ok(existing) = std::fs::metadata(target) {
+        file.set_permissions(existing.permissions()).map_err(write_error(target))?;
+    }
+    temp_path.persist(target).map_err(|error| write_error(target)(error.error))
+}
+
 /// Creates a temporary file in the directory of `target`, so that it can be renamed to `target`. The umask
 /// applies to `mode`.
 pub fn create_sibling_temp_file(target: &Path, mode: u32) -> io::Result<(File, TempPath)> {
@@ -193,5 +270,7 @@ pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
 
 /// Returns the error for a key that does not exist.
 pub fn key_not_found(key: &[u8]) -> Error {
-    Error::new(ErrorCode::NotFound, format!("the key {} does not exist", text::escape(key)))
+    let (database, name) = split_database(key);
+    let place = if database == 0 { String::new() } else { format!(" in database {database}") };
+    Error::new(ErrorCode::NotFound, format!("the key {} does not exist{place}", text::escape(name)))
 }

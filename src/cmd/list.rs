@@ -1,9 +1,8 @@
 //! `catstore list [PREFIX]`: lists keys in byte order.
 
-use super::options::{ClientArgs, arg_bytes};
+use super::options::{ClientArgs, DatabaseArgs};
 use super::{output, text};
-use crate::client::Scan;
-use crate::cluster::view::ListedKey;
+use crate::cluster::view::{KeyType, ListedKey};
 use crate::error::Result;
 use serde_json::json;
 use std::ffi::OsString;
@@ -33,6 +32,8 @@ pub struct Args {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
@@ -40,10 +41,16 @@ impl Args {
     /// Lists the keys.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
-        let mut keys = client.scan(arg_bytes(&self.prefix));
+        let mut keys = client.scan(self.database.prefix(&self.prefix));
         if let Some(key) = &self.after {
-            keys = keys.after(arg_bytes(key));
+            keys = keys.after(self.database.prefix(key));
         }
+        let prefix_len = self.database.prefix_len();
+        let mut keys = keys.map(|listed| {
+            let mut listed = listed?;
+            listed.key.0.drain(..prefix_len.min(listed.key.0.len()));
+            Ok(listed)
+        });
         let mut remaining = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         if self.json {
             return write_json(&mut keys, remaining);
@@ -63,11 +70,13 @@ impl Args {
 }
 
 fn line(listed: &ListedKey) -> String {
-    format!("{}\t{}\t{}\n", text::escape(&listed.key.0), listed.size, listed.version)
+    format!("{}\t{}\t{}\t{}\n", text::escape(&listed.key.0), listed.size, listed.version, listed.key_type)
 }
 
 fn table(keys: &[ListedKey]) -> String {
-    let row = |ListedKey { key, size, version, content_type, .. }: &ListedKey| {
+    let row = |ListedKey { key, key_type, size, version, content_type, .. }: &ListedKey| {
+        let is_typed_string = *key_type == KeyType::String && !content_type.is_empty();
+        let content_type = if is_typed_string { content_type.as_str() } else { key_type.as_str() };
         let (key, content_type) = (text::escape(&key.0), text::escape(content_type.as_bytes()));
         format!("{key}\t{}\t{version}\t{content_type}", text::format_bytes(*size))
     };
@@ -76,7 +85,7 @@ fn table(keys: &[ListedKey]) -> String {
 
 /// Streams the keys as one JSON document, in bounded memory. If more keys remain, `after` holds the last key
 /// listed. An error after output has begun is reported in the `problem` field.
-fn write_json(keys: &mut Scan<'_>, limit: usize) -> Result<()> {
+fn write_json(keys: &mut impl Iterator<Item = Result<ListedKey>>, limit: usize) -> Result<()> {
     let (mut text, mut last) = ("{\"keys\":[".to_owned(), None);
     for listed in keys.take(limit) {
         match listed {
@@ -112,12 +121,20 @@ mod tests {
 
     fn listed(key: &[u8]) -> ListedKey {
         let key = JsonBytes(key.to_vec());
-        ListedKey { key, version: 7, size: 5, modified: 0, content_type: "a/b".into(), value: None }
+        ListedKey {
+            key,
+            key_type: Default::default(),
+            version: 7,
+            size: 5,
+            modified: 0,
+            content_type: "a/b".into(),
+            value: None,
+        }
     }
 
     #[test]
     fn formats_keys_as_lines_and_tables() {
-        assert_eq!(line(&listed(b"a\tb")), "a\\tb\t5\t7\n");
+        assert_eq!(line(&listed(b"a\tb")), "a\\tb\t5\t7\tstring\n");
         assert_eq!(table(&[listed(b"a")]), "KEY     SIZE  VERSION  TYPE\na    5 bytes        7  a/b\n");
     }
 }

@@ -15,9 +15,12 @@
 mod archive;
 pub mod backup;
 pub mod bench;
+mod delete_prefix;
 pub mod demo;
 pub mod get;
+pub mod import;
 pub mod list;
+mod loader;
 pub mod logging;
 pub mod maintenance;
 pub mod nodes;
@@ -26,12 +29,14 @@ pub mod output;
 pub mod progress;
 pub mod put;
 pub mod rebalance;
+mod redis_connection;
 pub mod signals;
 pub mod stat;
 pub mod status;
 pub mod text;
 pub mod token;
 pub mod verify;
+pub mod watch;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -68,16 +73,26 @@ pub enum CliCommand {
     /// Store the contents of a file under a key
     PutFile(put::FileArgs),
     /// Print the value of a key
+    ///
+    /// A collection is printed with one element per line: a value, a field and its value, a member and its
+    /// score, or an entry ID and its fields. Columns are separated by tabs, and escaped as in `list`.
     Get(get::Args),
     /// Show the type, size, version and TTL of a key
     Stat(stat::Args),
-    /// Delete a key
+    /// Delete a key, or all keys with a prefix
     Delete(put::DeleteArgs),
     /// List keys in byte order
     ///
-    /// Prints a table on a terminal, and otherwise the key, size and version separated by tabs. Backslashes,
+    /// Prints a table on a terminal, and otherwise the key, size, version and type separated by tabs. Backslashes,
     /// control characters and invalid UTF-8 are escaped as `\\`, `\n` and `\x00`.
     List(list::Args),
+    /// Print changes to keys as they happen
+    ///
+    /// Prints the event (put, delete or expire), key, version, type and, with --values, the value, separated by tabs
+    /// and escaped as in `list`. With --initial, `synced` follows the existing keys.
+    /// Reconnects to any node without missing a change. If changes were missed anyway, for example because of
+    /// `clear`, prints `reset`. It then lists the keys again if --initial is set, and fails otherwise.
+    Watch(watch::Args),
     /// Delete every key in a group, or in all groups
     Clear(maintenance::ClearArgs),
     /// Close a node's store without stopping the process
@@ -101,6 +116,12 @@ pub enum CliCommand {
     Backup(backup::Args),
     /// Restore keys from a backup
     Restore(backup::RestoreArgs),
+    /// Copy the keys of a Redis server
+    ///
+    /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces keys that
+    /// exist. The copy is not a snapshot, so stop the writers first. Keys that cannot be imported are reported on
+    /// standard error, and the exit code is then 4.
+    Import(import::Args),
     /// Measure the throughput and latency of a cluster
     ///
     /// Creates --keys temporary keys, reads and writes them for --seconds, and deletes them. Latency is
@@ -155,6 +176,7 @@ impl Cli {
             CliCommand::Stat(args) => args.run(),
             CliCommand::Delete(args) => args.run(),
             CliCommand::List(args) => args.run(),
+            CliCommand::Watch(args) => args.run(),
             CliCommand::Clear(args) => args.run(),
             CliCommand::Close(args) => args.run(true),
             CliCommand::Open(args) => args.run(false),
@@ -165,6 +187,7 @@ impl Cli {
             CliCommand::Verify(args) => args.run(),
             CliCommand::Backup(args) => args.run(),
             CliCommand::Restore(args) => args.run(),
+            CliCommand::Import(args) => args.run(),
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),

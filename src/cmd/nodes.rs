@@ -6,7 +6,7 @@ use crate::client::parse_address;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::node::{MasterOptions, WorkerOptions, recover_topology, run_master, run_worker};
-use crate::server::listen;
+use crate::server::{SCRIPT_PARSER, listen};
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -95,6 +95,10 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", default_value = "1GiB")]
     #[arg(value_parser = parse_size)]
     reserve: usize,
+    /// Retain changes for this long, so that watchers can resume
+    #[arg(long, value_name = "DURATION", env = "CATSTORE_WATCH_HISTORY", default_value = "5m")]
+    #[arg(value_parser = parse_duration)]
+    watch_history: Duration,
     #[command(flatten)]
     pub(super) node: NodeArgs,
 }
@@ -158,7 +162,7 @@ impl WorkerArgs {
         }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
-        run_worker(options, listen)
+        run_worker(options, listen, SCRIPT_PARSER)
     }
 
     /// Builds the server options. `legacy_master` is the value of `$MASTER`.
@@ -185,6 +189,7 @@ impl WorkerArgs {
             files: self.files,
             max_value: self.max_value as u64,
             reserve: self.reserve as u64,
+            watch_history: self.watch_history,
             quorum_reads: self.reads == "quorum",
         })
     }

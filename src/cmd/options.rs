@@ -3,6 +3,7 @@
 use super::logging::LogFormat;
 use super::{output, text};
 use crate::client::{Client, parse_address};
+use crate::cluster::slots::{DATABASE_COUNT, database_prefix};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{NodeOptions, NodeTls, Tokens};
 use crate::reload::Reloadable;
@@ -43,6 +44,31 @@ pub struct ClientArgs {
     pub token: AuthArgs,
 }
 
+/// Selects the Redis database of a command's keys.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct DatabaseArgs {
+    /// Redis database, 0 to 15
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_database)]
+    db: u8,
+}
+
+impl DatabaseArgs {
+    /// Returns the stored form of a key prefix.
+    pub fn prefix(self, prefix: &OsStr) -> Vec<u8> {
+        [&database_prefix(self.db), arg_bytes(prefix)].concat()
+    }
+
+    /// Returns the stored form of a key. An empty key stays empty, so that it is rejected in every database.
+    pub fn key(self, name: &OsStr) -> Vec<u8> {
+        if name.is_empty() { Vec::new() } else { self.prefix(name) }
+    }
+
+    /// Returns the length of the database prefix in stored keys.
+    pub fn prefix_len(self) -> usize {
+        database_prefix(self.db).len()
+    }
+}
+
 /// Options of both masters and workers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Node options")]
@@ -72,6 +98,9 @@ pub struct NodeArgs {
     #[arg(long, conflicts_with = "token_file", env = "CATSTORE_INSECURE")]
     #[arg(value_parser = BoolishValueParser::new())]
     pub insecure: bool,
+    /// Reject Lua scripts (EVAL). Use the same setting on every node
+    #[arg(long, env = "CATSTORE_NO_SCRIPTS", value_parser = BoolishValueParser::new())]
+    pub no_scripts: bool,
     /// Number of threads that handle requests [default: one per CPU]
     #[arg(long, value_name = "N", env = "CATSTORE_THREADS")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
@@ -163,6 +192,7 @@ impl NodeArgs {
             tokens: self.token.file().map(Tokens::open).transpose()?,
             tls,
             insecure: self.insecure,
+            no_scripts: self.no_scripts,
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(default_row_cache_size),
         })
@@ -195,6 +225,12 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
 /// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
+}
+
+/// Parses the number of a Redis database.
+pub fn parse_database(text: &str) -> Result<u8, String> {
+    let database = text.parse().ok().filter(|database| *database < DATABASE_COUNT);
+    database.ok_or_else(|| "databases are 0 to 15".to_owned())
 }
 
 /// Returns the raw bytes of an argument. Keys and values do not have to be UTF-8.

@@ -1,11 +1,11 @@
 //! `catstore put KEY VALUE`, `catstore put-file KEY PATH`, and `catstore delete KEY`.
 
 use super::get::key_not_found;
-use super::options::{ClientArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration};
-use super::{output, progress, text};
+use super::options::{ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration};
+use super::{delete_prefix, output, progress, text};
 use crate::client::{Client, Condition, PutOptions, ReadSeek};
 use crate::error::{Error, ErrorCode, Result};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Cursor, Read, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -27,6 +27,8 @@ pub struct Args {
     #[command(flatten)]
     condition: ConditionArgs,
     #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
@@ -44,6 +46,8 @@ pub struct FileArgs {
     _resume: bool,
     #[command(flatten)]
     condition: ConditionArgs,
+    #[command(flatten)]
+    database: DatabaseArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -66,11 +70,22 @@ struct ConditionArgs {
 #[derive(Debug, clap::Args)]
 pub struct DeleteArgs {
     /// Key to delete
-    #[arg(value_name = "KEY")]
-    key: OsString,
+    #[arg(value_name = "KEY", required_unless_present = "prefix")]
+    key: Option<OsString>,
+    /// Delete every key that starts with this prefix; not atomic
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "if_version"])]
+    prefix: Option<OsString>,
+    /// With --prefix, print the keys instead of deleting them
+    #[arg(long, conflicts_with = "key")]
+    dry_run: bool,
+    /// With --prefix, do not ask for confirmation
+    #[arg(short, long, conflicts_with = "key")]
+    yes: bool,
     /// Delete only if the key has this version
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
+    #[command(flatten)]
+    database: DatabaseArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -85,13 +100,22 @@ impl ConditionArgs {
 }
 
 impl DeleteArgs {
-    /// Deletes the key.
+    /// Deletes the key, or the keys with the prefix.
     pub fn run(self) -> Result<()> {
-        let condition = self.if_version.map_or(Condition::Any, Condition::Version);
-        if !self.client.connect()?.delete_if(arg_bytes(&self.key), condition)? {
-            return Err(key_not_found(arg_bytes(&self.key)));
+        match self.prefix.as_deref().map(|prefix| self.database.key(prefix)) {
+            Some(prefix) if self.dry_run => delete_prefix::dry_run(&self.client, &prefix),
+            Some(prefix) => delete_prefix::delete(&self.client, &prefix, self.yes),
+            None => self.delete_key(self.key.as_deref().unwrap_or_default()),
         }
-        output::eprint_if_terminal(format!("{}: deleted", text::escape(arg_bytes(&self.key))));
+    }
+
+    fn delete_key(&self, name: &OsStr) -> Result<()> {
+        let key = &self.database.key(name);
+        let condition = self.if_version.map_or(Condition::Any, Condition::Version);
+        if !self.client.connect()?.delete_if(key, condition)? {
+            return Err(key_not_found(key));
+        }
+        output::eprint_if_terminal(format!("{}: deleted", text::escape(arg_bytes(name))));
         Ok(())
     }
 }
@@ -101,7 +125,8 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let destination = Destination {
             client: self.client.connect()?,
-            key: arg_bytes(&self.key),
+            key: &self.database.key(&self.key),
+            name: arg_bytes(&self.key),
             condition: &self.condition,
         };
         match arg_bytes(&self.value) {
@@ -116,7 +141,8 @@ impl FileArgs {
     pub fn run(self) -> Result<()> {
         let destination = Destination {
             client: self.client.connect()?,
-            key: arg_bytes(&self.key),
+            key: &self.database.key(&self.key),
+            name: arg_bytes(&self.key),
             condition: &self.condition,
         };
         let opened = File::open(&self.path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
@@ -138,6 +164,8 @@ impl FileArgs {
 struct Destination<'a> {
     client: Client,
     key: &'a [u8],
+    /// The key as the user typed it, without the database prefix.
+    name: &'a [u8],
     condition: &'a ConditionArgs,
 }
 
@@ -169,7 +197,7 @@ impl Destination<'_> {
         });
         let length =
             length.map_err(|error| Error::new(ErrorCode::Io, "cannot read the file").cause(error))?;
-        let bar = progress::bytes_bar(&text::escape(self.key), length);
+        let bar = progress::bytes_bar(&text::escape(self.name), length);
         let progress = |done| bar.set_position(done);
         let is_resumable = upload_id.is_some();
         let content_type = guess_content_type(path, &head);
@@ -193,7 +221,7 @@ impl Destination<'_> {
             0 => String::new(),
             voters => format!(", durable on at least {} of {voters} voters", voters / 2 + 1),
         };
-        let (key, size) = (text::escape(self.key), text::format_bytes(length));
+        let (key, size) = (text::escape(self.name), text::format_bytes(length));
         output::eprint_if_terminal(format!("{key}: {size}, version {}{durability}", stored.version));
         Ok(())
     }

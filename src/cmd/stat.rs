@@ -1,7 +1,7 @@
 //! `catstore stat KEY`: shows the metadata of a key.
 
 use super::get::key_not_found;
-use super::options::{ClientArgs, arg_bytes};
+use super::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use super::{output, text};
 use crate::cluster::view::JsonBytes;
 use crate::error::Result;
@@ -9,9 +9,6 @@ use serde_json::json;
 use std::ffi::OsString;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-
-/// The Redis data type of a key. Strings are the only type that catstore stores.
-const KEY_TYPE: &str = "string";
 
 /// Arguments of `catstore stat`.
 #[derive(Debug, clap::Args)]
@@ -23,19 +20,22 @@ pub struct Args {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
 impl Args {
     /// Prints the metadata of the key.
     pub fn run(self) -> Result<()> {
-        let key = arg_bytes(&self.key);
-        let stat = self.client.connect()?.stat(key)?.ok_or_else(|| key_not_found(key))?;
+        let (key, stored) = (arg_bytes(&self.key), self.database.key(&self.key));
+        let stat = self.client.connect()?.stat(&stored)?.ok_or_else(|| key_not_found(&stored))?;
         let modified = stat.last_modified.as_deref().and_then(http_date_to_rfc3339);
         if self.json {
             return output::write_json(&json!({
                 "key": JsonBytes(key.to_vec()),
-                "type": KEY_TYPE,
+                "type": stat.key_type,
+                "length": stat.length,
                 "size": stat.size,
                 "version": stat.version,
                 "content_type": stat.content_type,
@@ -45,10 +45,13 @@ impl Args {
         }
         let fields = [
             ("Key:", text::escape(key)),
-            ("Type:", KEY_TYPE.to_owned()),
+            ("Type:", stat.key_type.to_string()),
             ("Size:", text::format_bytes(stat.size)),
             ("Version:", stat.version.to_string()),
-            ("Content type:", text::escape(stat.content_type.as_bytes())),
+            match stat.length {
+                Some(length) => ("Elements:", length.to_string()),
+                None => ("Content type:", text::escape(stat.content_type.as_bytes())),
+            },
             ("Modified:", text::or_dash(modified)),
             ("TTL:", stat.ttl.map_or_else(|| "none".to_owned(), |ttl| format!("{:.1}s", ttl.as_secs_f64()))),
         ];

@@ -210,9 +210,14 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let state = match report {
         _ if !worker.alive => "down",
         Some(report) => &report.state,
-        // The worker responded, but only to say that it is not serving.
+        // The worker is reachable but not serving, so it sent no report.
         None => "not open",
     };
+    // A failed leader may still appear live briefly after its successor is elected, based on its last heartbeat.
+    let leader = status.groups.iter().find(|other| other.group == *group).and_then(|group| group.leader);
+    let is_deposed =
+        |report: &WorkerReport| report.role == "leader" && leader.is_some_and(|leader| leader != *index);
+    let live_report = live_report.filter(|report| !is_deposed(report));
     let (role, lag) =
         (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
     let (keys, size) = (
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_waiting_and_migrations_follow_the_group_table() {
+    fn group_notes_and_migrations_are_shown_after_the_group_table() {
         let mut status = status();
         status.groups[0].draining = true;
         status.groups[0].waiting_reason =
@@ -444,6 +449,12 @@ mod tests {
         assert!(render(&status).contains("\nthe masters have no leader: reads and writes continue"));
         status.workers.clear();
         assert!(render(&status).contains("no workers yet"));
+    }
+
+    #[test]
+    fn deposed_leader_is_not_shown_as_leader() {
+        assert!(worker_row(&status(), &worker(0, "leader", true)).contains("leader"));
+        assert!(!worker_row(&status(), &worker(1, "leader", true)).contains("leader"));
     }
 
     #[test]

@@ -1,0 +1,246 @@
+//! `catstore import redis://HOST:PORT`: copies the keys of a running Redis server.
+//!
+//! The keys are read with ordinary commands rather than `DUMP` or `SYNC`, which works with every version from 6.2 and
+//! with hosted services. The copy is therefore not a snapshot.
+
+mod source;
+
+use super::loader::{Draft, Loader, Rejection};
+use super::options::{ClientArgs, arg_bytes, parse_database};
+use super::{output, progress, text};
+use crate::client::MAX_KEY_LEN;
+use crate::cluster::slots::{DATABASE_COUNT, database_prefix, split_database};
+use crate::cluster::view::{Item, KeyType};
+use crate::error::{Error, ErrorCode, Result};
+use indicatif::ProgressBar;
+use source::{Contents, Location, ReadError, Source};
+use std::ffi::OsString;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Instant;
+
+/// The variable that `redis-cli` reads its password from.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+/// Maximum number of attempts to read a key that keeps changing.
+const MAX_ATTEMPTS: usize = 3;
+/// Redis stores a HyperLogLog as a string that starts with these bytes.
+const HYPERLOGLOG_MAGIC: &[u8] = b"HYLL";
+
+/// Arguments of `catstore import`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Redis server, as redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], or rediss://... for TLS. The password may also be
+    /// in $REDISCLI_AUTH
+    #[arg(value_name = "URL")]
+    url: String,
+    /// Import only keys that match this glob-style pattern
+    #[arg(long = "match", value_name = "PATTERN")]
+    pattern: Option<OsString>,
+    /// Database to write to [default: the database in the URL]
+    #[arg(long, value_name = "N", value_parser = parse_database)]
+    db: Option<u8>,
+    /// Read and count the keys without contacting a cluster
+    #[arg(long)]
+    dry_run: bool,
+    /// CA certificates to trust for a rediss:// URL
+    #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
+    source_ca: PathBuf,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Omits the URL, which may contain a password.
+impl fmt::Debug for Args {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Args").finish_non_exhaustive()
+    }
+}
+
+impl Args {
+    /// Imports the keys and prints their number.
+    pub fn run(self) -> Result<()> {
+        if self.url.ends_with(".rdb") && !self.url.contains("://") {
+            return Err(rdb_error());
+        }
+        let mut location = Location::parse(&self.url)?;
+        let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
+        location.password = location.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
+        let same = u8::try_from(location.database).ok().filter(|database| *database < DATABASE_COUNT);
+        let database = self.db.or(same).ok_or_else(|| {
+            Error::new(ErrorCode::Usage, "databases are 0 to 15").hint("choose one with --db N")
+        })?;
+        let mut source = Source::connect(&location, &self.source_ca)?;
+        let client = if self.dry_run { None } else { Some(self.client.connect()?) };
+        let loader = client.as_ref().map(|client| Loader::new(client, &self.client)).transpose()?;
+        source.notes(location.database)?.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
+        // With a pattern, the number of keys is not known in advance.
+        let bar = progress::keys_bar(if self.pattern.is_some() { None } else { source.key_count()? });
+
+        let (started, prefix) = (Instant::now(), database_prefix(database));
+        let mut import = Import { loader, prefix, bar, read: 0, failed: 0, has_hyperloglog: false };
+        let result = import.copy_all(&mut source, self.pattern.as_deref().map(arg_bytes));
+        import.report_rejections();
+        import.bar.finish_and_clear();
+        let (verb, count) = match &import.loader {
+            Some(loader) => ("imported", loader.written),
+            None => ("would import", import.read),
+        };
+        let (count, seconds) = (text::pluralize(count, "key"), started.elapsed().as_secs_f64());
+        let printed =
+            output::write(format!("{verb} {count} into database {database} in {seconds:.1}s\n").as_bytes());
+        result.map_err(|error| error.context("the import is incomplete"))?;
+        if import.failed > 0 {
+            let detail = format!("{} could not be imported", text::pluralize(import.failed, "key"));
+            return Err(Error::new(ErrorCode::Conflict, detail));
+        }
+        printed
+    }
+}
+
+/// Returns the error for an attempt to read a Redis snapshot file.
+pub(super) fn rdb_error() -> Error {
+    Error::new(ErrorCode::Usage, "catstore cannot read Redis RDB files")
+        .hint("load the file into redis-server, then run `catstore import redis://HOST:PORT`")
+}
+
+/// The state of a running import.
+struct Import<'a> {
+    /// `None` in a dry run.
+    loader: Option<Loader<'a>>,
+    /// The prefix of the destination database.
+    prefix: Vec<u8>,
+    bar: ProgressBar,
+    /// The number of keys that were read completely.
+    read: u64,
+    failed: u64,
+    /// Whether a HyperLogLog has been seen. Only the first one is reported.
+    has_hyperloglog: bool,
+}
+
+impl Import<'_> {
+    fn copy_all(&mut self, source: &mut Source, pattern: Option<&[u8]>) -> Result<()> {
+        let mut cursor = 0;
+        loop {
+            let (next, mut names) = source.scan(cursor, pattern)?;
+            let count = names.len() as u64;
+            names.retain(|name| self.check_name(name));
+            let remaining =
+                source.read_small(names, |name, contents, expires| self.store(name, contents, expires))?;
+            for name in remaining {
+                self.copy_large(source, &name)?;
+            }
+            self.report_rejections();
+            self.bar.inc(count);
+            cursor = next;
+            if cursor == 0 {
+                return self.loader.as_mut().map_or(Ok(()), Loader::flush);
+            }
+        }
+    }
+
+    /// Returns whether catstore can store a key with this name, and reports it otherwise.
+    fn check_name(&mut self, name: &[u8]) -> bool {
+        let max_length = MAX_KEY_LEN - self.prefix.len();
+        if !(1..=max_length).contains(&name.len()) {
+            self.report(name, &format!("keys must be 1 to {max_length} bytes long"));
+        } else if self.prefix.is_empty() && split_database(name).0 != 0 {
+            self.report(name, "its first bytes are reserved for the keys of other databases");
+        } else {
+            return true;
+        }
+        false
+    }
+
+    fn key(&self, name: &[u8]) -> Vec<u8> {
+        [&self.prefix, name].concat()
+    }
+
+    fn store(&mut self, name: &[u8], contents: Contents, expires_at_ms: Option<u64>) -> Result<()> {
+        let key = self.key(name);
+        match contents {
+            Contents::String(value) => {
+                if value.starts_with(HYPERLOGLOG_MAGIC) && !std::mem::replace(&mut self.has_hyperloglog, true)
+                {
+                    let note = format!(
+                        "note: \"{}\" looks like a HyperLogLog; such keys are copied as plain strings, and catstore \
+                         has no PFADD or PFCOUNT",
+                        text::escape(name)
+                    );
+                    self.bar.suspend(|| output::eprint_line(note));
+                }
+                self.read += 1;
+                self.loader.as_mut().map_or(Ok(()), |loader| loader.put_string(key, value, expires_at_ms))
+            }
+            Contents::Collection(key_type, items) => {
+                let mut draft = Draft::new(key, key_type);
+                self.extend(&mut draft, items)?;
+                self.finish(draft, expires_at_ms)
+            }
+        }
+    }
+
+    fn extend(&mut self, draft: &mut Draft, items: Vec<Item>) -> Result<()> {
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.extend(draft, items))
+    }
+
+    fn finish(&mut self, draft: Draft, expires_at_ms: Option<u64>) -> Result<()> {
+        self.read += 1;
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(draft, expires_at_ms))
+    }
+
+    /// Copies a key that needs more than one request.
+    fn copy_large(&mut self, source: &mut Source, name: &[u8]) -> Result<()> {
+        let mut attempts = 0;
+        let reason = loop {
+            attempts += 1;
+            match self.try_copy(source, name) {
+                Ok(()) | Err(ReadError::Deleted) => return Ok(()),
+                Err(ReadError::Changed) if attempts < MAX_ATTEMPTS => {}
+                Err(ReadError::Changed) => {
+                    break "it kept changing while it was read; stop its writers".to_owned();
+                }
+                Err(ReadError::Unreadable(reason)) => break reason,
+                Err(ReadError::Fatal(error)) => return Err(error),
+            }
+        };
+        self.report(name, &reason);
+        Ok(())
+    }
+
+    fn try_copy(&mut self, source: &mut Source, name: &[u8]) -> Result<(), ReadError> {
+        let key_type = source.key_type(name)?;
+        if key_type == KeyType::String {
+            let (value, expires_at_ms) = (source.read_string(name)?, source.expiry(name)?);
+            return Ok(self.store(name, Contents::String(value), expires_at_ms)?);
+        }
+        let (mut draft, mut count) = (Draft::new(self.key(name), key_type), 0);
+        let read = source.read_collection(name, key_type, &mut |items| {
+            count += items.len();
+            self.bar.set_message(format!("{}: {count} elements", text::escape(&name[..name.len().min(24)])));
+            self.extend(&mut draft, items)
+        });
+        self.bar.set_message("");
+        match read.and_then(|()| source.expiry(name)) {
+            Ok(expires_at_ms) => Ok(self.finish(draft, expires_at_ms)?),
+            Err(error) => {
+                if let Some(loader) = &mut self.loader {
+                    loader.abandon(draft);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn report_rejections(&mut self) {
+        let rejections = self.loader.as_mut().map(|loader| std::mem::take(&mut loader.rejections));
+        for Rejection { key, reason } in rejections.unwrap_or_default() {
+            self.report(split_database(&key).1, &reason);
+        }
+    }
+
+    fn report(&mut self, name: &[u8], reason: &str) {
+        self.failed += 1;
+        self.bar
+            .suspend(|| output::eprint_line(format!("cannot import \"{}\": {reason}", text::escape(name))));
+    }
+}

@@ -1,0 +1,445 @@
+//! Reads keys from a Redis server.
+
+use crate::cluster::view::{Item, JsonBytes, KeyType};
+use crate::cmd::redis_connection::{Connection, Pipeline, error_text};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::wall_clock_ms;
+use crate::tls::CaBundle;
+use percent_encoding::percent_decode_str;
+use redis::{Cmd, FromRedisValue, Value, cmd};
+use std::collections::HashMap;
+use std::path::Path;
+
+const DEFAULT_PORT: u16 = 6379;
+/// The number of keys that are read in one pipeline.
+const SCAN_KEYS: usize = 500;
+/// Size limits for the strings and collections that are read in a pipeline.
+const SMALL_STRING_BYTES: usize = 64 << 10;
+const SMALL_COLLECTION_LEN: usize = 128;
+/// The pages of a larger collection are sized to hold about this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+const FIRST_PAGE_LEN: usize = 32;
+const MAX_PAGE_LEN: usize = 2000;
+
+/// A parsed `redis://` URL. It does not implement `Debug`, because it holds a password.
+pub struct Location {
+    /// `host:port`.
+    address: String,
+    tls: bool,
+    user: Option<Vec<u8>>,
+    /// The password, if the server requires one.
+    pub password: Option<Vec<u8>>,
+    /// The database to read.
+    pub database: u32,
+}
+
+impl Location {
+    /// Parses a URL. Errors never include `text`, because it may contain a password.
+    pub fn parse(text: &str) -> Result<Location> {
+        let parsed = redis::parse_redis_url(text).and_then(|url| {
+            let decode = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).collect());
+            let database = match url.path().trim_matches('/') {
+                "" => 0,
+                number => number.parse().ok()?,
+            };
+            // A `?` or `#` in a password would make its beginning look like the port.
+            (url.query().is_none() && url.fragment().is_none()).then_some(Location {
+                address: format!("{}:{}", url.host_str()?, url.port().unwrap_or(DEFAULT_PORT)),
+                tls: matches!(url.scheme(), "rediss" | "valkeys"),
+                user: decode(url.username()),
+                password: url.password().and_then(decode),
+                database,
+            })
+        });
+        parsed.ok_or_else(|| {
+            Error::new(ErrorCode::Usage, "invalid Redis URL")
+                .hint("use redis://[:PASSWORD@]HOST:PORT[/DB], and percent-encode special characters")
+        })
+    }
+}
+
+/// The complete contents of a key.
+pub enum Contents {
+    /// A string.
+    String(Vec<u8>),
+    /// A collection.
+    Collection(KeyType, Vec<Item>),
+}
+
+/// Why a key was not read.
+pub enum ReadError {
+    /// The key no longer exists.
+    Deleted,
+    /// The key changed in a way that requires starting over.
+    Changed,
+    /// The key cannot be read, for this reason.
+    Unreadable(String),
+    /// The import cannot continue.
+    Fatal(Error),
+}
+
+impl From<Error> for ReadError {
+    fn from(error: Error) -> ReadError {
+        ReadError::Fatal(error)
+    }
+}
+
+/// Receives the pages of a collection.
+pub type Sink<'a> = dyn FnMut(Vec<Item>) -> Result<()> + 'a;
+
+/// The fields of an `XINFO` reply.
+type Info = HashMap<String, Value>;
+
+/// A connection to the Redis server being imported from.
+pub struct Source {
+    connection: Connection,
+    address: String,
+}
+
+impl Source {
+    /// Connects, authenticates and selects the database. `ca_file` is used only for TLS.
+    pub fn connect(location: &Location, ca_file: &Path) -> Result<Source> {
+        let (address, ca) =
+            (location.address.clone(), location.tls.then(|| CaBundle::open(ca_file)).transpose()?);
+        let connection = Connection::open(&address, ca.as_ref()).map_err(|error| {
+            Error::new(ErrorCode::Unreachable, format!("cannot connect to Redis at {address}: {error}"))
+        })?;
+        let mut source = Source { connection, address };
+        if let Some(password) = &location.password {
+            // The reply is not shown: a server that does not support `AUTH` quotes its arguments.
+            if let Value::ServerError(_) = source.call(cmd("AUTH").arg(&location.user).arg(password))? {
+                let detail = format!("Redis at {} rejected the password", source.address);
+                return Err(Error::new(ErrorCode::Unauthorized, detail));
+            }
+        } else if error_text(&source.call(&cmd("PING"))?).is_some_and(|error| error.starts_with("NOAUTH")) {
+            let detail = format!("Redis at {} requires a password", source.address);
+            return Err(Error::new(ErrorCode::Unauthorized, detail).hint("put it in $REDISCLI_AUTH"));
+        }
+        if location.database != 0 {
+            source.require::<Value>(cmd("SELECT").arg(location.database))?;
+        }
+        Ok(source)
+    }
+
+    /// Describes the data on the server that an import of `database` does not cover.
+    pub fn notes(&mut self, database: u32) -> Result<Vec<String>> {
+        let info: String = decode(self.call(&cmd("INFO"))?).unwrap_or_default();
+        let mut notes = Vec::new();
+        if info.lines().any(|line| line == "cluster_enabled:1") {
+            notes.push("this server is part of a Redis Cluster; import each of its primaries".to_owned());
+        }
+        let numbers =
+            info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok());
+        for other in numbers.filter(|number: &u32| *number != database) {
+            notes.push(format!("database {other} also has keys; to import them, end the URL with /{other}"));
+        }
+        Ok(notes)
+    }
+
+    /// The number of keys in the database, if the server reports it.
+    pub fn key_count(&mut self) -> Result<Option<u64>> {
+        Ok(decode(self.call(&cmd("DBSIZE"))?).ok())
+    }
+
+    /// Returns the next cursor and some key names. The first and the last cursor are 0.
+    pub fn scan(&mut self, cursor: u64, pattern: Option<&[u8]>) -> Result<(u64, Vec<Vec<u8>>)> {
+        self.require(
+            cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_KEYS).arg(pattern.map(|glob| ("MATCH", glob))),
+        )
+    }
+
+    /// Reads the small keys among `names` in two round trips, and passes each to `visit` with its expiry time.
+    /// Returns the names that must be read individually, which includes those that caused an error.
+    pub fn read_small(
+        &mut self,
+        names: Vec<Vec<u8>>,
+        mut visit: impl FnMut(&[u8], Contents, Option<u64>) -> Result<()>,
+    ) -> Result<Vec<Vec<u8>>> {
+        let mut types = Pipeline::default();
+        names.iter().for_each(|name| types.push(cmd("TYPE").arg(name)));
+        self.send(&types)?;
+        let (mut reads, mut requested, mut remaining) = (Pipeline::default(), Vec::new(), Vec::new());
+        for name in names {
+            let key_type = decode::<String>(self.receive()?).ok().and_then(|text| KeyType::from_name(&text));
+            match key_type {
+                None | Some(KeyType::Stream) => remaining.push(name),
+                Some(key_type) => {
+                    reads.push(&match key_type {
+                        KeyType::String => {
+                            cmd("GETRANGE").arg(&name).arg(0).arg(SMALL_STRING_BYTES - 1).take()
+                        }
+                        _ => page_command(&name, key_type, 0, SMALL_COLLECTION_LEN),
+                    });
+                    reads.push(cmd("PTTL").arg(&name));
+                    requested.push((name, key_type));
+                }
+            }
+        }
+        self.send(&reads)?;
+        // Redis executes the commands immediately, even if their replies are read later, so all TTLs are relative
+        // to this time.
+        let now = wall_clock_ms();
+        for (name, key_type) in requested {
+            let (reply, ttl) = (self.receive()?, self.receive()?);
+            let contents = match key_type {
+                KeyType::String => {
+                    let value = decode::<Vec<u8>>(reply).ok();
+                    value.filter(|value| value.len() < SMALL_STRING_BYTES).map(Contents::String)
+                }
+                _ => match decode_page(reply, key_type, 0, SMALL_COLLECTION_LEN) {
+                    Ok((0, items)) if !items.is_empty() => Some(Contents::Collection(key_type, items)),
+                    _ => None,
+                },
+            };
+            match (contents, decode_expiry(ttl, now)) {
+                (Some(contents), Ok(expires_at_ms)) => visit(&name, contents, expires_at_ms)?,
+                _ => remaining.push(name),
+            }
+        }
+        Ok(remaining)
+    }
+
+    /// Returns the type of a key.
+    pub fn key_type(&mut self, name: &[u8]) -> Result<KeyType, ReadError> {
+        match self.query::<String>(cmd("TYPE").arg(name))?.as_str() {
+            "none" => Err(ReadError::Deleted),
+            text => KeyType::from_name(text)
+                .ok_or_else(|| ReadError::Unreadable(format!("the type {text} is not supported"))),
+        }
+    }
+
+    /// Returns the expiry time of a key on this machine's clock.
+    pub fn expiry(&mut self, name: &[u8]) -> Result<Option<u64>, ReadError> {
+        decode_expiry(self.call(cmd("PTTL").arg(name))?, wall_clock_ms())
+    }
+
+    /// Reads a string with one command, so that the result cannot mix two values. Redis limits strings to 512 MiB.
+    pub fn read_string(&mut self, name: &[u8]) -> Result<Vec<u8>, ReadError> {
+        self.query::<Option<Vec<u8>>>(cmd("GET").arg(name))?.ok_or(ReadError::Deleted)
+    }
+
+    /// Reads a collection in pages. Every element that exists throughout the read is returned.
+    pub fn read_collection(
+        &mut self,
+        name: &[u8],
+        key_type: KeyType,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), ReadError> {
+        match key_type {
+            KeyType::Stream => self.read_stream(name, sink),
+            // A push or a pop shifts the indexes, so that pages would repeat or skip elements.
+            KeyType::List => {
+                self.query::<Value>(cmd("WATCH").arg(name))?;
+                let read = self.read_pages(name, key_type, sink);
+                self.query::<Value>(&cmd("MULTI"))?;
+                let is_unchanged = self.query::<Value>(&cmd("EXEC"))? != Value::Nil;
+                read.and(if is_unchanged { Ok(()) } else { Err(ReadError::Changed) })
+            }
+            _ => self.read_pages(name, key_type, sink),
+        }
+    }
+
+    fn read_pages(&mut self, name: &[u8], key_type: KeyType, sink: &mut Sink<'_>) -> Result<(), ReadError> {
+        let (mut cursor, mut limit) = (0, FIRST_PAGE_LEN);
+        loop {
+            let reply = self.call(&page_command(name, key_type, cursor, limit))?;
+            let (next, items) = decode_page(reply, key_type, cursor, limit)?;
+            (cursor, limit) = (next, next_page_len(&items));
+            sink(items)?;
+            if cursor == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads the groups before the entries, so that concurrent consumers cause entries to be delivered again rather
+    /// than lost.
+    fn read_stream(&mut self, name: &[u8], sink: &mut Sink<'_>) -> Result<(), ReadError> {
+        for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("GROUPS").arg(name))? {
+            let group = JsonBytes(field(&mut info, "name")?);
+            let last_delivered_id = field(&mut info, "last-delivered-id")?;
+            let entries_read = field(&mut info, "entries-read")?;
+            let mut items = vec![Item::Group { group: group.clone(), last_delivered_id, entries_read }];
+            for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("CONSUMERS").arg(name).arg(&group.0))? {
+                items.push(Item::Consumer {
+                    group: group.clone(),
+                    consumer: JsonBytes(field(&mut info, "name")?),
+                });
+            }
+            sink(items)?;
+            self.read_pending(name, &group, sink)?;
+        }
+        let (mut start, mut limit, mut length) = ("-".to_owned(), FIRST_PAGE_LEN, 0);
+        // Entries that are added from now on are left out, so that reading a busy stream terminates.
+        let mut info: Info = self.query(cmd("XINFO").arg("STREAM").arg(name))?;
+        let last_id: String = field(&mut info, "last-generated-id")?;
+        loop {
+            let entries: Vec<Value> =
+                self.query(cmd("XRANGE").arg(name).arg(&start).arg(&last_id).arg("COUNT").arg(limit))?;
+            let (mut items, mut is_last) = (Vec::new(), entries.len() < limit);
+            for entry in entries {
+                let (id, fields): (String, Vec<Vec<u8>>) = decode(entry)?;
+                (start, is_last) = (format!("({id}"), is_last || id == last_id);
+                items.push(Item::Entry { id, fields: pairs(fields).collect() });
+            }
+            (limit, length) = (next_page_len(&items), length + items.len() as u64);
+            sink(items)?;
+            if is_last {
+                break;
+            }
+        }
+        // Redis 6.2 has neither of these counters.
+        let entries_added = field::<Option<u64>>(&mut info, "entries-added")?.unwrap_or(length);
+        let max_deleted_id = field::<Option<String>>(&mut info, "max-deleted-entry-id")?;
+        let max_deleted_id = max_deleted_id.unwrap_or_else(|| "0-0".to_owned());
+        Ok(sink(vec![Item::StreamState { last_id, entries_added, max_deleted_id }])?)
+    }
+
+    fn read_pending(&mut self, name: &[u8], group: &JsonBytes, sink: &mut Sink<'_>) -> Result<(), ReadError> {
+        let mut start = "-".to_owned();
+        loop {
+            let entries: Vec<Value> =
+                self.query(cmd("XPENDING").arg(name).arg(&group.0).arg(&start).arg("+").arg(MAX_PAGE_LEN))?;
+            let (mut items, is_last, now) = (Vec::new(), entries.len() < MAX_PAGE_LEN, wall_clock_ms());
+            for entry in entries {
+                let (id, consumer, idle_ms, deliveries): (String, Vec<u8>, u64, u64) = decode(entry)?;
+                start = format!("({id}");
+                let (group, consumer) = (group.clone(), JsonBytes(consumer));
+                items.push(Item::Pending {
+                    group,
+                    consumer,
+                    id,
+                    delivered_at: now.saturating_sub(idle_ms),
+                    deliveries,
+                });
+            }
+            sink(items)?;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Runs a command on one key.
+    fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, ReadError> {
+        decode(self.call(command)?)
+    }
+
+    /// Runs a command whose failure is fatal to the import.
+    fn require<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T> {
+        let reply = self.call(command)?;
+        let reason = error_text(&reply).unwrap_or_else(|| "an unexpected reply".to_owned());
+        decode(reply)
+            .map_err(|_| Error::new(ErrorCode::Io, format!("Redis at {} sent {reason}", self.address)))
+    }
+
+    fn call(&mut self, command: &Cmd) -> Result<Value> {
+        self.connection.call(command).map_err(|error| self.connection_error(&error))
+    }
+
+    fn send(&mut self, pipeline: &Pipeline) -> Result<()> {
+        self.connection.send(pipeline).map_err(|error| self.connection_error(&error))
+    }
+
+    fn receive(&mut self) -> Result<Value> {
+        self.connection.receive().map_err(|error| self.connection_error(&error))
+    }
+
+    fn connection_error(&self, error: &std::io::Error) -> Error {
+        Error::new(
+            ErrorCode::Unreachable,
+            format!("the connection to Redis at {} failed: {error}", self.address),
+        )
+    }
+}
+
+fn decode<T: FromRedisValue>(reply: Value) -> Result<T, ReadError> {
+    match error_text(&reply) {
+        Some(error)
+            if ["WRONGTYPE", "NOGROUP", "ERR no such key"].iter().any(|text| error.starts_with(text)) =>
+        {
+            Err(ReadError::Changed)
+        }
+        Some(error) => Err(ReadError::Unreadable(format!("Redis replied {error}"))),
+        // The parser's error would quote the value.
+        None => T::from_redis_value(reply)
+            .map_err(|_| ReadError::Unreadable("Redis sent an unexpected reply".into())),
+    }
+}
+
+fn field<T: FromRedisValue>(info: &mut Info, name: &str) -> Result<T, ReadError> {
+    decode(info.remove(name).unwrap_or_default())
+}
+
+/// Converts a reply to `PTTL` that was computed at `now`.
+fn decode_expiry(reply: Value, now: u64) -> Result<Option<u64>, ReadError> {
+    match decode::<i64>(reply)? {
+        -2 => Err(ReadError::Deleted),
+        ttl_ms => Ok(u64::try_from(ttl_ms).ok().map(|ttl_ms| now.saturating_add(ttl_ms))),
+    }
+}
+
+/// The command that reads about `limit` elements of a hash, list, set or sorted set.
+fn page_command(name: &[u8], key_type: KeyType, cursor: u64, limit: usize) -> Cmd {
+    let scan = match key_type {
+        KeyType::List => return cmd("LRANGE").arg(name).arg(cursor).arg(cursor + limit as u64 - 1).take(),
+        KeyType::Hash => "HSCAN",
+        KeyType::Set => "SSCAN",
+        _ => "ZSCAN",
+    };
+    cmd(scan).arg(name).arg(cursor).arg("COUNT").arg(limit).take()
+}
+
+/// Converts the reply to a [`page_command`] into the next cursor, which is 0 at the end, and the elements.
+fn decode_page(
+    reply: Value,
+    key_type: KeyType,
+    cursor: u64,
+    limit: usize,
+) -> Result<(u64, Vec<Item>), ReadError> {
+    let (next, strings): (u64, Vec<Vec<u8>>) = match key_type {
+        KeyType::List => {
+            let values: Vec<Vec<u8>> = decode(reply)?;
+            (if values.len() < limit { 0 } else { cursor + limit as u64 }, values)
+        }
+        _ => decode(reply)?,
+    };
+    let items = match key_type {
+        KeyType::Hash => pairs(strings).map(|(field, value)| Item::Field { field, value }).collect(),
+        KeyType::SortedSet => pairs(strings)
+            .map(|(member, score)| Item::Scored {
+                member,
+                score: String::from_utf8_lossy(&score.0).into_owned(),
+            })
+            .collect(),
+        _ => strings.into_iter().map(|value| Item::Value(JsonBytes(value))).collect(),
+    };
+    Ok((next, items))
+}
+
+fn pairs(strings: Vec<Vec<u8>>) -> impl Iterator<Item = (JsonBytes, JsonBytes)> {
+    let mut strings = strings.into_iter().map(JsonBytes);
+    std::iter::from_fn(move || strings.next().zip(strings.next()))
+}
+
+/// Chooses the length of the next page from the size of the elements on the last one.
+fn next_page_len(items: &[Item]) -> usize {
+    let bytes: usize = items.iter().map(Item::size).sum();
+    (PAGE_BYTES * items.len().max(1) / bytes.max(1)).clamp(1, MAX_PAGE_LEN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_urls_and_omits_them_from_errors() {
+        let location = Location::parse("rediss://:p%40ss@[::1]/3").unwrap();
+        assert_eq!((location.address.as_str(), location.tls, location.database), ("[::1]:6379", true, 3));
+        assert_eq!((location.user, location.password), (None, Some(b"p@ss".to_vec())));
+        for url in ["secret", "http://:secret@host", "redis://:secret@host/x", "redis://user:12#secret@host"]
+        {
+            assert!(!Location::parse(url).err().unwrap().to_string().contains("secret"), "{url}");
+        }
+    }
+}
