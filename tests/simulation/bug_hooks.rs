@@ -4,11 +4,12 @@
 use crate::injected_bugs::Bug;
 use crate::keys;
 use crate::world::World;
+use bytes::Bytes;
 use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
 use catstore::cluster::slots::{SLOT_COUNT, slot};
 use catstore::kv::migration::{Import, MigratedRow, Step, TransferPosition as Position};
-use catstore::kv::{self, InternalCommand, KeyCommand, Transaction};
-use catstore::store::keys::{RECORDS, chunk, record_key};
+use catstore::kv::{self, CommandError, InternalCommand, KeyCommand, Reply, ScriptCall, Transaction};
+use catstore::store::keys::{RECORDS, chunk, decode_member, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
 use catstore::store::record::decode_meta;
 use raft::eraftpb::{ConfState, Message, MessageType};
@@ -68,12 +69,20 @@ pub fn forge_messages(bug: Bug, membership: &ConfState, last: u64, mut message: 
     [vec![message], forged].concat()
 }
 
-/// [`Bug::ReadMigratedSlot`]: makes a reader believe that its group serves every slot.
+/// [`Bug::ReadMigratedSlot`]: alters a reader's snapshot so that its group appears to serve every slot.
 pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
     if bug == Bug::ReadMigratedSlot {
         let all = SlotSet::from_spans([SlotSpan { first: 0, last: SLOT_COUNT - 1 }]);
         Arc::make_mut(&mut snapshot.published.slots).assign(&all, group);
         snapshot.published.migrations = Arc::default();
+    }
+}
+
+/// [`Bug::ScriptWriteLost`]: parses the commands of scripts, but turns `SET` into a no-op.
+pub fn parse_without_sets(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
+    match &arguments[0][..] {
+        b"SET" => Ok(ScriptCall::Reply(Reply::Ok)),
+        _ => catstore::server::SCRIPT_PARSER(database, arguments),
     }
 }
 
@@ -83,6 +92,9 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
     let sent = sent.entry(import.id).or_default();
     match bug {
         Bug::OutboxTailDropped if catching_up => drop(import.rows.pop()),
+        Bug::MemberChangesNotMigrated if catching_up => {
+            import.rows.retain(|migrated| decode_member(&migrated.row).is_none())
+        }
         Bug::VersionRestarts => import.last = import.last.map(|_| 0),
         Bug::LateChunk if catching_up => import.rows.extend(sent.iter().cloned()),
         Bug::LateChunk => sent.extend(import.rows.iter().cloned()),
@@ -94,7 +106,7 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
 /// Changes the version of a migrated record.
 fn reassign_version(migrated: &mut MigratedRow) {
     let is_record = record_key(&migrated.row).is_some();
-    // The version follows the format and the type.
+    // The version is stored after the format and the type.
     if let Some(value) = migrated.value.as_mut().filter(|value| is_record && value.len() > 10) {
         let mut forged = value.to_vec();
         forged[2] = forged[2].wrapping_add(1);

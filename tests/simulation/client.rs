@@ -1,9 +1,10 @@
 //! Simulated clients. Each runs one pipeline at a time through the production [`Dispatcher`], and records the
 //! results in the history.
 //!
-//! A client stands for the node that it is connected to as well. That is either a node without a replica, like a
-//! master, or a worker. Its view of the cluster is refreshed only now and then.
+//! A client also models the node that it is connected to: either a worker, or a node without a replica, such as a
+//! master. Its view of the cluster is refreshed only occasionally.
 
+use crate::collection_model::is_timeout;
 use crate::history::{History, Pipeline};
 use crate::injected_bugs::Bug;
 use crate::instrumented::{Instrumented, TaggedRequest};
@@ -37,7 +38,7 @@ pub struct Client {
     view: ClusterView,
     hints: PeerHints,
     /// Whether the view should be refreshed before the next step.
-    wants_routes: bool,
+    needs_route_refresh: bool,
     running: Option<Running>,
     /// The next step of a task that consists of several pipelines.
     follow_up: Option<Task>,
@@ -73,18 +74,20 @@ struct Task {
 
 /// What to do with the results of a [`Task`].
 enum Purpose {
-    /// They enter the history.
+    /// Record the results in the history.
     Record,
-    /// They are not checked.
+    /// Like `Record`, for a blocking command that waits.
+    Block,
+    /// Discard the results.
     Ignore,
     StaleRead,
-    /// The outcome must equal this original one.
+    /// The outcome must equal that of the original request.
     Replay(Outcome),
-    /// They become the preconditions of this transaction.
+    /// Use the results as the preconditions of this transaction.
     Watch(Transaction),
     /// The upload continues if its chunks were stored.
     Chunks(Box<Upload>),
-    /// They enter the history as those of this equivalent transaction.
+    /// Record the results as those of this equivalent transaction.
     FinishUpload(Transaction),
 }
 
@@ -108,6 +111,8 @@ struct Running {
     first_group: Option<u32>,
     /// The outstanding attempts by their number.
     attempts: BTreeMap<u64, AttemptId>,
+    /// Whether an attempt ended without a reply.
+    has_lost_attempt: bool,
 }
 
 impl World {
@@ -115,10 +120,10 @@ impl World {
     pub fn run_client(&mut self, number: u64) {
         let World { sys, masters, workers, clients, history, .. } = self;
         let client = &mut clients[number as usize];
-        if (client.wants_routes && sys.one_in(3)) || sys.one_in(40) {
+        if (client.needs_route_refresh && sys.one_in(3)) || sys.one_in(40) {
             let master = sys.pick(&masters.member_ids(MASTERS)).and_then(|master| masters.process(master));
             if let Some((_, process)) = master {
-                client.wants_routes = false;
+                client.needs_route_refresh = false;
                 if process.live.published.version() > client.view.version() {
                     client.view = process.live.published.view();
                 }
@@ -135,12 +140,16 @@ impl World {
     pub fn on_attempt_response(&mut self, number: u64, attempt: u64, response: Option<Response>) {
         let Some(running) = &mut self.clients[number as usize].running else { return };
         let Some(id) = running.attempts.remove(&attempt) else { return };
+        if response.is_none() {
+            running.lose_attempt(&mut self.sys, number, attempt);
+        }
         let result = match response {
             None => AttemptResult::NoReply(Error::new(ErrorCode::Unreachable, "timed out")),
             Some(Response::Executed { response, relayed_to }) => {
                 match response.stop {
                     Some(Stop::NotOwner { .. }) => self.sys.count("request sent to wrong group"),
                     Some(Stop::Yield) => self.sys.count("pipeline yielded"),
+                    Some(Stop::Blocked { .. }) => self.sys.count("blocking command renewed"),
                     Some(Stop::Retry(_)) => self.sys.count("request deferred by a migration"),
                     None => {}
                 }
@@ -156,6 +165,30 @@ impl World {
         running.dispatcher.complete(id, result);
         self.run_client(number);
     }
+
+    /// Ends the wait of a blocking command, as `CLIENT UNBLOCK` does.
+    fn interrupt(&mut self, number: u64, pipeline: u64) {
+        let running = self.clients[number as usize].running.as_mut();
+        let Some(running) = running.filter(|running| running.pipeline.id == pipeline) else { return };
+        // Without an outstanding attempt, the client is asleep and must not be run a second time.
+        let Some((attempt, _)) = running.attempts.pop_first() else {
+            return self.sys.after(50 * MS, move |world| world.interrupt(number, pipeline));
+        };
+        self.sys.count("blocking command interrupted");
+        running.lose_attempt(&mut self.sys, number, attempt);
+        running.dispatcher.interrupt();
+        self.run_client(number);
+    }
+}
+
+impl Running {
+    /// Gives up on an attempt. If it is parked, its worker may or may not notice that.
+    fn lose_attempt(&mut self, sys: &mut System, client: u64, attempt: u64) {
+        self.has_lost_attempt = true;
+        if matches!(self.purpose, Purpose::Block) && sys.one_in(2) {
+            sys.cancelled.insert((client, attempt));
+        }
+    }
 }
 
 impl Client {
@@ -165,7 +198,7 @@ impl Client {
             number,
             view: ClusterView::default(),
             hints: PeerHints::default(),
-            wants_routes: true,
+            needs_route_refresh: true,
             running: None,
             follow_up: None,
             last_attempt: 0,
@@ -195,8 +228,11 @@ impl Client {
 
     /// Adds the pipeline in progress to the history, at the end of a run.
     pub fn abandon(&mut self, history: &mut History) {
-        if let Some(Running { pipeline, purpose: Purpose::Record | Purpose::FinishUpload(_), .. }) =
-            self.running.take()
+        if let Some(Running {
+            pipeline,
+            purpose: Purpose::Record | Purpose::Block | Purpose::FinishUpload(_),
+            ..
+        }) = self.running.take()
         {
             history.pipelines.push(pipeline);
         }
@@ -214,16 +250,15 @@ impl Client {
     ) -> Task {
         let (in_burst, is_read_only) = (self.is_in_burst(sys), self.read_only_until > sys.now);
         let replay = self.replays.pop().or_else(|| self.replayable.take_if(|_| sys.one_in(20)));
-        // A group that restarts with its wall clock days ahead treats that as downtime, and forgets request IDs.
-        if let Some((transaction, outcome)) = replay.filter(|_| !sys.counts.contains_key("large clock jump"))
-        {
+        if let Some((transaction, outcome)) = replay {
             return Task::new(transaction, Purpose::Replay(outcome));
         }
         let (group, versions) = (sys.pick(&workers.groups()), self.versions);
         let mut generator = Generator::new(sys, history, &versions);
-        let write = match generator.sys.between(0, 399) {
+        let write = match generator.sys.between(0, 599) {
+            400.. if is_read_only => return Task::single(generator.collection_read()),
             _ if is_read_only => return Task::single(generator.read()),
-            0..=99 if in_burst && self.number.is_multiple_of(2) => {
+            0..=149 if in_burst && self.number.is_multiple_of(2) => {
                 return Task::single(generator.failing_write());
             }
             _ if in_burst && self.number.is_multiple_of(2) => return Task::single(generator.read()),
@@ -271,6 +306,16 @@ impl Client {
                 return Task { group, ..Task::new(Transaction::single(digest), Purpose::Ignore) };
             }
             272..=304 => generator.multi(),
+            400..=439 => return Task::single(generator.collection_read()),
+            440..=459 => Transaction::single(generator.script()),
+            460..=484 => {
+                let mut transaction = Transaction::single(generator.blocking());
+                if !transaction.is_read_only() {
+                    (transaction.id, self.replayable) = (Some(self.next_session_id()), None);
+                }
+                return Task::new(transaction, Purpose::Block);
+            }
+            485.. => generator.collection_write(),
             _ => Transaction::single(generator.write()),
         };
         Task::new(self.with_random_id(sys, history, write), Purpose::Record)
@@ -286,14 +331,16 @@ impl Client {
         let id = match sys.between(0, 3) {
             _ if transaction.is_read_only() => return transaction,
             0 => format!("{}-{}", self.number, history.next_id()),
-            1 => {
-                self.session += 1;
-                format!("{:032x}:{}", self.number + 1, self.session)
-            }
+            1 => self.next_session_id(),
             _ => return transaction,
         };
         self.replayable = None;
         transaction.with_id(Some(id))
+    }
+
+    fn next_session_id(&mut self) -> String {
+        self.session += 1;
+        format!("{:032x}:{}", self.number + 1, self.session)
     }
 
     fn start(&mut self, sys: &mut System, history: &mut History, workers: &Nodes<Instrumented>, task: Task) {
@@ -336,7 +383,15 @@ impl Client {
             was_split: false,
             spans_groups: false,
         };
-        let dispatcher = Dispatcher::new(caller, dispatched, options);
+        let dispatcher = if let Purpose::Block = purpose {
+            if dispatched[0].commands[0].block_timeout_ms() == Some(0) || sys.one_in(10) {
+                let (number, id, delay) = (self.number, pipeline.id, sys.between(0, SECOND));
+                sys.after(delay, move |world| world.interrupt(number, id));
+            }
+            Dispatcher::blocking(caller, dispatched.remove(0), options)
+        } else {
+            Dispatcher::new(caller, dispatched, options)
+        };
         let host = host.filter(|host| workers.process(*host).is_some());
         self.running = Some(Running {
             pipeline,
@@ -345,6 +400,7 @@ impl Client {
             host,
             first_group: None,
             attempts: BTreeMap::new(),
+            has_lost_attempt: false,
         });
     }
 
@@ -355,8 +411,8 @@ impl Client {
             let local = running.host.and_then(|host| local_member(workers, host));
             let routes = Routes { view: &self.view, local, hints: &self.hints };
             let action = running.dispatcher.poll(Duration::from_micros(sys.now), &routes);
-            self.wants_routes |=
-                running.dispatcher.take_wants_routes() || self.view.slots.ranges().is_empty();
+            self.needs_route_refresh |=
+                running.dispatcher.take_needs_route_refresh() || self.view.slots.ranges().is_empty();
             match action {
                 Action::Send(attempts) => {
                     return attempts.into_iter().for_each(|attempt| self.send(sys, attempt));
@@ -381,12 +437,17 @@ impl Client {
     fn send(&mut self, sys: &mut System, attempt: Attempt) {
         let in_burst = self.is_in_burst(sys);
         let Some(running) = &mut self.running else { return };
-        let Attempt { id, group, destination, request, relay, timeout } = attempt;
+        let Attempt { id, group, destination, mut request, relay, timeout } = attempt;
         self.last_attempt += 1;
         let (client, attempt, pipeline) = (self.number, self.last_attempt, &mut running.pipeline);
         running.attempts.insert(attempt, id);
         pipeline.spans_groups |= *running.first_group.get_or_insert(group) != group;
-        pipeline.was_split |= request.transactions.iter().any(|sent| !pipeline.transactions.contains(sent));
+        if request.as_blocking().is_none() {
+            pipeline.was_split |=
+                request.transactions.iter().any(|sent| !pipeline.transactions.contains(sent));
+        } else if sys.bug == Bug::PopWithoutRequestId {
+            request.transactions[0].id = None;
+        }
 
         // The connection may also break before the timeout.
         let timeout = timeout.as_micros() as u64;
@@ -412,7 +473,9 @@ impl Client {
 
     /// Checks and records the results of a completed pipeline.
     fn finish(&mut self, sys: &mut System, history: &mut History) {
-        let Some(Running { mut pipeline, purpose, .. }) = self.running.take() else { return };
+        let Some(Running { mut pipeline, purpose, has_lost_attempt, .. }) = self.running.take() else {
+            return;
+        };
         if sys.bug == Bug::ReorderedPipeline && pipeline.results.len() > 1 {
             pipeline.results.swap(0, 1);
         }
@@ -455,6 +518,13 @@ impl Client {
                     self.follow_up = Some(Task::new(guarded, Purpose::Record));
                 }
             }
+            Purpose::Block => match first_outcome {
+                Some(outcome) if is_timeout(&pipeline.transactions[0], outcome) => {
+                    sys.count("blocking command timed out")
+                }
+                Some(_) if has_lost_attempt => sys.count("blocking pop served after a lost attempt"),
+                _ => {}
+            },
             Purpose::Record | Purpose::FinishUpload(_) => {}
         }
         history.pipelines.push(pipeline);
@@ -506,8 +576,11 @@ impl Client {
         }
         for (command, reply) in transaction.commands.iter().zip(replies) {
             history.observe_value(sys, command, reply);
+            if let Command::Script(_) = command {
+                sys.count("script executed");
+            }
             let version = match reply {
-                // The model knows only versions from the history.
+                // Ignore versions that are not recorded in the history, because the model does not know them.
                 _ if !matches!(purpose, Purpose::Record) => continue,
                 Reply::Stored { version, .. } => *version,
                 Reply::Value(value) => value.meta.version,
@@ -531,11 +604,12 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
     match (error.code(), &transaction.commands[0]) {
         (ErrorCode::UnknownOutcome, _) => sys.count("outcome unknown"),
         (ErrorCode::CrossSlot, _) => sys.count("transaction spans groups"),
+        (ErrorCode::RequestTooLarge, Command::Script(_)) => sys.count("script exceeded its budget"),
         (ErrorCode::RequestTooLarge, _) => sys.count("budget exceeded"),
         (ErrorCode::Overloaded, _) => sys.count("overloaded"),
         (ErrorCode::NotFound, Command::Upload(Abort { .. })) => {}
         (ErrorCode::NotFound | ErrorCode::Conflict, Command::Upload(Finish(_)))
-            if sys.counts.contains_key("clear") => {}
+            if sys.counts.contains_key("clear") || sys.now >= sys.ttls_valid_until => {}
         (code, _) if code.is_unavailable() || code.is_misdirected() || code.is_data_in_transit() => {}
         (ErrorCode::NoWorkers, _) => {}
         _ => sys.fail(format!("{transaction:?} failed with {:?}: {error}", error.code())),

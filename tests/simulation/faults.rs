@@ -1,7 +1,7 @@
 //! Fault injection.
 
 use crate::instrumented::Instrumented;
-use crate::node::{Nodes, SimMachine, StopKind, at};
+use crate::node::{Node, Nodes, SimMachine, StopKind, at};
 use crate::operator::Task;
 use crate::profiles::Fault::{self, *};
 use crate::system::{Endpoint, MS, SECOND, System};
@@ -12,6 +12,8 @@ use catstore::cluster::slots::SLOT_COUNT;
 use catstore::cluster::topology::{RebalanceOptions, TopologyCommand};
 use catstore::node::topology::TopologyMachine;
 use catstore::replica::envelope::MASTERS;
+
+const DAY_MS: u64 = 24 * 3_600_000;
 
 /// The migration phases in which to inject a failure. Short or rare phases are listed twice.
 const PHASES: [MigrationPhase; 7] = [
@@ -361,10 +363,17 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
             node.slow_disk = (sys.between(5, 1500) * MS, sys.now + sys.between(500, 5000) * MS);
         }
         ClockJump => {
-            let max = if sys.one_in(2) { 2000 } else { 400 * 24 * 3_600_000 };
+            // An error of more than 30 days is not mistaken for downtime.
+            let max = [2000, 25 * DAY_MS, 400 * DAY_MS][sys.random.up_to(2)];
             node.clock.wall_offset_ms = sys.between(0, 2 * max) as i64 - max as i64;
             if max > 2000 {
-                sys.count("large clock jump");
+                sys.wrong_clocks.insert(node.endpoint());
+                if sys.one_in(2) {
+                    sys.count("restarted with a wrong clock");
+                    node.stop(sys, StopKind::Kill);
+                    let delay = sys.between(1, 300) * MS;
+                    at(sys, id, delay, Node::<M>::start);
+                }
             }
         }
         _ => {

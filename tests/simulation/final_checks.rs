@@ -1,6 +1,7 @@
 //! Checks that run after the recovery period: the cluster is available, memberships match the topology, no
 //! acknowledged write is lost, and migrations and uploads left nothing behind.
 
+use crate::collection_rows;
 use crate::instrumented::Instrumented;
 use crate::node::{Nodes, Process, SimMachine};
 use crate::world::World;
@@ -21,10 +22,15 @@ impl World {
     pub fn check_final_state(&mut self) -> Result<(), String> {
         self.clients.iter_mut().for_each(|client| client.abandon(&mut self.history));
         self.sys.journal.lock().expose_all();
-        self.history.check(&self.sys.journal.lock())?;
+        self.history.check(&self.sys.journal.lock(), self.sys.ttls_valid_until)?;
         self.sys.count("serializable history");
         if self.sys.journal.lock().deferred_requests > 0 {
             self.sys.count("light budget exceeded");
+        }
+        let events = std::mem::take(&mut self.sys.journal.lock().events);
+        events.into_iter().for_each(|event| self.sys.count(event));
+        if let Some(violation) = self.sys.journal.lock().violation.take() {
+            return Err(violation);
         }
         self.clients.iter().try_for_each(|client| client.check_liveness(self.sys.now))?;
         let topology = self.topology().ok_or("the masters have no leader at the end")?;
@@ -51,6 +57,8 @@ impl World {
                 ));
             }
             check_storage(process, &published).map_err(|reason| format!("group {group}: {reason}"))?;
+            collection_rows::check(&*process.member.state())
+                .map_err(|reason| format!("group {group}: {reason}"))?;
             owners.insert(group, published);
         }
         for slot in 0..SLOT_COUNT {
@@ -96,7 +104,7 @@ fn check_membership<M: SimMachine>(
 /// Checks that a group has no leftover migration state or orphaned rows, that every chunked value is
 /// complete, and that the counters match the rows.
 fn check_storage(process: &Process<Instrumented>, published: &Published) -> Result<(), String> {
-    if published.migrations.touches().is_some() || published.migrations.has_leftovers() {
+    if published.migrations.active_id().is_some() || published.migrations.has_leftovers() {
         return Err(format!("a migration is not finished: {:?}", published.migrations));
     }
     let (mut records, mut bytes, mut expiring, mut expiries, mut requests, mut unreferenced) =
@@ -109,7 +117,7 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
             && let Ok((meta, _)) = record::decode_meta(value)
         {
             records += 1;
-            bytes += key.len() as u64 + meta.size;
+            bytes += key.len() as u64 + meta.stored_size();
             expiring += u64::from(meta.expires.is_some());
             needed
                 .extend(meta.chunks.map(|chunks| {
@@ -135,7 +143,7 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
         counters.expiring,
         counters.expiring,
         counters.requests,
-        counters.loose,
+        counters.unreferenced,
     ];
     let found = [records, bytes, expiring, expiries, requests, unreferenced];
     let incomplete = needed.iter().find(|(upload, count)| chunks.get(*upload) != Some(*count));

@@ -4,6 +4,7 @@
 //! error is left out, so any effect that it had makes the check fail. If its outcome is unknown, the [`Journal`]
 //! tells whether it was committed.
 
+use crate::collection_model::is_timeout;
 use crate::instrumented::{Execution, Journal};
 use crate::model::UNKNOWN_COUNT;
 use crate::serializability::{self, Operation};
@@ -61,12 +62,12 @@ impl History {
     }
 
     /// Checks that the history is strictly serializable.
-    pub fn check(&self, journal: &Journal) -> Result<(), String> {
+    pub fn check(&self, journal: &Journal, ttls_valid_until: u64) -> Result<(), String> {
         let mut operations = Vec::new();
         for pipeline in &self.pipelines {
             pipeline.add_operations(journal.executions(pipeline.id), &mut operations);
         }
-        serializability::check(&operations)
+        serializability::check(&operations, ttls_valid_until).map_err(|rejection| rejection.to_string())
     }
 }
 
@@ -121,7 +122,8 @@ impl Pipeline {
         let is_read = transaction.is_read_only();
         let hint = |matches: &dyn Fn(&Execution) -> bool| {
             let mut matching = executions.iter().filter(|execution| matches(execution));
-            // The reply to a read comes from its last attempt, and a repeated write takes effect the first time.
+            // The reply to a read comes from its last attempt, whereas a retried write takes effect on its
+            // first execution.
             let found = if is_read {
                 matching.next_back()
             } else {
@@ -150,7 +152,7 @@ impl Pipeline {
         by_slot.into_values().map(to_part).collect()
     }
 
-    /// Returns what was committed of a transaction whose outcome the client does not know.
+    /// Returns the committed parts of a transaction whose outcome the client does not know.
     fn committed_parts(
         &self,
         transaction: &Transaction,
@@ -166,8 +168,10 @@ impl Pipeline {
         };
         let shares = committed()
             .filter(|execution| transaction.atomicity == Atomicity::PerGroup && self.is_share(execution));
-        // A repetition must not take effect again, so only the first execution counts.
-        let whole = committed().find(|execution| execution.transaction == *transaction);
+        // A retry must not take effect again, so only the first execution counts.
+        let whole = committed().find(|execution| {
+            execution.transaction == *transaction && !is_timeout(transaction, &execution.outcome)
+        });
         let to_part = |execution: &Execution| {
             (execution.transaction.clone(), execution.outcome.clone(), execution.sequence)
         };

@@ -7,6 +7,22 @@ use crate::runner;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     None,
+    /// The merge delivers changes from a migration's target before the remaining changes from its source.
+    WatchIgnoresBarrier,
+    /// The merge is not notified of which group has received slots.
+    WatchMissesNewGroup,
+    /// Imported records are reported as changes.
+    WatchImportedRows,
+    /// The feed includes entries that are not committed.
+    WatchUncommitted,
+    /// The feed silently skips truncated entries and continues at the oldest one in the log.
+    WatchSkipsTruncated,
+    /// A watcher resumes from the cursor before its last event.
+    WatchResumeRepeats,
+    /// A cursor within an entry resumes after that entry.
+    WatchResumeSkips,
+    /// The initial listing includes keys that the feed will also report.
+    WatchListsNewerKeys,
     /// Writes are acknowledged before the log is synced.
     NoSync,
     /// A member that believes it is the leader serves reads without a lease.
@@ -53,7 +69,7 @@ pub enum Bug {
     UnpinnedRead,
     /// The chunks of an upload are removed just before it completes.
     UploadAbortedEarly,
-    /// The leader evaluates a batch against rows that lack the previous entry.
+    /// The leader evaluates a batch before the previous entry has been applied.
     EvaluateBeforeApply,
     /// A write that changes nothing is answered without a commit or a lease.
     ReplyBeforeCommit,
@@ -63,10 +79,26 @@ pub enum Bug {
     ReorderedPipeline,
     /// Evaluation ignores that a slot is frozen.
     WriteToFrozenSlot,
+    /// The attempts of a blocking pop lack their request ID, so a retry loses an element.
+    PopWithoutRequestId,
+    /// Changes to the members of collections are not sent after the copy phase of a migration.
+    MemberChangesNotMigrated,
+    /// The cleanup does not delete the members of a dropped collection.
+    MembersLeaked,
+    /// Only some of the writes of a script take effect.
+    ScriptWriteLost,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 28] = [
+const BUGS: [(Bug, &str); 40] = [
+    (Bug::WatchIgnoresBarrier, "migrations"),
+    (Bug::WatchMissesNewGroup, "migrations"),
+    (Bug::WatchImportedRows, "migrations"),
+    (Bug::WatchUncommitted, ""),
+    (Bug::WatchSkipsTruncated, ""),
+    (Bug::WatchResumeRepeats, ""),
+    (Bug::WatchResumeSkips, ""),
+    (Bug::WatchListsNewerKeys, ""),
     (Bug::NoSync, ""),
     (Bug::ReadWithoutLease, ""),
     (Bug::VoteAfterRestart, "reads"),
@@ -95,6 +127,10 @@ const BUGS: [(Bug, &str); 28] = [
     (Bug::TornRead, ""),
     (Bug::ReorderedPipeline, ""),
     (Bug::WriteToFrozenSlot, "migrations"),
+    (Bug::PopWithoutRequestId, ""),
+    (Bug::MemberChangesNotMigrated, "migrations"),
+    (Bug::MembersLeaked, ""),
+    (Bug::ScriptWriteLost, ""),
 ];
 
 /// Maximum number of seeds to try per bug.
@@ -109,7 +145,10 @@ fn every_injected_bug_is_detected() {
         }
         // For the rarest bugs, start at a seed that detected them before.
         let first = match bug {
-            Bug::VoteAfterRestart => 561,
+            Bug::VoteAfterRestart => 1476,
+            Bug::SendBeforeTerm => 54,
+            Bug::LeaseAfterTransfer => 111,
+            Bug::HalfJoint => 87,
             _ => 0,
         };
         let seeds = (first..)

@@ -1,11 +1,16 @@
 //! A wrapper around the production keyspace that journals which transactions commit, and that hosts the bugs
 //! which are injected into evaluation.
 
+use crate::change_history::ChangeHistory;
+use crate::collection_rows;
 use crate::injected_bugs::Bug;
 use catstore::error::{Error, Result};
-use catstore::kv::{self, Command, Keyspace, Outcome, Published, Request, Response, Transaction};
+use catstore::kv::{
+    self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
+};
 use catstore::replica::{
-    Applied, BatchContext, Effort, Evaluator, Payload, Position, Proposal, RequestClass, StateMachine,
+    Applied, BatchContext, Callers, Effect, Effort, Evaluator, Payload, Position, Proposal, RequestClass,
+    StateMachine, Ticket,
 };
 use catstore::store::keys::MIGRATIONS_ROW;
 use catstore::store::state::{self, State, View, Visitor};
@@ -40,6 +45,12 @@ pub struct Journal {
     sequence: u64,
     /// The number of requests that were too expensive for [`Effort::Light`].
     pub deferred_requests: u64,
+    /// Events for [`crate::system::System::counts`].
+    pub events: Vec<&'static str>,
+    /// The first invariant violation that a state machine has noticed.
+    pub violation: Option<String>,
+    /// The changes that watchers must receive.
+    pub changes: ChangeHistory,
 }
 
 impl Journal {
@@ -108,7 +119,7 @@ impl TaggedRequest {
         let executed = |(transaction, result): (&Transaction, &Result<Outcome>)| {
             let (pipeline, mut outcome) = (self.pipeline?, result.clone().ok()?);
             outcome.for_each_chunked(&mut |value| value.pin = None);
-            Some((pipeline, transaction.clone(), outcome))
+            Some((pipeline, Transaction { wait: None, ..transaction.clone() }, outcome))
         };
         self.request.transactions.iter().zip(&response.results).filter_map(executed).collect()
     }
@@ -128,8 +139,10 @@ pub struct Instrumented {
     config: InstrumentedConfig,
     /// [`Bug::EvaluateBeforeApply`]: the rows before the last entry.
     outdated_view: Option<Arc<dyn View>>,
-    /// [`Bug::WriteToFrozenSlot`]: a copy of the keyspace that knows of no migration.
+    /// [`Bug::WriteToFrozenSlot`]: a copy of the keyspace without any migration state.
     unfrozen: Option<Keyspace>,
+    /// The requests that the keyspace has parked.
+    parked: BTreeMap<Ticket, TaggedRequest>,
 }
 
 impl StateMachine for Instrumented {
@@ -141,7 +154,13 @@ impl StateMachine for Instrumented {
 
     fn load(state: &dyn State, config: &InstrumentedConfig) -> Result<Instrumented> {
         let keyspace = Keyspace::load(state, &config.keyspace)?;
-        Ok(Instrumented { keyspace, config: config.clone(), outdated_view: None, unfrozen: None })
+        Ok(Instrumented {
+            keyspace,
+            config: config.clone(),
+            outdated_view: None,
+            unfrozen: None,
+            parked: BTreeMap::new(),
+        })
     }
 
     fn classify(tagged: &TaggedRequest) -> RequestClass {
@@ -149,7 +168,19 @@ impl StateMachine for Instrumented {
     }
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
-        let Instrumented { keyspace, config, outdated_view, unfrozen } = self;
+        let Instrumented { keyspace, config, outdated_view, unfrozen, parked } = self;
+        // Waiters that a write has signaled may be left for the next batch, which makes them due immediately.
+        if config.bug == Bug::None
+            && keyspace.parked_due().is_some_and(|due| due > 0)
+            && let Some(key) =
+                parked.values().find_map(|tagged| collection_rows::ready_key(view, &tagged.request))
+        {
+            config
+                .journal
+                .lock()
+                .violation
+                .get_or_insert(format!("a pop waits although {key:?} has elements"));
+        }
         *unfrozen = (config.bug == Bug::WriteToFrozenSlot && keyspace.publish().migrations.freezes_any())
             .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
             .flatten();
@@ -158,16 +189,26 @@ impl StateMachine for Instrumented {
             unfrozen: unfrozen.as_mut().map(|unfrozen| unfrozen.begin_batch(view, context)),
             evaluated: Vec::new(),
             journal: &config.journal,
+            parked,
         }
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let Some((body, id)) = payload.bytes.split_last_chunk() else {
             self.outdated_view = None;
-            return self.keyspace.apply(state, at, payload);
+            return self.config.journal.lock().changes.apply(
+                self.config.group,
+                &mut self.keyspace,
+                state,
+                at,
+                payload,
+            );
         };
         let mut journal = self.config.journal.lock();
-        let evaluated = journal.proposed.remove(&u64::from_le_bytes(*id)).unwrap_or_default();
+        let evaluated = journal.proposed.remove(&u64::from_le_bytes(*id));
+        // Known only to the first member that applies the entry.
+        let is_internal = evaluated.as_ref().map(Vec::is_empty);
+        let evaluated = evaluated.unwrap_or_default();
         let is_outdated = self.config.bug == Bug::EvaluateBeforeApply
             && !evaluated.is_empty()
             && at.index.is_multiple_of(16);
@@ -175,11 +216,33 @@ impl StateMachine for Instrumented {
         if !evaluated.is_empty() {
             journal.committed.insert((self.config.group, at.index), evaluated);
         }
-        self.keyspace.apply(
+        let mut applied = journal.changes.apply(
+            self.config.group,
+            &mut self.keyspace,
             state,
             at,
             &Payload { bytes: payload.bytes.slice(..body.len()), pointer: payload.pointer },
-        )
+        )?;
+        if let Effect::Write(rows) = &mut applied.effect {
+            if let Some(is_internal) = is_internal {
+                journal.events.extend(collection_rows::events(state, &self.keyspace, rows, is_internal));
+            }
+            if self.config.bug == Bug::MembersLeaked {
+                rows.changes
+                    .retain(|(row, value)| value.is_some() || !collection_rows::is_dropped(state, row));
+            }
+        }
+        Ok(applied)
+    }
+
+    fn parked_due(&self) -> Option<u64> {
+        self.keyspace.parked_due()
+    }
+
+    fn release_parked(&mut self) -> Vec<Ticket> {
+        let released = std::mem::take(&mut self.parked).into_iter().map(|_| "waiter released by a failover");
+        self.config.journal.lock().events.extend(released);
+        self.keyspace.release_parked()
     }
 
     fn due(&self, clock: u64) -> Option<TaggedRequest> {
@@ -217,22 +280,69 @@ pub struct Batch<'a> {
     unfrozen: Option<kv::Batch<'a>>,
     evaluated: Evaluated,
     journal: &'a Mutex<Journal>,
+    parked: &'a mut BTreeMap<Ticket, TaggedRequest>,
+}
+
+impl Batch<'_> {
+    /// Journals the responses to parked requests among `responses`.
+    fn record_woken(&mut self, responses: &[(Ticket, Response)]) {
+        for (ticket, response) in responses {
+            let Some(tagged) = self.parked.remove(ticket) else { continue };
+            self.evaluated.extend(tagged.evaluated(response));
+            self.journal.lock().events.extend(match response.stop {
+                None => Some("waiter served by a write"),
+                Some(Stop::NotOwner { .. } | Stop::Retry(_)) => Some("waiter released by a migration"),
+                Some(_) => None,
+            });
+        }
+    }
 }
 
 impl Evaluator<Instrumented> for Batch<'_> {
-    fn evaluate(&mut self, tagged: &TaggedRequest, effort: Effort) -> Option<Response> {
+    fn evaluate(&mut self, _: &TaggedRequest, _: Effort) -> Option<Response> {
+        unreachable!("members call `evaluate_or_park`")
+    }
+
+    fn evaluate_or_park(
+        &mut self,
+        ticket: Option<Ticket>,
+        tagged: &TaggedRequest,
+        effort: Effort,
+        callers: &mut Callers<'_, Response>,
+    ) -> bool {
         let mut commands = tagged.request.transactions.iter().flat_map(|transaction| &transaction.commands);
         if self.evaluated.is_empty()
             && commands.any(|command| matches!(command, Command::Internal(_) | Command::Keyspace(_)))
         {
             self.unfrozen = None;
         }
-        let response = self.unfrozen.as_mut().unwrap_or(&mut self.honest).evaluate(&tagged.request, effort);
-        match &response {
-            Some(response) => self.evaluated.extend(tagged.evaluated(response)),
-            None => self.journal.lock().deferred_requests += 1,
+        // Nothing would wake a request that is parked in the copy.
+        if tagged.request.as_blocking().is_some() && self.evaluated.is_empty() {
+            self.unfrozen = None;
         }
-        response
+        let (batch, first) = (self.unfrozen.as_mut().unwrap_or(&mut self.honest), callers.responses.len());
+        let is_evaluated = batch.evaluate_or_park(ticket, &tagged.request, effort, callers);
+        let responses = &callers.responses[first..];
+        match (responses.iter().find(|(other, _)| Some(*other) == ticket), ticket) {
+            _ if !is_evaluated => self.journal.lock().deferred_requests += 1,
+            (Some((_, response)), _) => self.evaluated.extend(tagged.evaluated(response)),
+            (None, Some(ticket)) => {
+                // If the command later times out, this is the point at which it found no element.
+                let results = vec![Ok(Outcome::Executed([Reply::NilArray].into()))];
+                self.evaluated.extend(tagged.evaluated(&Response { results, ..Response::default() }));
+                self.parked.insert(ticket, tagged.clone());
+            }
+            (None, None) => {}
+        }
+        self.record_woken(responses);
+        is_evaluated
+    }
+
+    fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {
+        let first = callers.responses.len();
+        let has_resumed = self.unfrozen.as_mut().unwrap_or(&mut self.honest).resume_parked(callers);
+        self.record_woken(&callers.responses[first..]);
+        has_resumed
     }
 
     fn is_full(&self) -> bool {

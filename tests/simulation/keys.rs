@@ -34,6 +34,48 @@ pub fn in_same_slot(number: usize) -> Vec<usize> {
     (0..KEY_COUNT).filter(|other| slot(*other) == slot(number)).collect()
 }
 
+/// The type of value that a collection key holds whenever it exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A list that is popped more often than it is pushed to, so that pops block.
+    Queue,
+    List,
+    Hash,
+    Set,
+    SortedSet,
+    Stream,
+    /// A string that is modified in place.
+    Blocks,
+}
+
+const KINDS: [Kind; 7] =
+    [Kind::Queue, Kind::List, Kind::Hash, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Blocks];
+/// The number of slots that also hold one collection key of each kind. They are the slots of the first string keys.
+pub const COLLECTION_SLOTS: usize = 2;
+pub const COLLECTION_COUNT: usize = COLLECTION_SLOTS * KINDS.len();
+
+/// Collection keys sort after the string keys, so that they do not displace them in listings.
+static COLLECTIONS: LazyLock<[Key; COLLECTION_COUNT]> = LazyLock::new(|| {
+    std::array::from_fn(|number| {
+        let name = format!("~{{{}}}{:?}", TAGS[number / KINDS.len()], KINDS[number % KINDS.len()]);
+        Key::from_stored(name.into()).expect("the key has a valid length")
+    })
+});
+
+/// Returns the collection key of `kind` in the same slot as string key `slot`.
+pub fn collection(slot: usize, kind: Kind) -> Key {
+    COLLECTIONS[slot * KINDS.len() + kind as usize].clone()
+}
+
+/// Returns a number below [`COLLECTION_COUNT`] if `key` is a collection key.
+pub fn collection_number(key: &[u8]) -> Option<usize> {
+    key.starts_with(b"~").then(|| COLLECTIONS.iter().position(|known| **known == *key))?
+}
+
+pub fn collection_slot(number: usize) -> u16 {
+    slot(number / KINDS.len())
+}
+
 /// Returns the slots that contain keys.
 pub fn slots() -> [u16; TAGS.len()] {
     std::array::from_fn(slot)

@@ -14,13 +14,20 @@
 //! - `system` holds the event queue. An event is a closure that receives the `world`.
 //! - `node` hosts the production code; `worker`, `operator` and `migrator` stand in for the server around it.
 //! - `client` sends the transactions of `workload` through the production dispatcher.
+//! - `collection_workload`, `collection_model`, `collection_rows` and `scripts` cover the other data types,
+//!   blocking commands and Lua.
 //! - `faults` injects failures according to the seed's entry in `profiles`.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
+//! - `watcher` follows the changes through `watch_feed`, and `change_history` checks what it receives.
 //! - `injected_bugs` tests the simulator itself: it must detect each deliberately introduced bug.
 
 mod bug_hooks;
+mod change_history;
 mod checker_comparison;
 mod client;
+mod collection_model;
+mod collection_rows;
+mod collection_workload;
 #[path = "../common/doubles/mod.rs"]
 #[allow(dead_code)]
 mod doubles;
@@ -39,11 +46,14 @@ mod operator;
 mod outgoing_leader;
 mod profiles;
 mod runner;
+mod scripts;
 mod serializability;
 mod snapshot_transfer;
 mod system;
 mod ttl_renewal;
 mod upload;
+mod watch_feed;
+mod watcher;
 mod worker;
 mod workload;
 mod world;

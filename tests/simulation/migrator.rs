@@ -62,6 +62,7 @@ fn input<'a>(
         promoted_incarnation: 0,
         migrations: &process.live.published.migrations,
         version: process.live.published.counters.version,
+        bytes: process.live.published.counters.bytes,
         outgoing_task: assignments.outgoing.as_ref(),
         incoming_task: assignments.incoming.as_ref(),
         next_migration_id: assignments.next_migration,

@@ -3,7 +3,9 @@
 //! The model does not predict versions. It learns each one when a reply first reveals it, and requires the
 //! versions of a key to increase.
 
+use crate::collection_model::Collections;
 use crate::keys::{self, KEY_COUNT};
+use crate::scripts;
 use crate::system::MS;
 use catstore::codec::Blob;
 use catstore::kv::{
@@ -38,16 +40,16 @@ struct KeyState {
 
 /// The state of all keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Model([KeyState; KEY_COUNT]);
+pub struct Model([KeyState; KEY_COUNT], pub Collections);
 
 /// The result of a check: `None` if a reply is impossible in the current state.
-type Check<T = ()> = Option<T>;
+pub type Check<T = ()> = Option<T>;
 
-fn ensure(holds: bool) -> Check {
+pub fn ensure(holds: bool) -> Check {
     holds.then_some(())
 }
 
-fn earliest_expiry(invoked: u64, expiry: Expiry) -> u64 {
+pub fn earliest_expiry(invoked: u64, expiry: Expiry) -> u64 {
     let Expiry::In(ttl) = expiry else { unreachable!("clients use only relative TTLs") };
     let ttl = ttl.unsigned_abs();
     invoked + ttl.saturating_sub(ttl * EXPIRY_TOLERANCE.0 / 100 + EXPIRY_TOLERANCE.1) * MS
@@ -105,8 +107,8 @@ impl KeyState {
         Some(())
     }
 
-    /// Checks the reply to a read. A chunked value is compared by its checksum, which workers check the chunks
-    /// against.
+    /// Checks the reply to a read. A chunked value is compared by checksum, because workers verify its chunks
+    /// against that checksum.
     fn observe(&mut self, reply: &Reply) -> Check {
         let Reply::Value(found) = reply else { return ensure(*reply == Reply::Nil && !self.exists()) };
         let value = self.value()?;
@@ -150,24 +152,45 @@ fn check_count(reply: &Reply, count: usize) -> Check {
 }
 
 impl Model {
-    /// Returns the keys that `transaction` accesses and that may have expired by `time`.
+    /// Returns the keys that `transaction` accesses and that may have expired by `time`. The numbers of collection
+    /// keys follow those of the strings.
     pub fn expirable_keys(&self, transaction: &Transaction, time: u64) -> Vec<usize> {
         let is_accessed = |number: usize| {
             let key = keys::key(number);
             transaction.keys().next().is_none() || transaction.keys().any(|accessed| *accessed == key)
         };
         let is_due = |number: usize| self.0[number].expires().is_some_and(|expires| expires <= time);
-        (0..KEY_COUNT).filter(|number| is_due(*number) && is_accessed(*number)).collect()
+        let collections = self.1.expirable_keys(transaction, time).map(|number| KEY_COUNT + number);
+        (0..KEY_COUNT).filter(|number| is_due(*number) && is_accessed(*number)).chain(collections).collect()
     }
 
     pub fn expire(&mut self, number: usize) {
-        self.0[number].delete();
+        match number.checked_sub(KEY_COUNT) {
+            Some(collection) => self.1.remove(collection),
+            None => drop(self.0[number].delete()),
+        }
+    }
+
+    /// Returns the value of a string key.
+    pub fn string(&mut self, key: &Key) -> Option<Blob> {
+        self.key(key).value().cloned()
+    }
+
+    /// Stores a string without a TTL, or deletes it.
+    pub fn set_string(&mut self, key: &Key, value: Option<Blob>) {
+        match value {
+            Some(value) => self.key(key).store(value, None),
+            None => drop(self.key(key).delete()),
+        }
     }
 
     /// Describes the keys that `transaction` accesses.
     pub fn describe(&self, transaction: &Transaction) -> String {
-        let state = |key: &Key| Some(format!("{key:?} = {:?}", self.0[keys::number(key)?]));
-        transaction.keys().filter_map(state).collect::<Vec<_>>().join(", ")
+        let state = |key: &Key| match keys::number(key) {
+            Some(number) => format!("{key:?} = {:?}", self.0[number]),
+            None => format!("{key:?} = {:?}", self.1.get(key)),
+        };
+        transaction.keys().map(state).collect::<Vec<_>>().join(", ")
     }
 
     /// Executes a transaction that was sent at `invoked`. Returns `false`, and leaves the state undefined, if it
@@ -195,6 +218,10 @@ impl Model {
         let Outcome::Executed(replies) = outcome else { return None };
         ensure(replies.len() == transaction.commands.len())?;
         transaction.commands.iter().zip(replies).try_for_each(|(command, reply)| match (command, reply) {
+            (Command::Script(_), _) => scripts::check(self, command, reply),
+            _ if command.keys().first().is_some_and(|key| keys::collection_number(key).is_some()) => {
+                self.1.check(command, reply, invoked)
+            }
             (Command::String(command), _) => self.check_string_command(command, reply, invoked),
             (Command::Key(command), _) => self.check_key_command(command, reply, invoked),
             (Command::Keyspace(KeyspaceCommand::List(query)), Reply::Page(page)) => {
@@ -203,6 +230,9 @@ impl Model {
             (Command::Keyspace(KeyspaceCommand::Flush { .. }), Reply::Flushed(slots)) => {
                 let flushed = (0..KEY_COUNT).filter(|number| slots.contains(keys::slot(*number)));
                 flushed.for_each(|number| self.expire(number));
+                let flushed = (0..keys::COLLECTION_COUNT)
+                    .filter(|number| slots.contains(keys::collection_slot(*number)));
+                flushed.for_each(|number| self.1.remove(number));
                 Some(())
             }
             _ => None,

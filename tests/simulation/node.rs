@@ -18,7 +18,7 @@ use catstore::replica::member::{FlushTask, Host, Member, MemberConfig, Outputs, 
 use catstore::replica::snapshot::Offer;
 use catstore::replica::{Snapshot, StateMachine};
 use catstore::store::gc;
-use catstore::store::keys::{COUNTERS_ROW, decode_applied};
+use catstore::store::keys::{COUNTERS_ROW, decode_applied, decode_member};
 use catstore::store::log::{LogWrite, RaftLog, SegmentLog};
 use catstore::store::state::Batch;
 use protobuf::Message as _;
@@ -100,6 +100,8 @@ pub struct Node<M: SimMachine> {
     log_limits: (u64, u64),
     /// Log metadata that the next start rolls back to, as if an injected bug had not synced it.
     unsynced: LogWrite,
+    /// The digest of the rows when they were last compared with those of other members.
+    compared_digest: u64,
 }
 
 /// Work queued for the next round.
@@ -148,6 +150,7 @@ struct RoundRecorder {
     sync_cost: u64,
     published: Vec<(u64, Status)>,
     sent: Vec<(u64, Vec<Message>)>,
+    cancelled: Vec<Ticket>,
 }
 
 impl RoundRecorder {
@@ -162,6 +165,9 @@ impl Host for RoundRecorder {
     }
     fn send(&mut self, messages: Vec<Message>) {
         self.sent.push((self.elapsed(), messages));
+    }
+    fn is_cancelled(&self, ticket: Ticket) -> bool {
+        self.cancelled.contains(&ticket)
     }
 }
 
@@ -214,6 +220,7 @@ impl<M: SimMachine> Node<M> {
             flush_bytes: self.log_limits.0,
             retained_log_bytes: self.log_limits.1,
             memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 3000) as usize },
+            history: sys.history,
             spawn: |work| work(),
             wall_clock: self.clock.wall_ms(sys.now),
             queue: random_queue_limits(sys),
@@ -334,7 +341,13 @@ impl<M: SimMachine> Node<M> {
         process.busy = true;
         let slow = self.slow_disk.1 > sys.now;
         let (min, max) = if slow { (self.slow_disk.0 / 2, self.slow_disk.0) } else { (80, 500) };
+        let is_cancelled = |caller: &Caller| {
+            let Caller::Client { client, attempt, .. } = *caller else { return false };
+            sys.cancelled.contains(&(client, attempt))
+        };
+        let cancelled = process.callers.iter().filter(|(_, caller)| is_cancelled(caller));
         let mut recorder = RoundRecorder {
+            cancelled: cancelled.map(|(ticket, _)| *ticket).collect(),
             disk: self.disk.clone(),
             syncs: self.disk.sync_count(),
             spent: sys.between(10, 40),
@@ -402,11 +415,15 @@ impl<M: SimMachine> Node<M> {
 
     /// Checks that the stored rows match those of other members at the same applied index.
     fn compare_rows(&mut self, sys: &mut System) {
+        let digest = self.disk.digest();
+        if std::mem::replace(&mut self.compared_digest, digest) == digest {
+            return;
+        }
         let counters = self.disk.row(&COUNTERS_ROW);
         let applied = counters.and_then(|counters| decode_applied(&counters).ok());
         // At index 0, only the bootstrap member has the initial rows.
         if let Some((index, term)) = applied.filter(|(index, _)| *index > 0) {
-            sys.check_agreement("state after entry", self.group, index, (term, self.disk.digest()));
+            sys.check_agreement("state after entry", self.group, index, (term, digest));
         }
     }
 
@@ -439,6 +456,19 @@ impl<M: SimMachine> Node<M> {
         let status = process.member.status();
         if status.role == RaftRole::Leader || outputs.responses.iter().any(|(_, response)| response.is_ok()) {
             sys.journal.lock().expose(self.group, process.applied);
+        }
+        if status.role == RaftRole::Leader
+            && self.group != envelope::MASTERS
+            && sys.wrong_clocks.contains(&endpoint)
+        {
+            let membership = process.member.core().membership();
+            let is_trusted = |id: &u64| !sys.wrong_clocks.contains(&M::endpoint(*id));
+            // Every majority includes a correct clock unless the wrong ones form a majority themselves.
+            let trusted = membership.voters.iter().filter(|id| is_trusted(id)).count();
+            // An idle group adopts the wrong time, and a later restart mistakes the difference for downtime.
+            if 2 * trusted < membership.voters.len() || !process.member.machine().uses_clock() {
+                sys.ttls_valid_until = sys.ttls_valid_until.min(sys.now);
+            }
         }
         process.lease = if process.keeps_lease(sys.bug, &status) {
             process.lease.max(status.lease)
@@ -506,8 +536,11 @@ impl<M: SimMachine> Node<M> {
             copy_budget: u64::MAX,
         };
         let flushed = if sys.bug == Bug::TruncateWithoutFlush { Ok(()) } else { state.flush() };
-        let mut relocate = |values: Vec<_>| {
+        let mut relocate = |values: Vec<gc::Relocation>| {
             sys.count("value relocated");
+            if values.iter().any(|value| decode_member(&value.row).is_some()) {
+                sys.count("member value relocated");
+            }
             process.member.relocate(&values)
         };
         let done = flushed.and_then(|()| gc::collect(&*rows, options, &mut relocate, &|| false));
@@ -710,6 +743,7 @@ impl<M: SimMachine> Nodes<M> {
             slow_disk: (0, 0),
             log_limits: (sys.between(1000, 40_000), sys.between(1500, 90_000)),
             unsynced: LogWrite::default(),
+            compared_digest: 0,
         };
         self.0.insert(id, node);
         at(sys, id, 0, Node::<M>::start);

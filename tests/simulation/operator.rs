@@ -41,7 +41,7 @@ pub struct Operator {
     last_task_id: u64,
     /// Time and report of the latest heartbeat, by master and worker index.
     heartbeats: BTreeMap<(u64, u32), (u64, WorkerReport)>,
-    /// When each leading master last saw each node, keyed by (master, is worker, node index).
+    /// When each master, as leader, last saw each node, keyed by (master, is worker, node index).
     last_seen: BTreeMap<(u64, bool, u32), u64>,
     /// A node that is unreachable for this long is declared dead and may no longer vote.
     dead_after: u64,

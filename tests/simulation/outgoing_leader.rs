@@ -20,7 +20,7 @@ enum Stage {
     Replicated(u64),
     /// The outgoing voter is the leader and is committing the entry.
     Leading(u64),
-    /// The outgoing voter is still the leader but no longer votes.
+    /// The outgoing voter has applied its own removal, and has stepped down.
     Removed(u64),
 }
 
@@ -42,6 +42,18 @@ impl World {
 
     /// Returns the next stage if its precondition holds.
     fn next_stage(&mut self, group: u32, stage: Stage) -> Option<Stage> {
+        if let Stage::Leading(outgoing) = stage {
+            let core = self.workers.process(outgoing)?.1.member.core();
+            let membership = core.membership();
+            if membership.voters.contains(&outgoing) || membership.voters_outgoing.contains(&outgoing) {
+                return None;
+            }
+            if core.is_leader() {
+                self.sys.fail(format!("worker {outgoing} is the leader, but not a voter"));
+            }
+            self.sys.count("outgoing leader removed");
+            return Some(Stage::Removed(outgoing));
+        }
         let (leader, membership) = self.workers.leader_membership(group)?;
         let votes = |id: &u64| membership.voters.contains(id) || membership.voters_outgoing.contains(id);
         let all = self.endpoints(group);
@@ -74,6 +86,7 @@ impl World {
                 Some(Stage::Replicated(outgoing))
             }
             Stage::Replicated(outgoing) if leader == outgoing && votes(&outgoing) => {
+                self.sys.count("outgoing voter elected");
                 // Slow the other disks so that the leader appends more entries before it commits.
                 for node in
                     self.workers.0.values_mut().filter(|node| node.group == group && node.id != outgoing)
@@ -81,13 +94,6 @@ impl World {
                     node.slow_disk = (self.sys.between(10, 60) * MS, now + 2 * SECOND);
                 }
                 Some(Stage::Leading(outgoing))
-            }
-            Stage::Leading(outgoing) if leader == outgoing && !votes(&outgoing) => {
-                self.sys.count("non-voting leader");
-                // Drop its next message, which transfers leadership.
-                all.iter()
-                    .for_each(|other| self.sys.net.cut(Endpoint::Worker(outgoing), *other, now + 120 * MS));
-                Some(Stage::Removed(outgoing))
             }
             Stage::Removed(outgoing) => {
                 let has_left_joint = |id: u64, process: &crate::node::Process<_>| {

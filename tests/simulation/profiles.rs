@@ -53,7 +53,7 @@ pub enum Fault {
     SplitJoint,
     /// The leader can reach only the learners.
     IsolateWithLearners,
-    /// A worker is replaced although only the masters cannot reach it.
+    /// A live worker is replaced while it is cut off from the masters but not from its group.
     ReplaceLiveWorker,
     /// The source of a snapshot transfer fails.
     InterruptSnapshot,

@@ -7,9 +7,10 @@
 //! The search tries transactions in the order in which the simulator saw them execute. That makes it nearly
 //! linear for a correct history, but has no influence on which orders are accepted.
 
+use crate::collection_model::is_timeout;
 use crate::model::Model;
 use catstore::kv::{Outcome, Transaction};
-use std::collections::HashSet;
+use foldhash::HashSet;
 use std::hash::BuildHasher;
 
 /// Bounds the search. A correct history takes little more than one step per operation.
@@ -29,6 +30,28 @@ pub struct Operation {
     pub hint: u64,
 }
 
+/// Why a history was not accepted. Each variant describes where the longest valid prefix cannot be extended.
+#[derive(Debug)]
+pub enum Rejection {
+    /// No serial order exists.
+    Violation(String),
+    /// The search reached [`MAX_STEPS`], so a serial order may or may not exist.
+    GaveUp(String),
+}
+
+impl std::fmt::Display for Rejection {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Rejection::Violation(detail) => {
+                write!(formatter, "no serial order explains the history; {detail}")
+            }
+            Rejection::GaveUp(detail) => {
+                write!(formatter, "inconclusive: the checker gave up after {MAX_STEPS} steps; {detail}")
+            }
+        }
+    }
+}
+
 /// An operation that can come next, and the state after it.
 type Move = (usize, Model);
 
@@ -37,6 +60,8 @@ struct Search<'a> {
     /// Positions in the history, by invocation time.
     by_invocation: Vec<usize>,
     is_done: Vec<bool>,
+    /// From this time on, any key with a TTL may have expired.
+    ttls_valid_until: u64,
     hasher: foldhash::quality::FixedState,
 }
 
@@ -47,7 +72,7 @@ struct Level {
     chosen: Option<usize>,
     /// The XOR of the hashes of all chosen operations.
     done_hash: u64,
-    /// The operations that were invoked before any unordered one returned, by hint.
+    /// The operations that were invoked before any unordered one returned, sorted by hint.
     candidates: Vec<usize>,
     /// The length of the prefix of [`Search::by_invocation`] that has become candidates.
     admitted: usize,
@@ -56,18 +81,20 @@ struct Level {
     moves: Vec<Move>,
 }
 
-/// Searches for a serial order of `history` that explains every outcome.
-///
-/// # Errors
-///
-/// Describes the point at which the longest valid prefix cannot be extended.
-pub fn check(history: &[Operation]) -> Result<(), String> {
+/// Searches for a serial order of `history` that explains every outcome. Keys may expire early only after
+/// `ttls_valid_until`.
+pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejection> {
     let mut by_invocation: Vec<usize> = (0..history.len()).collect();
     by_invocation.sort_by_key(|position| history[*position].invoked);
-    let mut search =
-        Search { history, by_invocation, is_done: vec![false; history.len()], hasher: Default::default() };
+    let mut search = Search {
+        history,
+        by_invocation,
+        is_done: vec![false; history.len()],
+        ttls_valid_until,
+        hasher: Default::default(),
+    };
     let mut levels = vec![search.level(Model::default(), None, 0, Vec::new(), 0)];
-    let (mut seen, mut deepest) = (HashSet::new(), (0, String::new()));
+    let (mut seen, mut deepest) = (HashSet::default(), (0, Model::default(), Vec::new()));
     for _ in 0..MAX_STEPS {
         let depth = levels.len();
         let Some(level) = levels.last_mut() else { break };
@@ -76,7 +103,7 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         }
         let Some((chosen, state)) = search.next_move(level) else {
             if depth > deepest.0 {
-                deepest = (depth, search.describe(level));
+                deepest = (depth, level.state.clone(), level.candidates.clone());
             }
             level.chosen.inspect(|chosen| search.is_done[*chosen] = false);
             levels.pop();
@@ -90,10 +117,10 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
             levels.push(next);
         }
     }
-    Err(format!(
-        "no serial order explains the history; after {} transactions, none of these fits:\n{}",
-        deepest.0, deepest.1
-    ))
+    let (depth, state, candidates) = deepest;
+    let detail =
+        format!("after {depth} transactions, none of these fits:\n{}", search.describe(&state, &candidates));
+    Err(if levels.is_empty() { Rejection::Violation(detail) } else { Rejection::GaveUp(detail) })
 }
 
 impl Search<'_> {
@@ -117,10 +144,10 @@ impl Search<'_> {
         candidates.sort_by_key(|position| self.history[*position].hint);
         let mut level =
             Level { state, chosen, done_hash, candidates, admitted, expanded: 0, moves: Vec::new() };
-        // Ordering a read that changes nothing right away never rules out an order, so skip the alternatives.
+        // A read that leaves the state unchanged can always be ordered next, so skip the alternatives.
         let is_free = |position: &&usize| {
             let Operation { transaction, outcome, invoked, .. } = &self.history[**position];
-            transaction.is_read_only() && self.is_ready(**position) && {
+            (transaction.is_read_only() || is_timeout(transaction, outcome)) && self.is_ready(**position) && {
                 let mut state = level.state.clone();
                 state.execute(transaction, outcome, *invoked) && state == level.state
             }
@@ -145,7 +172,8 @@ impl Search<'_> {
             }
             // Expiry is invisible until a key is accessed, so try each subset of the keys that may have expired.
             let Operation { transaction, outcome, invoked, returned, .. } = &self.history[position];
-            let expirable = level.state.expirable_keys(transaction, *returned);
+            let latest = if *returned < self.ttls_valid_until { *returned } else { u64::MAX };
+            let expirable = level.state.expirable_keys(transaction, latest);
             for subset in (0..1usize << expirable.len()).rev() {
                 let mut state = level.state.clone();
                 let expired = expirable.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1);
@@ -158,12 +186,12 @@ impl Search<'_> {
         level.moves.pop()
     }
 
-    fn describe(&self, level: &Level) -> String {
+    fn describe(&self, state: &Model, candidates: &[usize]) -> String {
         let describe = |position: &usize| {
             let operation = &self.history[*position];
-            format!("{position}: {operation:?}\n    with {}\n", level.state.describe(&operation.transaction))
+            format!("{position}: {operation:?}\n    with {}\n", state.describe(&operation.transaction))
         };
-        level.candidates.iter().map(describe).collect()
+        candidates.iter().map(describe).collect()
     }
 }
 
@@ -182,6 +210,11 @@ mod tests {
             predecessors: Vec::new(),
             hint: 0,
         }
+    }
+
+    /// Shadows the function under test, and requires a conclusive verdict.
+    fn check(history: &[Operation]) -> Result<(), Rejection> {
+        super::check(history, u64::MAX).inspect_err(|error| assert!(matches!(error, Rejection::Violation(_))))
     }
 
     fn set_both(times: (u64, u64)) -> Operation {

@@ -5,9 +5,10 @@ use crate::injected_bugs::Bug;
 use crate::instrumented::Journal;
 use crate::world::World;
 use catstore::kv;
+use catstore::replica::HistoryLimits;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
 /// One millisecond of virtual time.
@@ -49,11 +50,20 @@ pub struct System {
     pub power_loss_after_vote: u64,
     /// The settings of all workers.
     pub keyspace_config: kv::Config,
+    /// How much of its log each member retains for watchers.
+    pub history: HistoryLimits,
     pub journal: Arc<Mutex<Journal>>,
+    /// The blocking attempts whose cancellation has reached the worker, as (client, attempt) pairs.
+    pub cancelled: BTreeSet<(u64, u64)>,
+    /// The nodes whose wall clock has been wrong by more than a few seconds.
+    pub wrong_clocks: BTreeSet<Endpoint>,
+    /// The time at which a group first relied only on wrong wall clocks. After that, keys and uploads may
+    /// expire early.
+    pub ttls_valid_until: u64,
     /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
     /// Hash of the first value passed to [`System::check_agreement`] for each kind, group, and index or term.
-    seen: BTreeMap<(&'static str, u32, u64), u64>,
+    seen: foldhash::HashMap<(&'static str, u32, u64), u64>,
     /// Scheduled events, ordered by time and then by insertion.
     queue: BTreeMap<(u64, u64), Event>,
     sequence: u64,
@@ -72,9 +82,13 @@ impl System {
             changed: Vec::new(),
             power_loss_after_vote: 0,
             keyspace_config: kv::Config::default(),
+            history: crate::watch_feed::history_limits(seed, bug),
             journal: Arc::default(),
+            cancelled: BTreeSet::new(),
+            wrong_clocks: BTreeSet::new(),
+            ttls_valid_until: u64::MAX,
             acknowledged: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            seen: Default::default(),
             queue: BTreeMap::new(),
             sequence: 0,
         }
@@ -105,9 +119,7 @@ impl System {
 
     /// Checks that every member of `group` observes the same value for `what` at this index or term.
     pub fn check_agreement(&mut self, what: &'static str, group: u32, number: u64, seen: impl Hash) {
-        let mut hasher = DefaultHasher::new();
-        seen.hash(&mut hasher);
-        let seen = hasher.finish();
+        let seen = foldhash::quality::FixedState::default().hash_one(seen);
         if *self.seen.entry((what, group, number)).or_insert(seen) != seen {
             self.fail(format!("{what} {number} of group {group} differs between members"));
         }
@@ -197,7 +209,8 @@ impl Network {
         }
     }
 
-    fn is_cut(&self, from: Endpoint, to: Endpoint, now: u64) -> bool {
+    /// Whether the link from `from` to `to` is cut.
+    pub fn is_cut(&self, from: Endpoint, to: Endpoint, now: u64) -> bool {
         self.cuts.get(&(from, to)).is_some_and(|until| *until > now)
     }
 }

@@ -18,8 +18,8 @@ use std::ops::ControlFlow;
 const VALUE: &str = "renewed";
 
 impl World {
-    /// Stores a chunked value with a short TTL in one of `slots`, which `leader` is about to migrate. Before
-    /// the TTL ends it is removed, extended, or left to expire.
+    /// Stores a chunked value with a short TTL in one of `slots`, which `leader` is about to migrate. The TTL is then
+    /// removed, extended, or allowed to expire.
     pub fn renew_during_migration(&mut self, leader: u64, slots: &SlotSet) {
         let Some(base) = (0..keys::KEY_COUNT).map(keys::key).find(|key| slots.contains(slot(key))) else {
             return;

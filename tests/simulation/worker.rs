@@ -15,6 +15,7 @@ use catstore::kv::{
     StringCommand, Transaction, ValueData, checksum,
 };
 use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
+use catstore::server::SCRIPT_PARSER;
 
 /// A client's request that a worker is handling.
 pub struct Incoming {
@@ -46,9 +47,13 @@ struct ChunkReader {
     term: u64,
 }
 
-/// Returns keyspace settings. Those of most seeds have budgets that ordinary transactions exceed.
+/// Returns random keyspace settings. For most seeds, the budgets are so small that ordinary transactions exceed
+/// them.
 pub fn random_config(sys: &mut System) -> kv::Config {
-    let defaults = kv::Config::default();
+    let parser =
+        if sys.bug == Bug::ScriptWriteLost { crate::bug_hooks::parse_without_sets } else { SCRIPT_PARSER };
+    let scripts = kv::ScriptConfig { parser: Some(parser), real_time: false };
+    let defaults = kv::Config { scripts, ..kv::Config::default() };
     if sys.one_in(4) {
         return defaults;
     }
@@ -68,6 +73,8 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         batch_bytes: sys.between(100, 2000) as usize,
         batch_work_bytes: sys.between(100, 2000),
         step_rows: sys.between(3, 30) as usize,
+        max_packed_bytes: sys.between(0, 30) as usize,
+        max_inline_delete_rows: sys.between(0, 6),
         ..defaults
     }
 }
@@ -126,6 +133,9 @@ impl Node<Instrumented> {
             return self.redirect(sys, incoming);
         }
         incoming.min_version = sys.acknowledged(self.group);
+        if request.as_blocking().is_some() {
+            return self.submit_with_timeout(sys, caller, incoming.tagged, incoming.timeout_ms);
+        }
         let starts_with_read = request.transactions.first().is_some_and(Transaction::is_read_only);
         if starts_with_read && (process.lease > self.clock.ms(sys.now) || sys.bug == Bug::ReadWithoutLease) {
             sys.count("lease read");
@@ -142,7 +152,7 @@ impl Node<Instrumented> {
         }
     }
 
-    /// Relays a request to the leader, or tells the caller who that is.
+    /// Relays a request to the leader, or rejects it with a leader hint.
     fn redirect(&self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
         let (endpoint, leader) = (self.endpoint(), process.status.leader);
@@ -180,10 +190,19 @@ impl Node<Instrumented> {
         crate::bug_hooks::tamper_with_snapshot(sys.bug, self.group, &mut snapshot);
         let (clock, wall_clock) = (process.group_clock(self.clock.ms(sys.now)), self.clock.wall_ms(sys.now));
         let mut response = kv::Response::default();
-        let mut progress = kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Small);
+        let mut progress =
+            kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Small, &|| 0);
         if matches!(progress, Ok(ReadProgress::OutOfBudget)) && response.results.is_empty() {
             sys.count("large read");
-            progress = kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Large);
+            progress = kv::read(
+                &snapshot,
+                request,
+                &mut response,
+                clock,
+                wall_clock,
+                ReadBudget::escalated(request),
+                &|| 0,
+            );
         }
         match progress {
             Err(error) => return self.handle_error(sys, "read", &error),
@@ -234,7 +253,7 @@ impl Node<Instrumented> {
     /// Notes the version that a reply acknowledges, and starts reading its chunked values.
     fn inspect_reply(&mut self, sys: &mut System, reply: &mut Reply) {
         match reply {
-            // The reply to a repeated request may stem from the previous owner of the slot.
+            // The reply to a repeated request may come from the previous owner of the slot.
             Reply::Stored { version, .. } => {
                 let applied =
                     self.process.as_ref().map_or(0, |process| process.live.published.counters.version);

@@ -51,7 +51,7 @@ impl<'a> Generator<'a> {
     }
 
     /// Returns a unique value. Most are integers.
-    fn value(&mut self) -> Blob {
+    pub fn value(&mut self) -> Blob {
         let width = if self.sys.one_in(8) { self.sys.between(20, LARGE_VALUE_SIZE) as usize } else { 0 };
         format!("{:.<width$}", 1000 * self.history.next_id()).into()
     }
@@ -60,7 +60,7 @@ impl<'a> Generator<'a> {
         self.keys(2).into_iter().map(|key| (key, self.value())).collect()
     }
 
-    fn expiry(&mut self) -> Expiry {
+    pub fn expiry(&mut self) -> Expiry {
         Expiry::In(self.sys.between(500, 12_000) as i64)
     }
 
@@ -158,7 +158,7 @@ impl<'a> Generator<'a> {
         for _ in 0..self.sys.between(2, max_length) {
             let next = if self.sys.one_in(6) { self.multi() } else { Transaction::single(self.command()) };
             let conflicts = |earlier: &Transaction| {
-                // A share of a split transaction must not be mistaken for another write.
+                // One part of a split transaction must not be mistaken for another write.
                 let may_split =
                     [earlier, &next].map(|transaction| transaction.atomicity == Atomicity::PerGroup);
                 !earlier.is_read_only() && (*earlier == next || may_split == [true; 2])

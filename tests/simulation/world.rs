@@ -10,6 +10,7 @@ use crate::node::{Node, Nodes, SimMachine, at};
 use crate::operator::{Operator, Task};
 use crate::profiles::{Profile, profile};
 use crate::system::{Endpoint, MS, SECOND, System};
+use crate::watcher::Watcher;
 use crate::worker;
 use catstore::access;
 use catstore::cluster::topology::{NodeEntry, Settings, Topology, TopologyReply};
@@ -34,7 +35,7 @@ const READ_ONLY_PERIOD: u64 = 8 * SECOND;
 /// The recipient of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// An attempt of a client, which routes from `origin`, and the member that relayed it, if any.
+    /// A client's attempt, routed from `origin`. `relay` is the member that relayed it, if any.
     Client { client: u64, attempt: u64, origin: Endpoint, relay: Option<Endpoint> },
     /// An operator task ID.
     Operator(u64),
@@ -89,6 +90,7 @@ pub struct World {
     /// Armed triggers, polled whenever a member starts or finishes a round.
     pub triggers: Vec<Trigger>,
     pub clients: Vec<Client>,
+    pub watchers: Vec<Watcher>,
     pub history: History,
     /// For each group, the highest applied index seen and the slots with keys that it served at that index.
     served: BTreeMap<u32, (u64, Vec<u16>)>,
@@ -112,12 +114,14 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
         copied_rows: BTreeMap::new(),
         triggers: Vec::new(),
         clients: Vec::new(),
+        watchers: Vec::new(),
         history: History::default(),
         served: BTreeMap::new(),
         finished: false,
         sys,
     };
     world.bootstrap();
+    world.start_watchers(seed);
     while !world.finished && world.sys.failure.is_none() {
         match world.sys.next() {
             Some(event) => event(&mut world),
@@ -266,7 +270,7 @@ impl World {
         self.sys.after(RECOVERY_PERIOD - READ_ONLY_PERIOD, |world| world.pause_writes(u64::MAX));
         self.sys.after(RECOVERY_PERIOD, |world| {
             world.finished = true;
-            if let Err(reason) = world.check_final_state() {
+            if let Err(reason) = world.check_final_state().and_then(|()| world.check_watchers()) {
                 world.sys.fail(reason);
             }
         });

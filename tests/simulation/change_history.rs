@@ -1,0 +1,229 @@
+//! The committed changes of every key, and the checks of a watcher's events against them.
+//!
+//! The history is derived from the rows that applying an entry writes, not from the tags that the change feed
+//! reads. Every write to a record in a slot that the group owns is a change.
+
+use crate::watch_feed::RetentionPromise;
+use catstore::cluster::slots::slot;
+use catstore::kv::changes::{ChangeKind, KeyChange};
+use catstore::kv::{Keyspace, Meta, Published, ValueType, checksum};
+use catstore::replica::{Applied, Effect, Payload, Position, StateMachine};
+use catstore::store::keys::record_key;
+use catstore::store::record::decode_meta;
+use catstore::store::state::State;
+use std::collections::BTreeMap;
+
+/// What an entry did to a key.
+#[derive(Debug, Clone)]
+enum Outcome {
+    Stored(Meta),
+    Removed,
+    /// The group was cleared. No change event represents this, so a watcher must be reset.
+    Cleared,
+}
+
+#[derive(Debug, Clone)]
+struct Committed {
+    group: u32,
+    index: u64,
+    outcome: Outcome,
+}
+
+impl Committed {
+    fn stored(&self) -> Option<&Meta> {
+        if let Outcome::Stored(meta) = &self.outcome { Some(meta) } else { None }
+    }
+}
+
+/// What is known about one group's log.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct GroupLog {
+    /// The highest index that any member has applied.
+    pub applied: u64,
+    /// The last entry that cleared the group.
+    pub last_clear: u64,
+    /// The last entry that was applied while the group owned a slot.
+    pub last_as_owner: u64,
+}
+
+/// An offset into each key's list of changes.
+pub type Offsets = BTreeMap<Vec<u8>, usize>;
+
+/// The changes of all groups. Each key's changes are in commit order.
+#[derive(Default)]
+pub struct ChangeHistory {
+    changes: BTreeMap<Vec<u8>, Vec<Committed>>,
+    groups: BTreeMap<u32, GroupLog>,
+    /// The records that migrations wrote, by group and log index.
+    pub imported: BTreeMap<(u32, u64), (Vec<u8>, Meta)>,
+    /// What each member must retain, by Raft ID.
+    pub retention: BTreeMap<u64, RetentionPromise>,
+}
+
+impl ChangeHistory {
+    /// Applies an entry to `keyspace`, and records its effect unless another member has applied it already.
+    pub fn apply(
+        &mut self,
+        group: u32,
+        keyspace: &mut Keyspace,
+        state: &dyn State,
+        at: Position,
+        payload: &Payload,
+    ) -> catstore::error::Result<Applied> {
+        let before = (at.index > self.group(group).applied).then(|| keyspace.publish());
+        let applied = keyspace.apply(state, at, payload)?;
+        if let Some(before) = before {
+            self.record(group, at.index, &before, &applied.effect);
+        }
+        Ok(applied)
+    }
+
+    fn record(&mut self, group: u32, index: u64, before: &Published, effect: &Effect) {
+        let log = self.groups.entry(group).or_default();
+        log.applied = index;
+        if !before.slots.assigned_slots().is_empty() {
+            log.last_as_owner = index;
+        }
+        let owns = |key: &[u8]| before.slots.owner(slot(key)).is_some();
+        let Effect::Write(rows) = effect else {
+            log.last_clear = index;
+            for (_, changes) in self.changes.iter_mut().filter(|(key, _)| owns(key)) {
+                if changes.last().and_then(Committed::stored).is_some() {
+                    changes.push(Committed { group, index, outcome: Outcome::Cleared });
+                }
+            }
+            return;
+        };
+        for (key, value) in rows.changes.iter().filter_map(|(row, value)| Some((record_key(row)?, value))) {
+            let meta = value.as_ref().map(|value| decode_meta(value).expect("a record has a header").0);
+            if owns(key) {
+                let outcome = meta.map_or(Outcome::Removed, Outcome::Stored);
+                self.changes.entry(key.to_vec()).or_default().push(Committed { group, index, outcome });
+            } else if let Some(meta) = meta {
+                self.imported.insert((group, index), (key.to_vec(), meta));
+            }
+        }
+    }
+
+    pub fn group(&self, group: u32) -> GroupLog {
+        self.groups.get(&group).copied().unwrap_or_default()
+    }
+
+    /// Returns the number of changes to each key so far.
+    pub fn now(&self) -> Offsets {
+        self.changes.iter().map(|(key, changes)| (key.clone(), changes.len())).collect()
+    }
+
+    /// Returns the number of changes up to the given log indexes, which were collected after `earlier`.
+    /// For groups that are not in `indexes`, only the changes included in `earlier` are counted.
+    pub fn at(&self, indexes: &BTreeMap<u32, u64>, earlier: &Offsets) -> Offsets {
+        let count = |(key, changes): (&Vec<u8>, &Vec<Committed>)| {
+            let is_included = |count: &usize| match indexes.get(&changes[count - 1].group) {
+                Some(index) => changes[count - 1].index <= *index,
+                None => Some(count) <= earlier.get(key),
+            };
+            (key.clone(), (1..=changes.len()).rfind(is_included).unwrap_or(0))
+        };
+        self.changes.iter().map(count).collect()
+    }
+
+    /// Returns the key's last change among the first `count`.
+    fn last_of(&self, key: &[u8], count: usize) -> Option<&Committed> {
+        self.changes.get(key)?.get(count.checked_sub(1)?)
+    }
+}
+
+/// A watcher's copy of the keys with a prefix.
+pub struct Mirror {
+    prefix: Vec<u8>,
+    /// The changes that precede the watch or have been delivered.
+    seen: Offsets,
+    /// The version of the last event of each key, and whether the key exists.
+    latest: BTreeMap<Vec<u8>, (u64, bool)>,
+}
+
+impl Mirror {
+    pub fn new(prefix: &[u8], start: Offsets) -> Mirror {
+        Mirror { prefix: prefix.to_vec(), seen: start, latest: BTreeMap::new() }
+    }
+
+    /// Applies a key of the initial listing, which must match the key's state when the watch started.
+    pub fn apply_listed(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<(), String> {
+        let expected = history.last_of(&event.key, self.seen(&event.key));
+        self.apply(event, expected)
+    }
+
+    /// Applies a change, which must be the key's next one. Returns whether another group made the previous one.
+    pub fn apply_change(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<bool, String> {
+        let seen = self.seen(&event.key);
+        let (previous, expected) = (history.last_of(&event.key, seen), history.last_of(&event.key, seen + 1));
+        self.apply(event, expected)?;
+        self.seen.insert(event.key.to_vec(), seen + 1);
+        let had_ttl = previous.and_then(Committed::stored).is_some_and(|meta| meta.expires.is_some());
+        if event.kind == ChangeKind::Expire && !had_ttl {
+            return Err(format!("received {event:?}, but the key had no TTL"));
+        }
+        Ok(previous.zip(expected).is_some_and(|(previous, next)| previous.group != next.group))
+    }
+
+    fn apply(&mut self, event: &KeyChange, expected: Option<&Committed>) -> Result<(), String> {
+        let exists = event.kind == ChangeKind::Put;
+        let matches = match expected.map(|change| &change.outcome) {
+            Some(Outcome::Stored(meta)) => {
+                // The checksum of a string that is stored in blocks does not cover its value.
+                let is_intact =
+                    |value: &[u8]| meta.value_type != ValueType::String || checksum(value) == meta.checksum;
+                exists
+                    && (event.version, event.size) == (meta.version, meta.size)
+                    && event.value.as_deref().is_none_or(is_intact)
+            }
+            Some(Outcome::Removed) => !exists,
+            Some(Outcome::Cleared) | None => false,
+        };
+        if !matches || !event.key.starts_with(&self.prefix) {
+            return Err(format!("received {event:?}, but the committed change is {expected:?}"));
+        }
+        match self.latest.insert(event.key.to_vec(), (event.version, exists)) {
+            Some((version, _)) if version >= event.version => {
+                Err(format!("received {event:?} after version {version}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn seen(&self, key: &[u8]) -> usize {
+        self.seen.get(key).copied().unwrap_or(0)
+    }
+
+    /// Checks that the changes up to `offsets` have been delivered, and that the listing missed no key.
+    pub fn check_reached(&self, history: &ChangeHistory, offsets: &Offsets) -> Result<(), String> {
+        for (key, count) in offsets.iter().filter(|(key, _)| key.starts_with(&self.prefix)) {
+            let seen = self.seen(key);
+            // A listing leaves out keys that have expired but are not removed yet.
+            let is_permanent =
+                |change: &&Committed| change.stored().is_some_and(|meta| meta.expires.is_none());
+            let missed = match seen < *count {
+                true => history.last_of(key, seen + 1),
+                false => {
+                    history.last_of(key, seen).filter(is_permanent).filter(|_| !self.latest.contains_key(key))
+                }
+            };
+            if let Some(missed) = missed {
+                return Err(format!("missed a change of {}: {missed:?}", key.escape_ascii()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the copy against the records in the store.
+    pub fn check_contents(&self, records: &BTreeMap<Vec<u8>, Meta>) -> Result<(), String> {
+        let is_expected = |(key, meta): &(&Vec<u8>, &Meta)| {
+            key.starts_with(&self.prefix) && (meta.expires.is_none() || self.latest.contains_key(*key))
+        };
+        let stored: Vec<_> =
+            records.iter().filter(is_expected).map(|(key, meta)| (key, meta.version)).collect();
+        let existing = self.latest.iter().filter(|(_, (_, exists))| *exists);
+        let held: Vec<_> = existing.map(|(key, (version, _))| (key, *version)).collect();
+        if held == stored { Ok(()) } else { Err(format!("ends with {held:?}, but the store has {stored:?}")) }
+    }
+}

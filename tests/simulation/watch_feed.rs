@@ -1,0 +1,247 @@
+//! The members' side of a watch: reading the log and the keys. The bugs of the change feed are injected here.
+
+use crate::doubles::SeededRng;
+use crate::injected_bugs::Bug;
+use crate::instrumented::Instrumented;
+use crate::node::Nodes;
+use crate::system::{Endpoint, MS, System};
+use catstore::access::Caller;
+use catstore::cluster::slot_migration::SlotSet;
+use catstore::cluster::slots::SLOT_COUNT;
+use catstore::codec::Blob;
+use catstore::error::Result;
+use catstore::kv::changes::{
+    self, Batch, ChangeKind, KeyChange, Listing, Position, Query, ReadOutcome, Record,
+};
+use catstore::kv::{self, KeyspaceCommand, Meta, Page, ReadBudget, Reply, Request, Transaction, ValueType};
+use catstore::replica::{HistoryLimits, LogRead};
+use catstore::store::keys::{RECORDS, record_key};
+use catstore::store::log::RaftLog;
+use catstore::store::record::decode_meta;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// Whether a run with `bug` has watchers. Any other bug must be found by the checker that it is meant for.
+pub fn has_watchers(bug: Bug) -> bool {
+    bug == Bug::None || format!("{bug:?}").starts_with("Watch")
+}
+
+/// Returns how long members retain their logs for watchers. Most periods are short, so that logs are truncated.
+pub fn history_limits(seed: u64, bug: Bug) -> HistoryLimits {
+    let mut random = SeededRng::new(!seed);
+    let millis = match random.up_to(5) {
+        _ if !has_watchers(bug) => 0,
+        0..=1 => 0,
+        2 => HistoryLimits::default().millis,
+        _ => 1000 + random.up_to(9000) as u64,
+    };
+    HistoryLimits { millis, bytes: u64::MAX }
+}
+
+/// Records that a member must retain all entries after `index` until the time `until`.
+#[derive(Clone, Copy)]
+pub struct RetentionPromise {
+    /// Changes when a snapshot or a clear replaces the log.
+    generation: u32,
+    /// The highest index that any member had applied when this was recorded.
+    index: u64,
+    until: u64,
+}
+
+/// A serving node's access to the groups.
+pub struct Feed<'a> {
+    pub sys: &'a mut System,
+    pub workers: &'a mut Nodes<Instrumented>,
+    pub reader: Endpoint,
+    /// Whether the run is over, so that a lease cannot be renewed.
+    pub is_final: bool,
+}
+
+impl Feed<'_> {
+    /// Whether all members of `group` have been permanently removed.
+    pub fn is_removed(&self, group: u32) -> bool {
+        self.workers.member_ids(group).is_empty()
+    }
+
+    fn can_reach(&self, id: u64) -> bool {
+        let (now, member) = (self.sys.now, Endpoint::Worker(id));
+        let is_awake = self.workers.process(id).is_some_and(|(node, _)| node.paused_until <= now);
+        is_awake
+            && !self.sys.net.is_cut(self.reader, member, now)
+            && !self.sys.net.is_cut(member, self.reader, now)
+    }
+
+    /// Ignores an error that an injected disk fault has caused.
+    fn unless_faulty<T>(&self, id: u64, result: Result<T>) -> Result<Option<T>, String> {
+        match result {
+            Err(_) if self.workers.0[&id].disk.fault_triggered() => Ok(None),
+            result => result.map(Some).map_err(|error| format!("cannot read from worker {id}: {error}")),
+        }
+    }
+
+    /// Runs `command` under the leader's lease. Returns the reply and the applied index, or `None` if the
+    /// group cannot serve it now.
+    pub fn read_linearizably(
+        &self,
+        group: u32,
+        command: KeyspaceCommand,
+    ) -> Result<Option<(Reply, u64)>, String> {
+        let Some((node, process)) = self.workers.leader(group) else { return Ok(None) };
+        let now = node.clock.ms(self.sys.now);
+        if !self.can_reach(node.id) || (process.lease <= now && !self.is_final) {
+            return Ok(None);
+        }
+        let (mut snapshot, request) =
+            (process.keyspace_snapshot(), Request::single(Caller::admin(), Transaction::single(command)));
+        // The budgets of most seeds are too small for a page with a large value.
+        snapshot.published.config = Arc::default();
+        let (clock, wall_clock) = (process.group_clock(now), node.clock.wall_ms(self.sys.now));
+        let mut response = kv::Response::default();
+        let progress =
+            kv::read(&snapshot, &request, &mut response, clock, wall_clock, ReadBudget::Large, &|| 0);
+        self.unless_faulty(node.id, progress)?;
+        let outcome = response.results.pop().and_then(Result::ok);
+        Ok(outcome.map(|outcome| (outcome.into_reply(), snapshot.published.counters.index)))
+    }
+
+    /// Answers `query` from the log of member `id`, unless that is unreachable.
+    pub fn read_changes(&mut self, id: u64, query: &Query) -> Result<Option<ReadOutcome>, String> {
+        if !self.can_reach(id) {
+            return Ok(None);
+        }
+        self.check_retention(id)?;
+        let answer = self.answer(id, query.clone());
+        self.unless_faulty(id, answer)
+    }
+
+    fn answer(&mut self, id: u64, mut query: Query) -> Result<ReadOutcome> {
+        let node = self.workers.0.get_mut(&id).expect("the member exists");
+        let (bug, member) = (self.sys.bug, &mut node.process.as_mut().expect("it is running").member);
+        let current = member.snapshot()?;
+        let (view, state, published) =
+            (current.view.clone(), current.state.clone(), current.published.clone());
+        let log = member.core().log();
+        match bug {
+            Bug::WatchSkipsTruncated => query.from = query.from.max(Position::after_entry(log.truncated().0)),
+            Bug::WatchResumeSkips if query.from.offset > 0 => {
+                query.from = Position::after_entry(query.from.index)
+            }
+            _ => {}
+        }
+        let mut read = member.read_log(query.from.index);
+        if bug == Bug::WatchUncommitted && read.is_some() && query.from.index <= log.last_index() {
+            read = Some(log.read_detached(query.from.index, log.last_index() + 1, u64::MAX));
+        }
+        let mut entries = read.map(LogRead::finish).transpose()?;
+        // The production code does not know the batch ID that `Instrumented` appends.
+        for (_, payload) in entries.iter_mut().flatten() {
+            payload.truncate(payload.len().saturating_sub(size_of::<u64>()));
+        }
+        let mut answer = changes::read(&kv::Snapshot { view, state, published }, entries.as_deref(), &query)?;
+        if let ReadOutcome::Batch(batch) = &mut answer {
+            tamper_with_batch(self.sys, node.group, &query, batch);
+        }
+        Ok(answer)
+    }
+
+    /// Checks that member `id` has discarded no entry before the end of the retention period.
+    fn check_retention(&mut self, id: u64) -> Result<(), String> {
+        let Some((node, process)) = self.workers.process(id) else { return Ok(()) };
+        let (log, now, journal) = (process.member.core().log(), self.sys.now, &mut *self.sys.journal.lock());
+        // The member's clock may run fast.
+        let until = now + self.sys.history.millis * MS * 9 / 10;
+        let index = journal.changes.group(node.group).applied;
+        let renewed = RetentionPromise { generation: log.generation(), index, until };
+        let promise = journal.changes.retention.entry(id).or_insert(renewed);
+        if promise.generation != renewed.generation || promise.until <= now {
+            *promise = renewed;
+        }
+        match log.truncated().0 {
+            discarded if discarded > promise.index => {
+                Err(format!("lost entry {discarded} of worker {id} too early"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the keys of `page` to deliver to the watcher.
+    pub fn pass_page(&self, listing: &mut Listing, page: Page) -> Vec<Arc<KeyChange>> {
+        if self.sys.bug != Bug::WatchListsNewerKeys {
+            return listing.on_page(page);
+        }
+        listing.on_page(page.clone());
+        page.entries.into_iter().map(|entry| put(entry.key, entry.version, entry.size)).collect()
+    }
+}
+
+fn put(key: Blob, version: u64, size: u64) -> Arc<KeyChange> {
+    Arc::new(KeyChange {
+        kind: ChangeKind::Put,
+        key,
+        value_type: ValueType::String,
+        version,
+        size,
+        value: None,
+    })
+}
+
+fn tamper_with_batch(sys: &System, group: u32, query: &Query, batch: &mut Batch) {
+    match sys.bug {
+        Bug::WatchIgnoresBarrier => {
+            for (_, record) in &mut batch.records {
+                if let Record::Acquired { source, .. } = record {
+                    source.index = 0;
+                }
+            }
+        }
+        Bug::WatchMissesNewGroup => {
+            batch.records.retain(|(_, record)| !matches!(record, Record::Released { .. }))
+        }
+        Bug::WatchImportedRows if query.filter.as_ref().is_none_or(|filter| filter.prefix.is_empty()) => {
+            let history = &sys.journal.lock().changes;
+            for (&(_, index), (key, meta)) in
+                history.imported.range((group, query.from.index)..(group, batch.next.index))
+            {
+                let position = Position { index, offset: 0 };
+                if let Err(at) = batch.records.binary_search_by_key(&position, |(position, _)| *position) {
+                    let change = put(key.clone().into(), meta.version, meta.size);
+                    batch.records.insert(at, (position, Record::Change(change)));
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Combines the pages of all groups. Returns `None` unless they cover every slot exactly once.
+pub fn merge_pages(replies: impl Iterator<Item = Reply>) -> Option<Page> {
+    let (mut merged, mut covered) = (Page::default(), SlotSet::default());
+    for reply in replies {
+        let Reply::Page(page) = reply else { panic!("expected a page: {reply:?}") };
+        if covered.overlaps(&page.slots) {
+            return None;
+        }
+        covered = covered.union(&page.slots);
+        merged.after = merged.after.into_iter().chain(page.after).min();
+        merged.entries.extend(page.entries);
+    }
+    merged.entries.retain(|entry| merged.after.as_ref().is_none_or(|end| entry.key <= *end));
+    merged.entries.sort_by(|left, right| left.key.cmp(&right.key));
+    (covered.count() == SLOT_COUNT).then_some(merged)
+}
+
+/// Returns the records of all groups, once no migration has left any rows behind.
+pub fn stored_records(workers: &Nodes<Instrumented>) -> Result<BTreeMap<Vec<u8>, Meta>, String> {
+    let mut records = BTreeMap::new();
+    for (_, leader) in workers.groups().into_iter().filter_map(|group| workers.leader(group)) {
+        let scanned = leader.member.state().scan(RECORDS.0, RECORDS.1, &mut |row, value| {
+            if let (Some(key), Ok((meta, _))) = (record_key(row), decode_meta(value)) {
+                records.insert(key.to_vec(), meta);
+            }
+            ControlFlow::Continue(())
+        });
+        scanned.map_err(|error| error.to_string())?;
+    }
+    Ok(records)
+}
