@@ -7,11 +7,6 @@ import pytest
 
 # Maps each skipped test to the unsupported feature that it uses.
 SKIPPED_TESTS = {
-    "test_pipeline": "sorted sets",
-    "test_exec_error_in_response": "lists",
-    "test_callback_error_does_not_leave_replies_on_connection": "sorted sets",
-    "test_pipeline_with_bitfield": "bitmaps",
-    "test_send_set_commands_over_pipeline": "hashes",
     "test_watch_exec_no_unwatch": "MONITOR",
     "test_watch_reset_unwatch": "MONITOR",
     "test_exec_error_in_pipeline_redacts_credentials": "ACL",

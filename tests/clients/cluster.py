@@ -1,0 +1,180 @@
+#!/usr/bin/env python3
+"""Runs a command against a temporary cluster of a given shape.
+
+Usage: CATSTORE_BIN=PATH tests/clients/cluster.py SETUP COMMAND [ARG...]
+
+Setups:
+  worker     One worker; clients connect to it
+  master     One worker; clients connect to the master
+  follower   Three replicas; clients connect to a follower
+  migrating  Two groups; clients connect to the master and use database 1, which keeps moving to the other group
+
+The command receives the server in REDIS_URL. In the last setup, MIGRATION_LOG names a file to which a line
+is appended each time database 1 moves.
+"""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+DATABASE_1_SLOT = 546
+
+
+def wait_until(description, condition, timeout=60):
+    """Polls until `condition` returns a true value, and returns it. A connection error counts as false."""
+    deadline = time.monotonic() + timeout
+    while time.monotonic() < deadline:
+        try:
+            if result := condition():
+                return result
+        except OSError:
+            pass
+        time.sleep(0.2)
+    raise TimeoutError(f"timed out waiting until {description}")
+
+
+def free_port():
+    """Returns an unused port below the ephemeral range, so that no connection takes it while its server is down."""
+    while True:
+        port = 20000 + int.from_bytes(os.urandom(2), "big") % 12000
+        with socket.socket() as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+                return port
+            except OSError:
+                pass
+
+
+class Server:
+    """A child process that listens on `port`, and that can be killed and started again."""
+
+    def __init__(self, port, command, log):
+        self.port, self.command, self.log = port, [str(argument) for argument in command], log
+        self.start()
+
+    def start(self):
+        with open(self.log, "ab") as log:
+            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+class Servers:
+    """A set of servers with a temporary directory. Leaving the `with` block removes both."""
+
+    def __enter__(self):
+        self._directory = tempfile.TemporaryDirectory(prefix="catstore-clients-")
+        self.directory, self.servers = Path(self._directory.name), []
+        return self
+
+    def __exit__(self, error_type, *_):
+        for server in self.servers:
+            server.kill()
+        if error_type not in (None, KeyboardInterrupt, SystemExit):
+            self.print_logs()
+        self._directory.cleanup()
+
+    def spawn(self, port, command):
+        self.servers.append(Server(port, command, self.directory / f"{port}.log"))
+        return self.servers[-1]
+
+    def print_logs(self):
+        for server in self.servers[-4:]:
+            lines = server.log.read_text(errors="replace").splitlines()[-10:]
+            print(f"last log lines of port {server.port}:", *lines, sep="\n  ", file=sys.stderr)
+
+
+class Cluster(Servers):
+    """A catstore cluster with one master. Workers are listed in the order of their indices."""
+
+    def start(self, replicas):
+        """Starts the master and one group."""
+        self.binary, self.workers = os.environ["CATSTORE_BIN"], []
+        self.master = self._start_node("master", "--no-rebalance")
+        self.add_worker()
+        for _ in range(replicas - 1):
+            self.add_worker("--clone", 0)
+        wait_until("all replicas vote", lambda: len(self.status()["groups"][0]["voters"]) == replicas)
+
+    def add_worker(self, *options):
+        self.workers.append(self._start_node("worker", "--master", self.master.port, *options))
+
+    def _start_node(self, role, *options):
+        port = free_port()
+        options = ["--data", self.directory / str(port), "--cache", "64MiB", *options]
+        node = self.spawn(port, [self.binary, role, port, *options])
+        wait_until(f"the {role} is ready", lambda: b"ready " + role.encode() in node.log.read_bytes())
+        return node
+
+    def status(self):
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://127.0.0.1:{self.master.port}/master", timeout=10) as response:
+            return json.load(response)
+
+    def run(self, *arguments):
+        """Runs a client command of the catstore binary."""
+        command = [self.binary, *map(str, arguments), "--master", str(self.master.port)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        if result.returncode != 0:
+            raise RuntimeError(f"catstore {arguments[0]} failed: {result.stderr}")
+
+    def owner(self, slot):
+        ranges = self.status()["slots"]
+        return next(entry["group"] for entry in ranges if entry["first"] <= slot <= entry["last"])
+
+    def move_database_1(self):
+        """Adds a group and moves all slots to it, because there is no command to move a specific slot."""
+        source, target = self.owner(DATABASE_1_SLOT), len(self.workers)
+        self.add_worker()
+        has_leader = lambda group: group["group"] == target and group["leader"] is not None
+        wait_until("the new group has a leader", lambda: any(map(has_leader, self.status()["groups"])))
+        self.run("rebalance")
+        self.run("drain", "--group", source, "--no-wait")
+        wait_until("database 1 has moved", lambda: self.owner(DATABASE_1_SLOT) == target)
+
+
+def run_while_migrating(cluster, command):
+    log = cluster.directory / "migrations"
+    log.touch()
+    url = f"redis://127.0.0.1:{cluster.master.port}/1"
+    child = subprocess.Popen(command, env={**os.environ, "REDIS_URL": url, "MIGRATION_LOG": str(log)})
+    try:
+        while child.poll() is None:
+            cluster.move_database_1()
+            with log.open("a") as file:
+                file.write("moved\n")
+    finally:
+        child.terminate()
+    return child.wait()
+
+
+def main(setup, *command):
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    with Cluster() as cluster:
+        cluster.start(replicas=3 if setup == "follower" else 1)
+        if setup == "migrating":
+            status = run_while_migrating(cluster, command)
+        else:
+            node = cluster.master if setup == "master" else cluster.workers[0]
+            if setup == "follower":
+                leader = cluster.status()["groups"][0]["leader"]
+                node = next(worker for index, worker in enumerate(cluster.workers) if index != leader)
+            status = subprocess.call(command, env={**os.environ, "REDIS_URL": f"redis://127.0.0.1:{node.port}/0"})
+        if status != 0:
+            cluster.print_logs()
+        return status
+
+
+if __name__ == "__main__":
+    if len(sys.argv) < 3 or sys.argv[1] not in ("worker", "master", "follower", "migrating"):
+        sys.exit(__doc__)
+    sys.exit(main(*sys.argv[1:]))

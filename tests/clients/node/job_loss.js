@@ -1,0 +1,139 @@
+// The workload of tests/clients/job_loss.py. It adds jobs until enough are acknowledged, waits for the queue to
+// empty, and prints the counts as JSON.
+//
+// Usage: node job_loss.js bullmq|blmove JOBS nodes|sentinels PORT...
+import { once } from "node:events";
+import net from "node:net";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Queue, Worker } from "bullmq";
+import Redis from "ioredis";
+
+const PRODUCERS = 20;
+const CONSUMERS = 16;
+// Limits the rate to 500 jobs per second, so that a fast server sees as many failures as a slow one.
+const PRODUCER_INTERVAL_MS = 40;
+
+const [kind, jobCount, discovery, ...ports] = process.argv.slice(2);
+const acknowledged = new Set();
+const runs = new Map();
+const errors = new Map();
+
+const run = (id) => void runs.set(id, (runs.get(id) ?? 0) + 1);
+function recordError(error) {
+  const message = error.message.replace(/\d+/g, "N").slice(0, 120);
+  errors.set(message, (errors.get(message) ?? 0) + 1);
+}
+async function backOff(error) {
+  recordError(error);
+  await sleep(100);
+}
+
+// Starts a round-robin TCP load balancer, so that clients also lose their connections when a node is killed.
+async function balance() {
+  let next = 0;
+  const server = net.createServer({ noDelay: true }, (client) => {
+    const node = net.connect({ host: "127.0.0.1", port: Number(ports[next++ % ports.length]), noDelay: true });
+    client.pipe(node).pipe(client);
+    node.on("error", () => client.destroy());
+    client.on("error", () => node.destroy());
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return { host: "127.0.0.1", port: server.address().port };
+}
+
+const sentinels = ports.map((port) => ({ host: "127.0.0.1", port: Number(port) }));
+const connection = {
+  ...(discovery === "sentinels" ? { sentinels, name: "primary" } : await balance()),
+  db: 1,
+  maxRetriesPerRequest: null,
+  retryStrategy: () => 100,
+  sentinelRetryStrategy: () => 100,
+};
+
+async function bullmq() {
+  const queue = new Queue("jobs", { connection }).on("error", recordError);
+  // A job that is interrupted by a failover stalls, and runs again when its lock expires. The default timers
+  // would add a minute to the experiment.
+  const recovery = { lockDuration: 5000, stalledInterval: 2000, maxStalledCount: 5, runRetryDelay: 500 };
+  const worker = new Worker("jobs", async (job) => run(job.id), { connection, concurrency: CONSUMERS, ...recovery });
+  await worker.on("error", recordError).waitUntilReady();
+  return {
+    add: (id) => queue.add("job", {}, { jobId: id }),
+    remaining: () => queue.getJobCountByTypes("waiting", "active"),
+    completed: () => queue.getRanges(["completed"], 0, -1),
+  };
+}
+
+// The "reliable queue" pattern from the documentation of LMOVE.
+async function blmove() {
+  const connect = () => new Redis(connection).on("error", recordError);
+  async function execute(transaction) {
+    const replies = await transaction.exec();
+    return replies.map(([error, reply]) => {
+      if (error) throw error;
+      return reply;
+    });
+  }
+  async function consume(client, processing) {
+    const id = await client.blmove("jobs", processing, "RIGHT", "LEFT", 1);
+    if (id === null) {
+      // A job stays in this list if a reply was lost or its completion failed.
+      while (await client.lmove(processing, "jobs", "RIGHT", "LEFT"));
+    } else {
+      run(id);
+      await execute(client.multi().sadd("completed", id).lrem(processing, 1, id));
+    }
+  }
+  const lists = Array.from({ length: CONSUMERS }, (_, index) => `processing:${index}`);
+  lists.forEach(async (processing) => {
+    const client = connect();
+    for (;;) await consume(client, processing).catch(backOff);
+  });
+  const client = connect();
+  return {
+    add: (id) => client.lpush("jobs", id),
+    async remaining() {
+      const lengths = await execute(client.multi(["jobs", ...lists].map((list) => ["llen", list])));
+      return lengths.reduce((sum, length) => sum + length);
+    },
+    completed: () => client.smembers("completed"),
+  };
+}
+
+async function retry(operation) {
+  for (;;) {
+    try {
+      return await operation();
+    } catch (error) {
+      await backOff(error);
+    }
+  }
+}
+
+const queue = await { bullmq, blmove }[kind]();
+let [unclaimed, nextId] = [Number(jobCount), 0];
+async function produce() {
+  while (unclaimed-- > 0) {
+    const pause = sleep(PRODUCER_INTERVAL_MS);
+    // A failed job is replaced with a new one, so that a retry cannot hide a lost write.
+    await retry(async () => {
+      const id = `job-${nextId++}`;
+      await queue.add(id);
+      acknowledged.add(id);
+    });
+    await pause;
+  }
+}
+await Promise.all(Array.from({ length: PRODUCERS }, produce));
+while ((await retry(queue.remaining)) > 0) await sleep(200);
+
+const completed = new Set(await retry(queue.completed));
+const count = (predicate) => [...acknowledged].filter(predicate).length;
+const result = {
+  acknowledged: acknowledged.size,
+  lost: count((id) => !runs.has(id)),
+  unrecorded: count((id) => !completed.has(id)),
+  repeated: count((id) => runs.get(id) > 1),
+  errors: Object.fromEntries(errors),
+};
+process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit(0));

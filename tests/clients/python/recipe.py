@@ -1,0 +1,35 @@
+"""Runs a recipe from docs/job-queues.md. Usage: recipe.py HEADING DIRECTORY
+
+A recipe is a source file, whose first line is a comment with its name, and two commands: one starts a worker,
+and the other adds a job. The file is written below DIRECTORY, where Node.js can find its packages.
+"""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from support import URL, background
+
+heading, parent = sys.argv[1:]
+document = (Path(__file__).resolve().parents[3] / "docs/job-queues.md").read_text()
+section = document.split(f"\n### {heading}\n")[1].split("\n##")[0]
+source, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+worker_command, client_command = commands.splitlines()
+os.environ["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
+
+with tempfile.TemporaryDirectory(dir=parent) as directory:
+    assert "redis://localhost:3001/1" in source
+    Path(directory, source.split()[1]).write_text(source.replace("redis://localhost:3001/1", URL))
+    options = {"shell": True, "cwd": directory, "text": True}
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with background(worker_command.removesuffix(" &"), **output, **options) as worker:
+        subprocess.run(client_command, check=True, **options)
+        for line in worker.stdout:
+            print(line, end="")
+            if "Hello, Tom" in line:
+                break
+        else:
+            sys.exit("the worker exited without running the job")
