@@ -5,6 +5,7 @@ CARGO ?= cargo
 SEEDS ?= 1000
 SECONDS ?= 600
 TORTURE_MINUTES ?= 15
+MEMBERS ?= 10000000
 DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
 TEST_BIN = $(CURDIR)/target/debug/catstore
 
@@ -12,8 +13,8 @@ TEST_BIN = $(CURDIR)/target/debug/catstore
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
-    simulate torture fuzz bench redis-tests clients \
-    test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
+    simulate torture fuzz bench bench-watch redis-tests clients \
+    test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
 
 help:
 	@echo 'Development:'
@@ -34,13 +35,17 @@ help:
 	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
 	@echo '  make fuzz               Run each fuzz target for SECONDS=$(SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
-	@echo '  make clients            Test with Redis client libraries and frameworks'
+	@echo '  make clients            Test with Redis client libraries and applications'
+	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
+	@echo '  make test-huge-collections'
+	@echo '                          Run every command on collections of MEMBERS=$(MEMBERS) members'
 	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
 	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
 	@echo '  make bench              Benchmark the PGO build against Redis and etcd (about 20 minutes)'
+	@echo '  make bench-watch        Benchmark watches against etcd (about 5 minutes)'
 
 setup:
 	@scripts/setup
@@ -129,6 +134,13 @@ redis-tests: setup
 clients: setup
 	@scripts/test-clients
 
+test-huge-collections: setup
+	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
+	    $(CARGO) test --locked --release --test processes huge_collections:: -- --ignored --nocapture --test-threads 1
+
+test-job-loss: setup
+	@scripts/test-clients job-loss
+
 test-million-keys: setup
 	$(CARGO) test --locked --release --test processes migration_failover:: -- --ignored --nocapture
 
@@ -150,3 +162,7 @@ bench: setup
 	@scripts/setup bench
 	scripts/cargo-pgo bench --locked --features jemalloc --bench http
 	scripts/cargo-pgo bench --locked --features jemalloc --bench curves
+
+bench-watch: setup
+	@scripts/setup bench
+	$(CARGO) bench --locked --features jemalloc --bench watch

@@ -41,6 +41,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("actix_web", &["server/http", "server/listener"]),
     ("actix_http", &["server/http", "server/listener"]),
     ("actix_service", &["server/http", "server/listener"]),
+    ("mlua", &["kv/script"]),
     ("ureq", &["client", "tls"]),
     ("clap", &["cmd", "main"]),
 ];
@@ -60,8 +61,9 @@ const DETERMINISTIC: &[&str] = &[
     "router/dispatcher",
 ];
 
-/// Exceptions to [`DETERMINISTIC`]: tools that read a running replica.
-const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/verify"];
+/// Exceptions to [`DETERMINISTIC`]: tools that read a running replica, and the time limits of scripts, which use
+/// the clock only if they are configured to.
+const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/verify", "kv/script/compiler", "kv/script/meter"];
 
 /// Paths that deterministic code must not use.
 const NONDETERMINISTIC_PATHS: &[&str] = &[
@@ -195,7 +197,7 @@ fn find_cycle(files: &[(String, String)], parent: &str) -> Option<String> {
             targets.extend(target.filter(|target| *target != child).map(|target| (*target).to_owned()));
         }
     }
-    // Whatever remains after repeatedly removing the modules without dependencies leads into a cycle.
+    // Repeatedly remove the modules without dependencies. Every remaining module leads into a cycle.
     while let Some(leaf) = graph.keys().find(|name| !graph[*name].iter().any(|to| graph.contains_key(to))) {
         graph.remove(&leaf.clone());
     }

@@ -72,7 +72,7 @@ impl Fleet {
         self.masters.last_mut().expect("a master was just added")
     }
 
-    /// Starts another worker. All but the first clone worker 0.
+    /// Starts another worker. Every worker after the first is a clone of worker 0.
     pub fn add_worker(&mut self) -> &mut Node {
         self.add_clone_of(0)
     }

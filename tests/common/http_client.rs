@@ -206,7 +206,9 @@ pub fn read_reply(stream: &mut impl BufRead, is_head: bool) -> io::Result<Reply>
             continue;
         }
         let mut reply = Reply { status, headers, body: Vec::new() };
-        if is_head || status == 204 || status == 304 {
+        // The body of a watch never ends, and its connection is not reused.
+        let is_endless = reply.header("content-type") == Some("text/event-stream");
+        if is_head || is_endless || status == 204 || status == 304 {
             return Ok(reply);
         }
         if reply.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
@@ -225,7 +227,7 @@ pub fn read_reply(stream: &mut impl BufRead, is_head: bool) -> io::Result<Reply>
 /// The status code and headers of a response.
 type Head = (u16, Vec<(String, String)>);
 
-fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
+pub(super) fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
     let line = read_line(stream)?;
     let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| invalid_data(&format!("not a status line: {line:?}")))?;
@@ -254,7 +256,7 @@ pub fn read_line(stream: &mut impl BufRead) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&line).into_owned())
 }
 
-fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
+pub(super) fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let line = read_line(stream)?;

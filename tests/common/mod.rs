@@ -9,6 +9,7 @@
 #![allow(dead_code, unused_imports)]
 
 pub mod cgroup;
+pub mod collections;
 pub mod fake_clock;
 pub mod fleet;
 pub mod group;
@@ -24,6 +25,8 @@ pub mod sharded_cluster;
 pub mod tenants;
 pub mod test_env;
 pub mod tmpfs;
+pub mod watch_workload;
+pub mod watcher;
 pub mod workload;
 pub mod writers;
 

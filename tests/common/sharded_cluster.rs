@@ -63,7 +63,7 @@ impl ShardedCluster {
         leader.map(|leader| leader as usize)
     }
 
-    /// The index of the leading master.
+    /// The index of the master that is currently the leader.
     pub fn master_leader(&self) -> Option<usize> {
         let status = self.status()?;
         let is_leader = |master: &&Value| master["leader"] == true;

@@ -55,7 +55,7 @@ impl Token {
     }
 }
 
-/// A master and one group, all of which know the tokens above.
+/// A master and one group, with every node configured to accept the tokens above.
 pub struct TenantCluster {
     // Field order matters: the processes must be dropped before their directories.
     pub workers: Vec<Node>,

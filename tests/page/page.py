@@ -24,6 +24,7 @@ CATSTORE_BIN = sys.argv[1]
 SCREENSHOT_DIR = pathlib.Path(sys.argv[2]) if len(sys.argv) > 2 else None
 CAT_IMAGE = pathlib.Path(__file__).parents[2] / "examples/cat.jpg"
 ADMIN_TOKEN = "test-admin-token"
+READER_TOKEN = "test-reader-token"
 
 
 def free_port():
@@ -58,6 +59,14 @@ class Cluster:
         request = urllib.request.Request(url, data=body, method=method, headers=headers)
         with urllib.request.urlopen(request, timeout=30) as response:
             return response.read()
+
+    def redis(self, *commands):
+        """Sends inline Redis commands whose replies are not arrays, and checks that they succeed."""
+        commands = [f"AUTH {ADMIN_TOKEN}", *commands] if self.node_args else commands
+        with socket.create_connection(("127.0.0.1", self.master), timeout=30) as sock:
+            sock.sendall("".join(f"{command}\r\n" for command in [*commands, "QUIT"]).encode())
+            replies = sock.makefile("rb").readlines()
+        assert replies and not any(reply.startswith(b"-") for reply in replies), replies
 
     def status(self):
         return json.loads(self.request("GET", "/master"))
@@ -149,8 +158,11 @@ def test_web_ui(cluster, browser):
     page.keyboard.press("Enter")
     page.get_by_text("Saved notes/1.").wait_for()
     assert cluster.request("GET", "/kv/notes/1") == b"first and second"
-    # Saving must not overwrite a concurrent write.
+    # A concurrent write must not replace unsaved text, and saving must not overwrite the write.
+    page.get_by_label("Value").fill("unsaved")
     cluster.request("PUT", "/kv/notes/1", b"concurrent write")
+    page.get_by_text("This key has changed").wait_for()
+    assert page.get_by_label("Value").input_value() == "unsaved"
     page.get_by_role("button", name="Save").click()
     page.get_by_text("This key was modified by another client").wait_for()
     page.get_by_role("button", name="notes/1").click()
@@ -159,6 +171,36 @@ def test_web_ui(cluster, browser):
     page.keyboard.press("Enter")
     page.get_by_text("Deleted notes/1.").wait_for()
     assert dialogs == ["Delete notes/1?"], dialogs
+
+    # The list and the value pane reflect changes made by other clients, and the list keeps focus.
+    cluster.request("PUT", "/kv/notes/live", b"one")
+    page.get_by_role("button", name="notes/live").click()
+    wait_until(page, "document.querySelector('#value textarea')?.value === 'one'")
+    cluster.request("PUT", "/kv/notes/live", b"two")
+    cluster.request("PUT", "/kv/notes/brief?ttl=4s", b"x")
+    wait_until(page, "document.querySelector('#value textarea')?.value === 'two'")
+    page.get_by_role("button", name="notes/brief").wait_for()
+    page.get_by_role("button", name="notes/brief").wait_for(state="detached")
+    assert page.evaluate("document.activeElement.textContent").startswith("notes/live")
+    # The pane is updated even if the filter excludes its key.
+    page.get_by_label("Filter by prefix").fill("other")
+    page.get_by_text("No matching keys.").wait_for()
+    cluster.request("DELETE", "/kv?prefix=notes/")
+    page.get_by_text("This key no longer exists.").wait_for()
+
+    # A plain EventSource receives the existing keys and then the changes, each with a cursor.
+    cluster.request("PUT", "/kv/sse/old", b"1")
+    events = page.evaluate("""() => new Promise((resolve, reject) => {
+        const source = new EventSource('/watch?prefix=sse/&initial=true&values=true'), events = [];
+        source.onerror = () => reject(new Error('the stream failed'));
+        source.addEventListener('put', event => events.push(JSON.parse(event.data).value));
+        source.addEventListener('synced', () => fetch('/kv/sse/old', {method: 'DELETE'}));
+        source.addEventListener('delete', event => {
+            source.close();
+            resolve([...events, JSON.parse(event.data).key, event.lastEventId !== '']);
+        });
+    })""")
+    assert events == ["1", "sse/old", True], events
 
     # A dropped image is uploaded and previewed.
     page.get_by_label("Filter by prefix").fill("")
@@ -193,6 +235,31 @@ def test_web_ui(cluster, browser):
     assert value_page.title() != "pwned"
     value_page.close()
 
+    # Collections are shown in pages, and a string that was modified in place is shown like any other.
+    cluster.redis(
+        "HSET a-hash name <b>Tom</b>",
+        "RPUSH a-list " + " ".join(f"item{number}" for number in range(150)),
+        "SADD a-set member",
+        "ZADD a-zset 1.5 scored",
+        "XADD a-stream 1-1 field value",
+        f"APPEND a-string {'x' * 5000}",
+        "APPEND a-string end",
+    )
+    page.reload()
+    for key, text in [
+        ("a-hash", "name: <b>Tom</b>"),
+        ("a-set", "member"),
+        ("a-zset", "1.5  scored"),
+        ("a-stream", "1-1  field: value"),
+        ("a-list", "item99"),
+    ]:
+        page.get_by_role("button", name=key).click()
+        wait_until(page, f"document.querySelector('#value pre')?.textContent.endsWith('{text}\\n')")
+    page.get_by_role("button", name="Show more").last.click()
+    wait_until(page, "document.querySelector('#value pre').textContent.endsWith('item149\\n')")
+    page.get_by_role("button", name="a-string").click()
+    wait_until(page, "document.querySelector('#value textarea')?.value.endsWith('xend')")
+
     # After a leader is killed, the page reports the failure and keeps working.
     leader = cluster.status()["groups"][0]["leader"]
     address = next(worker["address"] for worker in cluster.status()["workers"] if worker["index"] == leader)
@@ -222,7 +289,7 @@ def test_web_ui_with_tokens(cluster, browser):
     context = browser.new_context()
     assert context.request.get(origin).status == 401
     context.close()
-    context = browser.new_context(http_credentials={"username": "", "password": "reader"})
+    context = browser.new_context(http_credentials={"username": "", "password": READER_TOKEN})
     page = context.new_page()
     page.goto(origin)
     page.get_by_role("heading", name="Group 0").wait_for()
@@ -232,6 +299,11 @@ def test_web_ui_with_tokens(cluster, browser):
     assert page.get_by_role("button", name="load/2").count() == 0
     page.get_by_role("button", name="Save").click()
     page.get_by_text("this request requires the write role").wait_for()
+    # The browser sends the token with the watch, too.
+    page.get_by_label("Filter by prefix").fill("load/1-")
+    page.get_by_text("No matching keys.").wait_for()
+    cluster.request("PUT", "/kv/load/1-live", b"x")
+    page.get_by_role("button", name="load/1-live").wait_for()
     context.close()
     test_web_ui(cluster, browser)
 
@@ -241,7 +313,7 @@ def main():
         chromium = os.environ.get("CHROMIUM", shutil.which("chromium"))
         browser = playwright.chromium.launch(executable_path=chromium)
         token_file = pathlib.Path(temp_dir, "token")
-        token_file.write_text(f"admin {ADMIN_TOKEN}\nread reader load/1\n")
+        token_file.write_text(f"admin {ADMIN_TOKEN}\nread {READER_TOKEN} load/1\n")
         token_file.chmod(0o600)
         cases = [(test_web_ui, ()), (test_web_ui_with_tokens, ("--token-file", str(token_file)))]
         for test, node_args in cases:

@@ -62,12 +62,17 @@ fn every_http_endpoint_enforces_its_role() {
             ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),
+            ("watch", "GET") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),
             ("put_file" | "close" | "verify" | "admin", _) => (2, false),
             _ => panic!("no expected role for {method} {template}"),
         };
         for (node, key) in [worker, master].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
-            let path = if template == "/kv" { "/kv?prefix={key}" } else { template };
+            let path = match template {
+                "/kv" => "/kv?prefix={key}",
+                "/watch" => "/watch?prefix={key}",
+                template => template,
+            };
             let path = path.replace("{key}", &key.replace('/', "%2F")).replace("{index}", "0");
             let path = path.replace("{value}", "x").replace("{path}", "x").replace("{id}", "1");
             let body = format!(r#"{{"ops":[{{"op":"delete","key":"{key}"}}]}}"#);
@@ -93,12 +98,36 @@ const READ_COMMANDS: &str = "\
     expiretime K,function flush,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\
-    hello 2";
+    eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,hello 2,\
+    bitcount K,bitfield_ro K get u8 0,bitpos K 1,getbit K 0,object encoding K,hexists K f,hget K f,\
+    hgetall K,hkeys K,hlen K,hmget K f,hrandfield K,hscan K 0,hstrlen K f,hvals K,lindex K 0,llen K,\
+    lpos K x,lrange K 0 1,scard K,sdiff app/a K,sinter app/a K,sintercard 2 app/a K,sismember K x,\
+    smembers K,smismember K x,srandmember K,sscan K 0,sunion app/a K,zcard K,zcount K 0 1,\
+    zdiff 2 app/a K,zinter 2 app/a K,zintercard 2 app/a K,zlexcount K - +,zmscore K x,zrandmember K,\
+    zrange K 0 1,zrangebylex K - +,zrangebyscore K 0 1,zrank K x,zrevrange K 0 1,zrevrangebylex K + -,\
+    zrevrangebyscore K 1 0,zrevrank K x,zscan K 0,zscore K x,zunion 2 app/a K,xinfo stream K,\
+    xinfo groups K,xinfo consumers K g,xlen K,xpending K g,xrange K - +,xread streams app/a K 0 0,\
+    xrevrange K + -,psubscribe K*,pubsub numsub K,punsubscribe,subscribe K,unsubscribe";
+/// The blocking commands follow an `MSET`, so they fail with a type error instead of blocking.
 const WRITE_COMMANDS: &str = "\
     append K x,copy K app/a,copy app/a K db 2,decr K,decrby K 1,del app/a K,delex K,eval LUA 1 K x,\
     evalsha SHA 1 K x,expire K 9,expireat K 9,flushall,flushdb,getdel K,getex K,getset K x,incr K,\
     incrby K 1,incrbyfloat K 1,mset app/a x K x,msetnx app/a x K x,persist K,pexpire K 9,pexpireat K 9,\
-    psetex K 9 x,rename app/a K,renamenx K app/a,set K x,setex K 9 x,setnx K x,setrange K 0 x,unlink K";
+    psetex K 9 x,rename app/a K,renamenx K app/a,set K x,setex K 9 x,setnx K x,setrange K 0 x,unlink K,\
+    move K 1,publish K x,mset app/a x K x,blmove K app/a left left 1,blmove app/a K left left 1,\
+    blmpop 1 2 app/a K left,blpop app/a K 1,brpop app/a K 1,brpoplpush K app/a 1,brpoplpush app/a K 1,\
+    bzmpop 1 2 app/a K min,bzpopmax app/a K 1,bzpopmin app/a K 1,bitfield K set u8 0 1,bitop or K app/a,\
+    bitop or app/a K,setbit K 0 1,hdel K f,hincrby K f 1,hincrbyfloat K f 1,hmset K f x,hset K f x,\
+    hsetnx K f x,linsert K before x y,lmove K app/a left left,lmove app/a K left left,\
+    lmpop 2 app/a K left,lpop K,lpush K x,lpushx K x,lrem K 0 x,lset K 0 x,ltrim K 0 1,rpop K,\
+    rpoplpush K app/a,rpoplpush app/a K,rpush K x,rpushx K x,sadd K x,sdiffstore K app/a,\
+    sdiffstore app/a K,sinterstore K app/a,sinterstore app/a K,smove K app/a x,smove app/a K x,spop K,\
+    srem K x,sunionstore K app/a,sunionstore app/a K,zadd K 1 x,zdiffstore K 1 app/a,\
+    zdiffstore app/a 1 K,zincrby K 1 x,zinterstore K 1 app/a,zinterstore app/a 1 K,zmpop 2 app/a K min,\
+    zpopmax K,zpopmin K,zrangestore K app/a 0 1,zrangestore app/a K 0 1,zrem K x,zremrangebylex K - +,\
+    zremrangebyrank K 0 1,zremrangebyscore K 0 1,zunionstore K 1 app/a,zunionstore app/a 1 K,xack K g 1,\
+    xadd K * f x,xautoclaim K g c 0 0,xclaim K g c 0 1,xdel K 1,xgroup create K g 0,xgroup destroy K g,\
+    xreadgroup group g c streams app/a K > >,xsetid K 1,xtrim K maxlen 1";
 const LUA: &str =
     "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredis.call('del',KEYS[1])\telse\treturn\t0\tend";
 
@@ -108,9 +137,9 @@ fn every_redis_command_enforces_its_role() {
     let Ok(Value::Array(mut names)) = log_in(node, "r").query("COMMAND LIST") else {
         panic!("COMMAND LIST failed")
     };
-    let Ok(Value::Bulk(sha)) = log_in(node, "r").query(&format!("SCRIPT LOAD {LUA}")) else {
-        panic!("SCRIPT LOAD failed")
-    };
+    // Each token has its own script cache.
+    let loaded = TOKENS.map(|(token, ..)| log_in(node, token).query(&format!("SCRIPT LOAD {LUA}")));
+    let [Ok(Value::Bulk(sha)), ..] = loaded else { panic!("SCRIPT LOAD failed") };
     for (required_rank, line) in
         READ_COMMANDS.split(',').map(|line| (0, line)).chain(WRITE_COMMANDS.split(',').map(|line| (1, line)))
     {

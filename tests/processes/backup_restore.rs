@@ -1,11 +1,12 @@
 //! `catstore backup` and `catstore restore`: backups taken during writes, slot migrations and leader failures
 //! restore completely, and corrupt or truncated archives are rejected.
 
+use crate::common::collections::{assert_same_keys, create_samples};
 use crate::common::node_process::kv;
 use crate::common::redis_client::{Redis, Value};
 use crate::common::workload::keys_with_prefix;
 use crate::common::{
-    BINARY, Group, Node, Rng, Session, TestEnv, fill, run_command, sleep_ms, slot_counts, wait_until,
+    BINARY, Cluster, Group, Node, Rng, Session, TestEnv, fill, run_command, sleep_ms, slot_counts, wait_until,
 };
 use serde_json::json;
 use std::process::Stdio;
@@ -58,7 +59,7 @@ fn backup_during_migration_restores_into_a_new_cluster() {
         while slot_counts(master.port) != (vec![(0, 8192), (1, 8192)], 0) {
             env.run_at(&master, &["backup", &archive]).assert_exit(0);
             let dry_run = env.run(&["restore", &archive, "--dry-run"]).assert_exit(0);
-            assert_eq!(dry_run.text(), "", "a dry run must not print to stdout");
+            assert!(dry_run.text().contains(": verified "), "{}", dry_run.text());
         }
         env.run_at(&second, &["backup", &archive]).assert_exit(0);
         stop.store(true, Ordering::Relaxed);
@@ -132,7 +133,7 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
     let worker = env.worker(&master);
     ["a", "b", "c"].iter().for_each(|key| drop(worker.put(key, format!("value of {key}"))));
     let intact = env.run_at(&master, &["backup"]).assert_exit(0).stdout;
-    // More backups than a node allows concurrently: a finished backup must release its resources.
+    // Run more backups than the concurrency limit to check that each one releases its resources.
     (0..10).for_each(|_| drop(env.run_at(&master, &["backup"]).assert_exit(0)));
     let offset =
         intact.windows(10).position(|bytes| bytes == b"value of b").expect("the archive contains the value");
@@ -150,9 +151,83 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
     redis.query("SELECT 3").and_then(|_| redis.query("SET copy/b cat EX 9999999999")).unwrap();
     let partial = env.run_at(&master, &["backup", "--prefix", "copy/b"]).assert_exit(0).stdout;
     let dry_run = env.run_with_input(&master, &["restore", "--dry-run"], &partial).assert_exit(0);
-    assert_eq!(dry_run.text(), "");
+    assert!(dry_run.text().starts_with("standard input: verified "), "{}", dry_run.text());
     env.run_at(&master, &["clear", "0", "--yes"]).assert_exit(0);
     env.run_with_input(&master, &["restore"], &partial).assert_exit(0);
     assert_eq!(keys_with_prefix("", worker.port).into_iter().collect::<Vec<_>>(), ["copy/b"]);
     assert_eq!(redis.query("GET copy/b").unwrap(), Value::Bulk("cat".into()));
+}
+
+#[test]
+fn collections_are_restored_with_their_ttls_and_groups() {
+    let cluster = Cluster::start();
+    let mut source = Redis::connect(cluster.worker.port).unwrap();
+    let keys = create_samples(&mut source);
+    // Add more keys than a backup fetches in a single request.
+    let many: Vec<String> = (0..1500).map(|n| format!("SADD many{n} {n}")).collect();
+    many.chunks(100).for_each(|commands| drop(source.transaction(commands)));
+    source.pipeline(&["RPUSH gone x", "PEXPIRE gone 1", "SELECT 3", "RPUSH list hidden", "SELECT 0"]);
+    let archive = cluster.env.path("all.tar").display().to_string();
+    cluster.run(&["backup", &archive]).assert_exit(0);
+    cluster.run(&["restore", &archive, "--dry-run"]).assert_exit(0);
+
+    let env = TestEnv::new();
+    let (master, worker) = restore_into_new_cluster(&env, &archive);
+    let mut target = Redis::connect(worker.port).unwrap();
+    // A second restore replaces the keys.
+    target.pipeline(&["RPUSH list extra", "SADD large-set extra"]);
+    env.run_at(&master, &["restore", &archive]).assert_exit(0);
+    assert_same_keys(&mut source, &mut target, &[&keys[..], &["many0", "many1499"]].concat());
+    assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(keys.len() as i64 + 1500));
+
+    assert_eq!(
+        target.query("SETBIT bitmap 0 0").unwrap(),
+        Value::Integer(0),
+        "a large string can be modified"
+    );
+
+    let partial = cluster.run(&["backup", "--prefix", "list"]).assert_exit(0).stdout;
+    env.run_with_input(&master, &["restore", "--into", "copy/"], &partial).assert_exit(0);
+    let lengths = target.pipeline(&["LLEN copy/list", "SELECT 3", "LLEN copy/list", "SELECT 0"]);
+    assert_eq!((&lengths[0], &lengths[2]), (&Value::Integer(4), &Value::Integer(1)));
+
+    // If the archive is truncated within a collection, no part of that collection is restored.
+    let list = cluster.run(&["backup", "--prefix", "large-list"]).assert_exit(0).stdout;
+    env.run_with_input(&master, &["restore", "--into", "cut/"], &list[..list.len() * 3 / 4]).assert_exit(5);
+    assert!(keys_with_prefix("cut/", worker.port).is_empty());
+
+    let mut tar = env.command("tar");
+    tar.args(["--extract", "--file", &archive]);
+    assert_eq!(run_command(tar, b"").assert_exit(0).stderr, "");
+    let part = std::fs::read(env.path("cwd/list%part-000001.json")).unwrap();
+    assert_eq!(
+        serde_json::from_slice::<serde_json::Value>(&part).unwrap()["items"],
+        json!(["a", "b", "a", ""])
+    );
+    assert_eq!(std::fs::read(env.path("cwd/bitmap")).unwrap().len(), 9_000_001);
+}
+
+#[test]
+fn backup_is_a_consistent_snapshot_of_collections() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let elements: Vec<String> = (0..3000).map(|n| format!("{n:01000}")).collect();
+    elements.chunks(100).for_each(|chunk| drop(redis.query(&format!("RPUSH a {}", chunk.join(" ")))));
+    let (archive, stop) = (cluster.env.path("all.tar").display().to_string(), AtomicBool::new(false));
+    let backup = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                redis.transaction(&["LMOVE a z LEFT RIGHT", "INCR moved"]);
+            }
+        });
+        let backup = cluster.run(&["backup", &archive]);
+        stop.store(true, Ordering::Relaxed);
+        backup
+    });
+    backup.assert_exit(0);
+    cluster.run(&["restore", &archive, "--into", "copy/"]).assert_exit(0);
+    let replies = redis.pipeline(&["LRANGE copy/z 0 -1", "LRANGE copy/a 0 -1", "INCRBY copy/moved 0"]);
+    let [Value::Array(moved), Value::Array(rest), Value::Integer(count)] = &replies[..] else { panic!() };
+    assert_eq!(moved.len() as i64, (*count).min(3000));
+    assert!(moved.iter().chain(rest).cloned().eq(elements.into_iter().map(|text| Value::Bulk(text.into()))));
 }

@@ -44,7 +44,7 @@ fn node_options_are_read_from_the_environment() {
         ("CATSTORE_MAX_VALUE", "1k"),
         ("CATSTORE_ALLOW_HOST", "a.example,b.example"),
         ("CATSTORE_INSECURE", "1"),
-        // Empty and false variables count as unset, so this one does not require --replace.
+        // Variables that are empty or `false` count as unset, so this one does not require --replace.
         ("CATSTORE_ACCEPT_DATA_LOSS", "false"),
         ("CATSTORE_THREADS", ""),
     ])
@@ -156,7 +156,7 @@ fn closed_worker_can_be_verified_but_not_taken_over() {
     let second = cluster.worker.spec.clone().port(free_port()).expect_failure();
     assert!(second.stderr.contains("in use by process"), "{}", second.stderr);
 
-    // Hold the lock that a running verification holds.
+    // Simulate a running verification by taking its lock.
     let verification = File::open(&cluster.worker.data).unwrap();
     verification.try_lock_shared().unwrap();
     let rejected = cluster.run(&["open", "0"]);

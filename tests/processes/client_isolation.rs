@@ -4,7 +4,7 @@ use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
 use crate::common::{Cluster, Node, NodeSpec, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
@@ -113,7 +113,7 @@ fn forwarded_requests_leave_slots_for_other_clients() {
 }
 
 #[test]
-fn forwarded_request_is_counted_only_where_it_arrived() {
+fn forwarded_request_is_counted_only_by_the_first_node() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.workers[0];
     let client_puts = || {
@@ -186,4 +186,26 @@ fn revoked_token_loses_its_slots_and_connections() {
         std::io::copy(&mut redis.0, &mut std::io::sink()).expect("the node closes the connection");
     }
     assert_eq!(valid.call(&["GET", "b/absent"]), Value::Nil);
+}
+
+#[test]
+fn a_changed_token_applies_to_clients_that_are_blocked_or_not_reading() {
+    let cluster = TenantCluster::start(1);
+    let worker = &cluster.workers[0];
+    BYSTANDER.put(worker, "/kv/b/large", &vec![b'x'; MIB / 2]).assert_status(201);
+    let [mut stalled, mut blocked] = [(); 2].map(|()| log_in(worker, BYSTANDER).unwrap());
+    let reads = encode_command(&["GET", "b/large"]).repeat(100);
+    stalled
+        .send(&[reads, encode_command(&["SET", "b/late", "x"]), encode_command(&["QUIT"])].concat())
+        .unwrap();
+    blocked.send(&encode_command(&["BLPOP", "b/list", "0"])).unwrap();
+    stalled.read().unwrap();
+    let tokens = format!("admin {}\nread {} b/\n", ADMIN.secret, BYSTANDER.secret);
+    std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
+    wait_until("the token is read-only", || {
+        (BYSTANDER.put(worker, "/kv/b/1", b"x").status == 403).then_some(())
+    });
+    while stalled.read().is_ok() {}
+    ADMIN.get(worker, "/kv/b/late").assert_status(404);
+    assert_eq!(blocked.0.read(&mut [0]).expect("the node closes the connection"), 0);
 }

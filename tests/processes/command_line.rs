@@ -23,6 +23,7 @@ fn assert_failure(output: CmdOutput, code: i32) -> String {
 fn client_commands_have_stable_output_and_exit_codes() {
     let cluster = Cluster::start();
     check_key_commands(&cluster);
+    check_databases(&cluster);
     check_file_commands(&cluster);
     check_list_and_clear(&cluster);
     check_terminal_output(&cluster);
@@ -55,6 +56,23 @@ fn check_key_commands(cluster: &Cluster) {
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     cluster.env.run_with_input(&cluster.master, &["put", "A", "-"], &bytes).assert_exit(0);
     assert_eq!(run(&["get", "A"]).assert_exit(0).stdout, bytes);
+}
+
+fn check_databases(cluster: &Cluster) {
+    let run = |args: &[&str]| cluster.run(&[args, &["--db", "1"]].concat());
+    run(&["put", "job1", "first"]).assert_exit(0);
+    run(&["put", "job2", "second"]).assert_exit(0);
+    assert_eq!(cluster.worker.get("/kv/%FF%DB%01job1").text(), "first");
+    assert_eq!(run(&["get", "job1"]).assert_exit(0).text(), "first");
+    assert_failure(cluster.run(&["get", "job1"]), 1);
+    assert_eq!(run(&["stat", "job1", "--json"]).assert_exit(0).json()["key"], "job1");
+    assert_eq!(run(&["list", "--keys-only"]).assert_exit(0).text(), "job1\njob2\n");
+    assert_eq!(run(&["list", "job", "--keys-only", "--after", "job1"]).assert_exit(0).text(), "job2\n");
+    run(&["delete", "job1"]).assert_exit(0);
+    run(&["delete", "job2"]).assert_exit(0);
+    assert!(assert_failure(run(&["get", "job1"]), 1).contains("job1 does not exist in database 1"));
+    assert_failure(run(&["put", "", "x"]), 2);
+    assert!(assert_failure(cluster.run(&["list", "--db", "16"]), 2).contains("databases are 0 to 15"));
 }
 
 fn check_file_commands(cluster: &Cluster) {
@@ -145,11 +163,15 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
     ] {
         assert!(!env.run(args).assert_exit(2).stderr.is_empty(), "{args:?}");
     }
+    fs::write(env.path("cwd/dump.rdb"), b"REDIS0010\xfa").unwrap();
+    for command in ["restore", "import"] {
+        assert!(assert_failure(env.run(&[command, "dump.rdb"]), 2).contains("redis-server"), "{command}");
+    }
     for shell in ["bash", "zsh", "fish"] {
         assert!(env.run(&["completions", shell]).assert_exit(0).text().contains("put-file"), "{shell}");
     }
     assert!(env.run(&["--version"]).assert_exit(0).text().contains(env!("CARGO_PKG_VERSION")));
-    // Without workers, the error says to start one. In an address list, one reachable node is enough.
+    // Without workers, the error suggests starting one. In an address list, one reachable node is enough.
     let master = env.master();
     master.request("PUT", "/kv/A", &[], Some(b"x")).assert_problem(503, "no_workers");
     assert!(assert_failure(env.run_at(&master, &["put", "A", "x"]), 3).contains("catstore worker"));

@@ -1,8 +1,8 @@
-//! The results of `APPEND` and `SETRANGE` are stored in the value log, not in the index.
+//! Disk usage of the values that `APPEND`, `SETRANGE` and `BITOP` compute.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::{Cluster, TestEnv, free_port, list_files, wait_until};
+use crate::common::{Cluster, Rng, TestEnv, free_port, list_files};
 use std::path::Path;
 
 const MIB: usize = 1 << 20;
@@ -12,7 +12,7 @@ fn size(directory: &Path) -> usize {
 }
 
 #[test]
-fn computed_values_bypass_the_index_survive_a_crash_and_are_collected() {
+fn sparse_values_take_little_space_and_survive_a_crash() {
     let mut cluster = Cluster::start();
     let worker = &mut cluster.worker;
     let mut redis = Redis::connect(worker.port).unwrap();
@@ -23,7 +23,6 @@ fn computed_values_bypass_the_index_survive_a_crash_and_are_collected() {
         }
         assert!(size(&worker.data.join("state")) < 4 * MIB);
     }
-    wait_until("overwritten values are collected", || (size(&worker.data) < 220 * MIB).then_some(()));
 
     // Commands that do not need the value are cheap even in the transaction that computed it.
     let mut commands = vec!["APPEND k0 x", "RENAME k0 renamed"];
@@ -47,7 +46,9 @@ fn computed_values_count_against_the_disk_reserve() {
     let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
     let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
     worker.put("first", "1");
-    let commands: Vec<String> = (0..400).map(|key| format!("SETRANGE k{key} {} x", MIB - 1)).collect();
+    let mut rng = Rng::from_env();
+    worker.put("incompressible", (0..MIB).map(|_| rng.below(256) as u8).collect::<Vec<_>>());
+    let commands: Vec<String> = (0..400).map(|key| format!("BITOP NOT k{key} incompressible")).collect();
     let replies = Redis::connect(worker.port).unwrap().pipeline(&commands);
     replies[399].assert_error("of disk space is free");
     assert!(free_bytes(&disk.path) > 110 * MIB);

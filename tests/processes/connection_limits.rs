@@ -132,7 +132,7 @@ fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
         let mut held = Vec::new();
         if !args.is_empty() {
             held = take_all_slots(worker, "greedy-token");
-            // One limited token cannot take them all.
+            // A single non-admin token cannot take all the slots.
             held.push(log_in(worker, "modest-token").unwrap());
         }
         held.extend(take_all_slots(worker, "admin-token"));
@@ -140,7 +140,8 @@ fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
             request_as(worker, "admin-token", "GET", path, b"").assert_status(200);
         }
-        // Forwarding, a snapshot and Raft messages all need new connections to the full worker.
+        // Forwarding, a snapshot and Raft messages all need new connections to the worker, whose client slots are
+        // all taken.
         request_as(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
         let clone = env.worker_with(master, &[args, &["--clone", "0"]].concat());
         assert_eq!(request_as(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");

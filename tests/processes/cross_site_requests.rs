@@ -12,7 +12,7 @@ const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64) Ch
 /// the request.
 const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldC0wMTIzNDU2Nzg5");
 
-/// What a browser reveals about requests that another site caused.
+/// Headers that a browser sends with requests initiated by another site.
 const FORGED: [Headers; 7] = [
     // An image or a link without a referrer, to a plain-HTTP host other than localhost.
     &[BROWSER],

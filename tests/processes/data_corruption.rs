@@ -38,7 +38,7 @@ fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> String {
     files.retain(|file| fs::metadata(file).is_ok_and(|meta| meta.len() > 0));
     let file = &files[rng.below(files.len() as u64) as usize];
     let mut bytes = fs::read(file).unwrap();
-    // Log segments are preallocated, so aim at the part that was written.
+    // Log segments are preallocated, so only corrupt the part that has been written.
     let written = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1) as u64;
     let (offset, bit) = (rng.below(written) as usize, rng.below(8));
     let truncate = rng.below(4) == 0;
@@ -117,7 +117,7 @@ fn corruption_never_yields_a_wrong_value() {
         fs::remove_dir_all(&dir).unwrap();
         outcome
     };
-    // Run trials in parallel, because starting without a master is mostly waiting.
+    // Run trials in parallel, because a worker without a master spends most of its startup time waiting.
     let outcomes: Vec<&str> = std::thread::scope(|scope| {
         let run_trial = &run_trial;
         let threads = [0, 1, 2, 3]

@@ -28,7 +28,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     let ok = [Value::Simple("OK".into()), Value::Simple("OK".into())];
     let changed = [Value::Integer(1), Value::Integer(1)];
 
-    // Keys are copied in order, so the fillers prolong the migration until the copied TTLs have expired.
+    // Keys are copied in order, so the filler keys prolong the migration until the copied TTLs have expired.
     for number in 0..18 {
         assert_eq!(run_for_each_tag("SET", &format!("~filler{number}"), &filler), ok);
     }

@@ -81,7 +81,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     });
     assert_early_values(&worker);
 
-    // Fill the disk through the store. Acknowledged values must be present and the rejected one absent.
+    // Fill the disk by writing values. Acknowledged values must be present and the rejected one absent.
     let mut session = Session::new(worker.port);
     // Values must be distinct, because identical chunks are deduplicated.
     let large = |number: usize| {

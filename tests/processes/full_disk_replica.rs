@@ -1,5 +1,6 @@
-//! One replica of three runs out of disk space. The group stays available if it is a follower; a leader
-//! rejects writes or steps down. No acknowledged write is lost, and the replica recovers once space is freed.
+//! One of three replicas runs out of disk space. If it is a follower, the group stays available. If it is the
+//! leader, it rejects writes or steps down. No acknowledged write is lost, and the replica recovers once space is
+//! freed.
 
 use crate::common;
 use crate::common::node_process::kv;

@@ -64,7 +64,7 @@ impl Drop for Frozen<'_> {
 }
 
 #[test]
-fn leader_with_a_hung_disk_stops_leading_and_forwards() {
+fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
     let env = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&env) else { return };
     let master = env.master();
@@ -115,7 +115,7 @@ fn idle_nodes_detect_a_hung_disk() {
 }
 
 #[test]
-fn nodes_that_only_forward_are_unhealthy_while_no_group_serves() {
+fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
     let Cluster { worker, master, env } = &Cluster::start();
     let learner = env.worker_with(master, &["--clone", "0"]);
     let without_slots = env.worker(master);

@@ -55,7 +55,7 @@ fn large_batches_do_not_share_a_log_entry() {
 }
 
 #[test]
-fn max_value_of_both_the_receiving_worker_and_the_leader_applies() {
+fn receiving_worker_and_leader_both_enforce_max_value() {
     let env = TestEnv::new();
     let master = env.master();
     let leader = env.worker_with(&master, &["--max-value", "3000000"]);

@@ -1,6 +1,6 @@
 //! HTTP/1.1 framing and connection handling, problem documents, and the `Catstore-Cluster` check.
 
-use crate::common::http_client::{connect, read_reply};
+use crate::common::http_client::{connect, read_line, read_reply};
 use crate::common::{Cluster, Node, Reply, TestEnv, counter, wait_until};
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -117,6 +117,18 @@ fn pipelines_and_connection_options_are_handled() {
         connection.0.get_ref().shutdown(Shutdown::Write).unwrap();
         connection.assert_closed();
     }
+}
+
+#[test]
+fn expect_100_continue_gets_an_interim_response() {
+    let Cluster { worker, .. } = &Cluster::start();
+    let head = "PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n";
+    let mut connection = Connection::open(worker, head);
+    assert_eq!([(); 2].map(|()| read_line(&mut connection.0).unwrap()), ["HTTP/1.1 100 Continue", ""]);
+    connection.send("happy");
+    connection.reply().assert_status(201);
+    connection.send("GET /kv/A HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    assert_eq!(connection.reply().text(), "happy");
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn archive(name: &str, kind: EntryType, size: u64) -> Vec<u8> {
 }
 
 #[test]
-fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
+fn invalid_archive_members_are_rejected_before_they_are_read() {
     let cluster = Cluster::start();
     for (archive, reason) in [
         (archive("k", EntryType::GNUSparse, 64 << 20), "not a regular file"),
@@ -43,7 +43,7 @@ fn members_that_a_backup_cannot_contain_are_rejected_before_they_are_read() {
 }
 
 #[test]
-fn names_and_keys_cannot_control_the_terminal() {
+fn names_and_keys_cannot_inject_terminal_escape_sequences() {
     const NAME: &str = "a\x1b]0;title\x07\u{9b}2J\u{202e}";
     let assert_printable = |text: &str| {
         assert!(text.contains("title") && !text.contains(['\x1b', '\x07', '\u{9b}', '\u{202e}']), "{text:?}");

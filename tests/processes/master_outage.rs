@@ -12,7 +12,7 @@ fn group_keeps_serving_without_masters() {
     workload.wait_for_progress(30);
     fleet.masters[0].kill();
     fleet.add_worker();
-    // A worker that misses the new member's address cannot learn it until a master is back.
+    // A worker that has not received the new member's address cannot learn it while the masters are down.
     wait_until("every worker knows the new member", || {
         let members =
             |worker: &Node| worker.get("/cluster").json()["groups"][0]["members"].as_array().map(Vec::len);

@@ -104,7 +104,7 @@ fn memory_is_bounded_with_large_writes_and_stalled_readers() {
             })
             .collect();
         for number in 0..20 {
-            // A busy node may reject requests, but must not blame the client (408), and must recover while
+            // A busy node may reject requests, but must not report a client timeout (408), and must recover while
             // the readers are still stalled.
             wait_until("other clients are served", || {
                 let health = node.get("/health");

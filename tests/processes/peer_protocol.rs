@@ -115,7 +115,7 @@ fn invalid_peer_frames_close_only_their_connection() {
             peer.assert_closed();
         }
 
-        // A valid frame with an invalid body fails that call alone.
+        // A valid frame with an invalid body causes only that call to fail.
         let mut peer = Peer::authenticated(node, id);
         let methods =
             [Method::RaftAppend, Method::Execute, Method::Migrate, Method::Admin, Method::Heartbeat];

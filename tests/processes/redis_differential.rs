@@ -1,14 +1,16 @@
 //! Sends the same random commands, transactions and pipelines to catstore and to a real Redis, and compares
 //! the replies and the resulting data. `CATSTORE_DIFFERENTIAL_STEPS` sets the length of a run.
 
-use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::redis_client::{Redis, encode_command};
 use crate::common::test_env::{ChildGuard, free_port};
 use crate::common::{Cluster, Rng, wait_until};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::io::{BufRead as _, Read as _};
 use std::process::Stdio;
 
 /// Command templates. `a|b` is a choice, and a leading `?` makes an item optional. `+` joins arguments within
-/// an item. See [`argument`] for the `$` placeholders.
+/// an item, and `;` separates commands. See [`argument`] for the `$` placeholders.
 const COMMANDS: &[&str] = &[
     "APPEND $key $value",
     "COPY $key $key ?DB+$db ?REPLACE",
@@ -17,14 +19,14 @@ const COMMANDS: &[&str] = &[
     "DEL|UNLINK|EXISTS|TOUCH|MGET $key ?$key ?$key",
     "EXPIRE|PEXPIRE $key $ttl",
     "EXPIREAT $key $time ?NX|XX ?GT|LT",
-    "EXPIRETIME|TTL|TYPE|STRLEN|PERSIST $key",
+    "PEXPIREAT $key 1|4000000000000|4100000000000|x ?NX|XX|GT|LT",
+    "EXPIRETIME|PEXPIRETIME|TTL|PTTL|TYPE|STRLEN|PERSIST $key",
     "GET $key",
     "GET|GETDEL $key",
-    // Redis validates the time only if the key exists, whereas catstore always does.
-    "GETEX $key ?EX+10000000|EXAT+4000000000|PERSIST",
-    "GETRANGE $key $index $index",
+    "GETEX $key ?EX+$ttl|EXAT+$time|PERSIST",
+    "GETRANGE|SUBSTR $key $index $index",
     "GETSET|SETNX $key $value",
-    // Redis rounds large sums to a `long double`, so this key never holds a large number.
+    // Redis rounds to a `long double`, whose precision depends on the CPU, so `float` never holds a large number.
     "INCRBYFLOAT float $float",
     "SET float 0|7|1.5|1e2|007|cat ?EX+$ttl",
     "MSET|MSETNX $key $value ?$key+$value ?$key+$value",
@@ -33,12 +35,197 @@ const COMMANDS: &[&str] = &[
     "SET $key $value ?NX|XX ?GET ?EX+$ttl|PX+$ttl|EXAT+$time|KEEPTTL ?NX|KEEPTTL",
     "SETEX|PSETEX $key $ttl $value",
     "SETRANGE $key $index $value",
+    "MOVE $key $db",
+    "OBJECT ENCODING|REFCOUNT missing",
+    "ECHO|PING $value",
+    "TIME",
+    "PUBLISH $channel $value",
+    "PUBLISH $channel $value",
+];
+const HASH_COMMANDS: &[&str] = &[
+    "HSET|HMSET $hash $member $value ?$member+$value ?$member+$value ?$member",
+    "HSET|HSETNX $hash $member $value",
+    "HDEL|HMGET $hash $member ?$member ?$member",
+    "HGET|HEXISTS|HSTRLEN $hash $member",
+    "HINCRBY $hash $member $integer",
+    "HINCRBYFLOAT $hash float $float",
+    "HSET $hash float 0|7|1.5|1e2|007|cat",
+    "HLEN|HGETALL|HKEYS|HVALS|TYPE|PERSIST $hash",
+    "HRANDFIELD $hash 0|2|-3|1000|x|-9223372036854775808 ?WITHVALUES|x",
+    "HRANDFIELD $hash",
+    "HSCAN $hash 0 COUNT 1000 ?MATCH+*|MATCH+?|MATCH+[a1]*",
+    "COPY|RENAME|RENAMENX $hash $hash",
+    "MOVE $hash $db",
+    "EXPIRE $hash $ttl",
+];
+/// Random members are popped only from a temporary copy of a set, so that both servers keep the same data.
+const SET_COMMANDS: &[&str] = &[
+    "SADD $set $member ?$member ?$member+$member",
+    "SADD|SREM|SMISMEMBER $set $member ?$member ?$member",
+    "SISMEMBER $set $member",
+    "SCARD|SMEMBERS|TYPE $set",
+    "SMOVE $set $set $member",
+    "SPOP|SRANDMEMBER $set 0|1000|x ?x",
+    "SRANDMEMBER $set ?2|-3",
+    "SUNIONSTORE random $set ; SPOP random ?1|2|-1 ; SCARD random ; DEL random",
+    "SSCAN $set 0 COUNT 1000 ?MATCH+*|MATCH+?|MATCH+[a1]*",
+    "SUNION|SINTER|SDIFF $set ?$set ?$set",
+    "SUNIONSTORE|SINTERSTORE|SDIFFSTORE $set $set ?$set ?$set",
+    "SINTERCARD 2|2|2|0|3 $set $set ?LIMIT+$index",
+    "COPY|RENAME $set $set",
+    "MOVE $set $db",
+];
+/// The timeouts of blocking commands are short, because nothing is pushed while they wait.
+const LIST_COMMANDS: &[&str] = &[
+    "LPUSH|RPUSH $list $element $element $element ?$value ?$element+$element+$element",
+    "LPUSH|RPUSH|LPUSHX|RPUSHX $list $element ?$element",
+    "LPOP|RPOP $list ?$rank",
+    "LMPOP 2|2|2|0|3 $list $list LEFT|RIGHT ?COUNT+$rank",
+    "LMOVE $list $list LEFT|RIGHT LEFT|RIGHT|RIGHT|x",
+    "RPOPLPUSH $list $list",
+    "BLPOP|BRPOP|BRPOPLPUSH $list $list $timeout",
+    "BLMOVE $list $list LEFT|RIGHT LEFT|RIGHT $timeout",
+    "BLMPOP $timeout 2 $list $list LEFT|RIGHT ?COUNT+$rank",
+    "LLEN|TYPE $list",
+    "LINDEX $list $rank",
+    "LSET $list $rank $value",
+    "LRANGE|LRANGE|LTRIM $list $rank $rank",
+    "LINSERT $list BEFORE|AFTER|AFTER|x $element $value",
+    "LREM $list $rank $element",
+    "LPOS $list $element ?RANK+$rank ?COUNT+$rank ?MAXLEN+$rank",
+    "COPY|RENAME $list $list",
+];
+/// Lexicographic ranges are defined only if all scores are equal, as they are in the key `lex`.
+const SORTED_SET_COMMANDS: &[&str] = &[
+    "ZADD $zset $score $name $score $name $score $name ?$score+$name+$score+$name",
+    "ZADD $zset ?NX|XX ?GT|LT ?CH ?INCR $score $name ?$score+$name",
+    "ZINCRBY $zset $score $name",
+    "ZREM|ZMSCORE $zset $name ?$name",
+    "ZSCORE|ZRANK|ZREVRANK $zset $name",
+    "ZCARD|TYPE $zset",
+    "ZPOPMIN|ZPOPMAX $zset ?$rank",
+    "ZMPOP 2|2|2|0|3 $zset $zset MIN|MAX ?COUNT+$rank",
+    "BZPOPMIN|BZPOPMAX $zset $zset $timeout",
+    "BZMPOP $timeout 2 $zset $zset MIN|MAX ?COUNT+$rank",
+    "ZCOUNT|ZCOUNT|ZREMRANGEBYSCORE $zset $bound $bound",
+    "ZRANGE|ZREVRANGE|ZREMRANGEBYRANK $zset $rank $rank ?WITHSCORES|REV|LIMIT+1+-1|LIMIT+0+1",
+    "ZRANGEBYSCORE|ZREVRANGEBYSCORE $zset $bound $bound ?WITHSCORES ?LIMIT+$rank+$rank",
+    "ZRANGE|ZRANGESTORE+$zset $zset $bound $bound BYSCORE ?REV ?LIMIT+$rank+$rank ?WITHSCORES",
+    "ZRANGESTORE $zset $zset $rank $rank ?REV",
+    "ZADD lex 0 $name 0 $name",
+    "ZLEXCOUNT|ZREMRANGEBYLEX|ZRANGEBYLEX|ZREVRANGEBYLEX lex $lex $lex",
+    "ZRANGE|ZRANGESTORE+$zset lex $lex $lex BYLEX ?REV ?LIMIT+$rank+$rank",
+    "ZUNION|ZINTER|ZDIFF 2|2|2|0|3 $zset $zset|$set ?WEIGHTS+$score+$score ?AGGREGATE+MIN|AGGREGATE+MAX ?WITHSCORES",
+    "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE $zset 2 $zset $zset|$set ?WEIGHTS+2+0.1|WEIGHTS+inf+3 ?AGGREGATE+MAX",
+    "ZINTERCARD 2 $zset $zset|$set ?LIMIT+$rank",
+    "ZRANDMEMBER $zset 0|2|-3|1000|x ?WITHSCORES|x",
+    "ZRANDMEMBER $zset",
+    "ZSCAN $zset 0 COUNT 1000 ?MATCH+*|MATCH+?",
+    "COPY|RENAME $zset $zset",
+];
+/// IDs are explicit, and trimming is exact. Only `$log` keys, which are never watched, get consumer groups.
+const STREAM_COMMANDS: &[&str] = &[
+    "XADD $stream ?NOMKSTREAM ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
+    "XADD $log 1-*|2-*|2-* a $value",
+    "XADD $log 1-*|2-*|2-* a b",
+    "XADD random * a $value ; XRANGE random - 99999999999999 ; DEL random",
+    "XREAD BLOCK 1|-1|x STREAMS $stream $id|$",
+    "XREADGROUP GROUP $group $group BLOCK 1 STREAMS $log >|0",
+    "XRANGE|XREVRANGE $stream $edge $edge ?COUNT+$index",
+    "XLEN|XLEN|TYPE|DEL $stream",
+    "XDEL $stream $id ?$id ?$id",
+    "XTRIM $stream MAXLEN+$index|MINID+$id ?LIMIT+$index",
+    "XSETID $log $id ?ENTRIESADDED+$index ?MAXDELETEDID+$id",
+    "XREAD ?COUNT+$index STREAMS $stream+$id|$stream+$|$stream+$stream+$id+$id|$stream+>|$stream",
+    "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+$index",
+    "XGROUP SETID+$stream+$group+$edge|DESTROY+$stream+$group|CREATECONSUMER+$stream+$group+$group|DELCONSUMER+$stream+$group+$group",
+    "XREADGROUP GROUP $group $group ?COUNT+$index ?NOACK STREAMS $stream+>|$log+$log+>+$id|$stream+0|$stream+$id",
+    "XREADGROUP GROUP $group $group STREAMS $log >",
+    "XACK $stream $group $id ?$id ?$id",
+    "XPENDING $stream $group ?-+$edge+10",
+    "XPENDING $stream $group ?IDLE+9000000 $edge $edge $index ?$group",
+    "XCLAIM $stream $group $group 0|0|9000000 $id ?$id ?IDLE+20000000|TIME+5 ?RETRYCOUNT+$index ?FORCE ?JUSTID ?LASTID+$id",
+    "XAUTOCLAIM $stream $group $group 0|0|9000000 $edge ?COUNT+$index ?JUSTID",
+    "XINFO STREAM+$stream|STREAM+$stream+FULL|STREAM+$stream+FULL+COUNT+$index|GROUPS+$stream|CONSUMERS+$stream+$group",
+];
+/// The offsets straddle block boundaries.
+const BITMAP_COMMANDS: &[&str] = &[
+    "SETBIT $bitmap $bit 0|1|1|2",
+    "GETBIT $bitmap $bit",
+    "SETRANGE $bitmap 0|1020|4095|9000|536870912 $value",
+    "APPEND $bitmap $value",
+    "GET|STRLEN|BITCOUNT|DEL $bitmap",
+    "GETRANGE $bitmap $index|$bit $index|$bit",
+    "BITCOUNT $bitmap $index|$bit $index|$bit ?BIT|BYTE",
+    "BITPOS $bitmap 0|1 ?$index|$bit ?$index|$bit ?BIT|BYTE",
+    "BITOP AND|OR|XOR|NOT $bitmap $bitmap ?$bitmap ?$bitmap",
+    "BITFIELD $bitmap ?OVERFLOW+SAT SET|INCRBY $width $bit|#1023 -3|100|70000 ?GET+$width+$bit",
+    "BITFIELD b0 OVERFLOW FAIL|SAT|WRAP INCRBY $width $bit -3|100|70000 ?SET+u8+$bit+$integer",
+    "BITFIELD_RO $bitmap ?GET+$width+$bit ?GET+$width+#2|SET+u8+0+1",
+    "COPY|RENAME $bitmap $bitmap",
+];
+/// `$script` passes its arguments to a command. Tabs separate the words of the other scripts.
+const SCRIPT_COMMANDS: &[&str] = &[
+    "EVAL|EVAL_RO $script 0 GET|INCR|DEL|TYPE|STRLEN|NOSUCHCOMMAND|MULTI $key",
+    "EVAL $script 0 SET|APPEND|ECHO $key $value",
+    "EVAL $script 0 HSET|HINCRBY $hash $member $integer",
+    "EVAL $script 0 RPUSH|LPOP $list ?1|2",
+    "EVAL $script 0 ZADD|ZINCRBY $zset $score a|b",
+    "EVAL $script 0 ZRANGE $zset 0 -1 ?WITHSCORES",
+    "EVAL return{KEYS,ARGV} 0|1|2|-1|x $key ?$value",
+    "EVAL redis.call('append',KEYS[1],'x')return\tredis.call('incr',KEYS[1]) 1 $key",
+    "EVAL return\tredis[ARGV[1]](ARGV[2]) 0 error_reply|status_reply|sha1hex $value",
+    "EVAL return\tredis.call('echo',tonumber(ARGV[1])/3) 0 0|1|-3|1e20|0.0001|7205759403792793",
+    "EVAL return{cjson.encode({ARGV,ARGV[2]/7}),cmsgpack.pack(ARGV,ARGV[2]/2)} 0 $value 1|-300|1e17",
+    "EVAL return{struct.pack(ARGV[1],7,-2),bit.tohex(bit.ror(ARGV[2],3))} 0 >hi3|<!bd|Bf|c1s 5|-1|1e10",
+    "EVAL redis.setresp(ARGV[1])return{true,false,{double=1.5},{big_number='12'},{map={a=1}},{set={b=1}}} 0 2|3",
+    "EVALSHA|EVALSHA_RO ffffffffffffffffffffffffffffffffffffffff 0",
+    // Each node has its own cache, so no sequence depends on what another client loaded.
+    "SCRIPT FLUSH ; SCRIPT LOAD return(1)|return(2) ; SCRIPT EXISTS $digest x ; EVALSHA|EVALSHA_RO $digest 0",
+];
+/// Each command is drawn from one of these lists.
+const FAMILIES: &[&[&str]] = &[
+    COMMANDS,
+    HASH_COMMANDS,
+    SET_COMMANDS,
+    STREAM_COMMANDS,
+    BITMAP_COMMANDS,
+    LIST_COMMANDS,
+    SORTED_SET_COMMANDS,
+    SCRIPT_COMMANDS,
 ];
 /// Commands that are rejected before they are queued.
 const INVALID_COMMANDS: &[&str] = &["GET", "NOSUCHCOMMAND $key", "SET $key"];
 /// Commands that are only sent outside a transaction.
-const KEYSPACE_COMMANDS: &[&str] = &["DBSIZE", "KEYS *|k[0-3]|?1", "SELECT $db"];
+const KEYSPACE_COMMANDS: &[&str] = &[
+    "DBSIZE|RANDOMKEY",
+    "KEYS *|k[0-3]|?1",
+    "SCAN 0 COUNT 1000 ?MATCH+k*|MATCH+?0 ?TYPE+string|TYPE+hash|TYPE+zset|TYPE+stream",
+    "SELECT $db",
+    "SELECT $db|16|x",
+    "PUBSUB CHANNELS|CHANNELS+$pattern|NUMPAT|NUMSUB|NUMSUB+$channel+$channel",
+];
+/// Commands sent on the subscriber connection. Each has exactly one reply.
+const SUBSCRIBER_COMMANDS: &[&str] =
+    &["SUBSCRIBE|UNSUBSCRIBE $channel", "PSUBSCRIBE|PUNSUBSCRIBE $pattern", "PING ?$value", "GET missing"];
+const CONTROL_COMMANDS: &[&str] = &["UNWATCH|EXEC|DISCARD"];
+const WATCH_COMMANDS: &[&str] = &["WATCH $key ?$key"];
+const BEGIN_COMMANDS: &[&str] = &["MULTI"];
+const FLUSH_COMMANDS: &[&str] = &["FLUSHDB|FLUSHALL ?SYNC|ASYNC"];
+/// The commands that have no template, and why.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    ("CLUSTER COMMAND CONFIG INFO LATENCY MEMORY ROLE WAIT", "the reply describes the server"),
+    ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
+    ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
+    ("DELEX", "Redis 7.0 does not have it"),
+];
 const KEYS: [&str; 6] = ["k0", "k1", "k2", "k3", "{t}4", "{t}5"];
+const HASH_KEYS: [&str; 3] = ["h0", "{t}h1", "{t}h2"];
+const SET_KEYS: [&str; 3] = ["s0", "{t}s1", "{t}s2"];
+const LIST_KEYS: [&str; 3] = ["l0", "{t}l1", "{t}l2"];
+const SORTED_SET_KEYS: [&str; 3] = ["z0", "{t}z1", "{t}z2"];
+const STREAM_KEYS: [&str; 2] = ["x0", "x1"];
+const BITMAP_KEYS: [&str; 3] = ["b0", "{t}b1", "{t}b2"];
 const DATABASES: [&str; 2] = ["0", "1"];
 
 type Command = Vec<String>;
@@ -50,6 +237,49 @@ fn pick<'a>(rng: &mut Rng, choices: &[&'a str]) -> &'a str {
 fn argument(rng: &mut Rng, template: &str) -> String {
     match template {
         "$key" => pick(rng, &KEYS),
+        "$hash" | "$set" if rng.below(8) == 0 => pick(rng, &KEYS),
+        "$hash" => pick(rng, &HASH_KEYS),
+        "$set" => pick(rng, &SET_KEYS),
+        // Too long to be packed into the header.
+        "$member" if rng.below(12) == 0 => return "m".repeat(1100),
+        "$member" => pick(rng, &["", "a", "b", "ab", "1", "-2", "10"]),
+        "$list" | "$zset" if rng.below(8) == 0 => pick(rng, &KEYS),
+        "$list" => pick(rng, &LIST_KEYS),
+        "$zset" => pick(rng, &SORTED_SET_KEYS),
+        "$element" => pick(rng, &["", "a", "b", "7"]),
+        // Too long to be stored as a bound in the header.
+        "$name" if rng.below(4) == 0 => return "n".repeat(55) + pick(rng, &["", "1", "2"]),
+        "$name" => pick(rng, &["", "a", "b", "ab", "c", "d", "1", "10"]),
+        "$score" if rng.below(30) == 0 => pick(rng, &["nan", "x", "1e999", ""]),
+        "$score" => pick(rng, &["0", "1", "1", "2", "-3", "0.1", "7205759403792793", "1e30", "inf", "-inf"]),
+        "$bound" => {
+            pick(rng, &["-inf", "-inf", "inf", "+inf", "(inf", "0", "(0", "1", "(1", "2.5", "-3", "x"])
+        }
+        "$lex" => pick(rng, &["-", "-", "+", "+", "[", "(", "[a", "(a", "[c", "(c", "[nn", "x"]),
+        "$rank" => pick(rng, &["0", "0", "1", "2", "3", "7", "100", "-1", "-1", "-2", "-5", "-100", "x"]),
+        "$timeout" => pick(rng, &["0.001", "0.001", "0.001", "-1", "x"]),
+        "$stream" | "$bitmap" if rng.below(8) == 0 => pick(rng, &KEYS),
+        "$stream" | "$log" => pick(rng, &STREAM_KEYS),
+        "$group" => pick(rng, &["a", "a", "b"]),
+        "$id" | "$edge" if rng.below(12) == 0 => pick(rng, &["0", "2", "(2-1", "(0", "-", "1-", "x"]),
+        "$edge" if rng.below(2) == 0 => pick(rng, &["-", "+"]),
+        "$id" | "$edge" => return format!("{}-{}", 1 + rng.below(2), rng.below(5)),
+        "$bitmap" => pick(rng, &BITMAP_KEYS),
+        "$bit" => pick(rng, &["0", "3", "9", "1023", "8187", "8192", "32767", "40955", "100000", "-1", "x"]),
+        "$width" => pick(rng, &["u1", "i5", "u8", "i16", "u63", "i64", "u64"]),
+        "$script" => pick(
+            rng,
+            &[
+                "return redis.call(unpack(ARGV))",
+                "return {redis.pcall(unpack(ARGV))}",
+                "redis.setresp(3) return {pcall(redis.call, unpack(ARGV))}",
+            ],
+        ),
+        // The SHA-1 of `return(1)`.
+        "$digest" => "930269f31393d0be681588b6ab08dccee7d6bb67",
+        "$channel" => pick(rng, &["a", "ab", "b1", "c"]),
+        // No channel matches both patterns, because the order of their messages would be unspecified.
+        "$pattern" => pick(rng, &["a*", "b?"]),
         "$db" => pick(rng, &DATABASES),
         // Long enough for the value log.
         "$value" if rng.below(10) == 0 => return "v".repeat(200 + rng.below(2000) as usize),
@@ -61,7 +291,7 @@ fn argument(rng: &mut Rng, template: &str) -> String {
         }
         "$float" => pick(rng, &["0.5", "-1.25", "3", "1e3", "inf", "nan", "x"]),
         "$index" => pick(rng, &["0", "1", "2", "5", "300", "-1", "-2", "-400", "x"]),
-        // No key may expire during the run, and no two relative times may be close to an absolute one.
+        // No key may expire during the run, and relative times must be far from the absolute ones.
         "$ttl" => pick(rng, &["10000000", "20000000", "30000000", "0", "-5", "9223372036854775807", "x"]),
         "$time" => pick(rng, &["4000000000", "4100000000", "4200000000", "x"]),
         literal => literal,
@@ -69,9 +299,14 @@ fn argument(rng: &mut Rng, template: &str) -> String {
     .to_owned()
 }
 
-fn generate(rng: &mut Rng, templates: &[&str]) -> Command {
+/// Returns the commands of a random template.
+fn generate(rng: &mut Rng, templates: &[&str]) -> Vec<Command> {
+    pick(rng, templates).split(" ; ").map(|template| expand(rng, template)).collect()
+}
+
+fn expand(rng: &mut Rng, template: &str) -> Command {
     let mut command = Command::new();
-    for item in pick(rng, templates).split(' ') {
+    for item in template.split(' ') {
         if item.starts_with('?') && rng.below(3) > 0 {
             continue;
         }
@@ -83,74 +318,198 @@ fn generate(rng: &mut Rng, templates: &[&str]) -> Command {
     command
 }
 
+fn family(rng: &mut Rng) -> &'static [&'static str] {
+    FAMILIES[rng.below(FAMILIES.len() as u64) as usize]
+}
+
 /// The commands that one client sends in one write.
 fn generate_pipeline(rng: &mut Rng) -> Vec<Command> {
     let mut pipeline = Vec::new();
     for _ in 0..[1, 1, 2, 20][rng.below(4) as usize] {
         match rng.below(200) {
-            0 => pipeline.push(generate(rng, &["UNWATCH", "EXEC", "DISCARD"])),
-            1..=6 => pipeline.push(generate(rng, KEYSPACE_COMMANDS)),
-            7..=22 => pipeline.push(generate(rng, &["WATCH $key ?$key"])),
+            0 => pipeline.extend(generate(rng, CONTROL_COMMANDS)),
+            1..=8 => pipeline.extend(generate(rng, KEYSPACE_COMMANDS)),
+            9..=22 => pipeline.extend(generate(rng, WATCH_COMMANDS)),
             23..=50 => {
-                pipeline.push(generate(rng, &["MULTI"]));
+                pipeline.extend(generate(rng, BEGIN_COMMANDS));
                 for _ in 0..rng.below(5) {
                     let templates = match rng.below(40) {
                         0 => INVALID_COMMANDS,
                         1 => &["SELECT $db", "PING", "UNWATCH", "MULTI"],
-                        _ => COMMANDS,
+                        _ => family(rng),
                     };
-                    pipeline.push(generate(rng, templates));
+                    pipeline.extend(generate(rng, templates));
                 }
-                pipeline.push(generate(rng, &["EXEC|EXEC|EXEC|EXEC|DISCARD"]));
+                pipeline.extend(generate(rng, &["EXEC|EXEC|EXEC|EXEC|DISCARD"]));
             }
-            _ => pipeline.push(generate(rng, COMMANDS)),
+            _ => {
+                let templates = family(rng);
+                pipeline.extend(generate(rng, templates));
+            }
         }
     }
     pipeline
 }
 
-fn send(connection: &mut Redis, pipeline: &[Command]) -> Vec<Value> {
-    let bytes: Vec<u8> = pipeline.iter().flat_map(|command| encode_command(command)).collect();
-    connection.send(&bytes).unwrap();
-    pipeline.iter().map(|_| connection.read().unwrap()).collect()
+/// A RESP2 or RESP3 value with its type byte. Unlike a client library, this preserves the exact type.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Frame {
+    Scalar(char, Vec<u8>),
+    /// The elements of a map alternate between keys and values.
+    Aggregate(char, Vec<Frame>),
 }
 
-/// Whether two replies to `command` agree, apart from timing and unspecified order.
-fn agree(command: &[String], ours: &Value, theirs: &Value) -> bool {
-    let sorted = |items: &[Value]| {
-        let mut items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
-        items.sort();
-        items
-    };
-    match (&command[0][..], ours, theirs) {
-        ("TTL" | "EXPIRETIME", Value::Integer(ours @ 0..), Value::Integer(theirs @ 0..)) => {
-            (ours - theirs).abs() <= 60
+impl Frame {
+    fn read(connection: &mut Redis) -> Frame {
+        let mut line = Vec::new();
+        connection.0.read_until(b'\n', &mut line).expect("the server replies");
+        let (kind, text) = line.strip_suffix(b"\r\n").and_then(<[u8]>::split_first).expect("a complete line");
+        match (char::from(*kind), String::from_utf8_lossy(text).parse::<usize>()) {
+            (kind @ ('$' | '='), Ok(length)) => {
+                let mut bytes = vec![0; length + 2];
+                connection.0.read_exact(&mut bytes).unwrap();
+                bytes.truncate(length);
+                Frame::Scalar(kind, bytes)
+            }
+            (kind @ ('*' | '~' | '>' | '%'), Ok(length)) => {
+                let length = if kind == '%' { 2 * length } else { length };
+                Frame::Aggregate(kind, (0..length).map(|_| Frame::read(connection)).collect())
+            }
+            // The length of a RESP2 null is negative, and it must not be mistaken for a string.
+            ('$' | '*', Err(_)) => Frame::Scalar('_', vec![*kind]),
+            (kind, _) => Frame::Scalar(kind, text.to_vec()),
         }
-        ("KEYS", Value::Array(ours), Value::Array(theirs)) => sorted(ours) == sorted(theirs),
-        _ => ours == theirs,
+    }
+
+    fn items(&self) -> &[Frame] {
+        if let Frame::Aggregate(_, items) = self { items } else { &[] }
+    }
+
+    fn integer(&self) -> Option<i64> {
+        if let Frame::Scalar(':', text) = self { String::from_utf8_lossy(text).parse().ok() } else { None }
+    }
+
+    fn is(&self, text: &str) -> bool {
+        matches!(self, Frame::Scalar(_, bytes) if bytes == text.as_bytes())
+    }
+
+    fn map_scalars(&self, map: &impl Fn(char, &[u8]) -> Vec<u8>) -> Frame {
+        match self {
+            Frame::Scalar(kind, bytes) => Frame::Scalar(*kind, map(*kind, bytes)),
+            Frame::Aggregate(kind, items) => {
+                Frame::Aggregate(*kind, items.iter().map(|item| item.map_scalars(map)).collect())
+            }
+        }
+    }
+
+    /// Sorts the elements of an aggregate in runs of `width`.
+    fn sorted(&self, width: usize) -> Frame {
+        let Frame::Aggregate(kind, items) = self else { return self.clone() };
+        let mut runs: Vec<&[Frame]> = items.chunks(width).collect();
+        runs.sort();
+        Frame::Aggregate(*kind, runs.concat())
+    }
+
+    /// Removes the times and the details of the encoding from a reply of `XINFO` or `XPENDING`.
+    fn without_times(&self) -> Frame {
+        let Frame::Aggregate(kind, items) = self else { return self.clone() };
+        let is_unstable = |index: usize| match &items[..] {
+            // A pending entry, with or without its consumer.
+            [.., Frame::Scalar(':', _), Frame::Scalar(':', _)] => index + 2 == items.len(),
+            _ => ["idle", "seen-time", "radix-tree-keys", "radix-tree-nodes"]
+                .iter()
+                .any(|field| index > 0 && items[index - 1].is(field)),
+        };
+        let kept = (0..items.len()).filter(|index| !is_unstable(*index));
+        Frame::Aggregate(*kind, kept.map(|index| items[index].without_times()).collect())
+    }
+}
+
+impl fmt::Debug for Frame {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Frame::Scalar(kind, bytes) if bytes.len() > 200 => {
+                write!(formatter, "{kind}{}... ({} bytes)", bytes[..20].escape_ascii(), bytes.len())
+            }
+            Frame::Scalar(kind, bytes) => write!(formatter, "{kind}{}", bytes.escape_ascii()),
+            Frame::Aggregate(kind, items) => write!(formatter, "{kind}{items:?}"),
+        }
+    }
+}
+
+/// Removes from a reply what may differ between two correct servers: random choices, times and unspecified order.
+fn normalize(command: &[String], reply: &Frame) -> Frame {
+    let has = |argument: &str| command.iter().any(|candidate| candidate == argument);
+    let shape =
+        || reply.map_scalars(&|kind, bytes| if "$,".contains(kind) { Vec::new() } else { bytes.into() });
+    match (&command[0][..], reply) {
+        ("TIME" | "RANDOMKEY", _) => shape(),
+        _ if has("random") => shape(),
+        // No collection has 1,000 elements, so a count of 1,000 returns all of them.
+        ("HRANDFIELD" | "SRANDMEMBER" | "ZRANDMEMBER", _) if !has("1000") => shape(),
+        ("HRANDFIELD" | "ZRANDMEMBER", _) => {
+            let is_flat = reply.items().iter().all(|item| item.items().is_empty());
+            reply.sorted(if command.len() == 4 && is_flat { 2 } else { 1 })
+        }
+        ("HGETALL", _) => reply.sorted(2),
+        (
+            "KEYS" | "HKEYS" | "HVALS" | "SMEMBERS" | "SPOP" | "SRANDMEMBER" | "SUNION" | "SINTER" | "SDIFF",
+            _,
+        ) => reply.sorted(1),
+        ("PUBSUB", _) if has("CHANNELS") => reply.sorted(1),
+        (name @ ("SCAN" | "SSCAN" | "HSCAN" | "ZSCAN"), Frame::Aggregate(kind, items)) => {
+            let width = if name.starts_with('S') { 1 } else { 2 };
+            Frame::Aggregate(*kind, items.iter().map(|item| item.sorted(width)).collect())
+        }
+        // Redis converts 2^63 to an integer with a C cast, whose result depends on the CPU.
+        ("EVAL" | "EVAL_RO", _) => reply.map_scalars(&|kind, bytes| match (kind, bytes) {
+            (':', b"-9223372036854775808") => i64::MAX.to_string().into(),
+            _ => bytes.into(),
+        }),
+        ("XINFO" | "XPENDING", _) => reply.without_times(),
+        _ => reply.clone(),
+    }
+}
+
+fn agree(command: &[String], ours: &Frame, theirs: &Frame) -> bool {
+    match (&command[0][..], ours.integer(), theirs.integer()) {
+        ("TTL" | "EXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60,
+        ("PTTL" | "PEXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60_000,
+        _ => ours == theirs || normalize(command, ours) == normalize(command, theirs),
     }
 }
 
 /// Returns a description of the first pair of replies that disagree.
-fn first_difference(pipeline: &[Command], ours: &[Value], theirs: &[Value]) -> Option<String> {
+fn first_difference(pipeline: &[Command], ours: &[Frame], theirs: &[Frame]) -> Option<String> {
     let mut queued = Vec::new();
     for ((command, ours), theirs) in pipeline.iter().zip(ours).zip(theirs) {
         match (&command[0][..], ours, theirs) {
-            ("EXEC", Value::Array(ours), Value::Array(theirs)) if ours.len() == theirs.len() => {
+            ("EXEC", Frame::Aggregate('*', ours), Frame::Aggregate('*', theirs))
+                if ours.len() == theirs.len() =>
+            {
                 if let Some(difference) = first_difference(&queued, ours, theirs) {
                     return Some(difference);
                 }
             }
             _ if agree(command, ours, theirs) => {}
-            _ => return Some(format!("{command:?}: catstore replied {ours:?}, Redis replied {theirs:?}")),
+            _ => {
+                return Some(format!(
+                    "{}: catstore replied {ours:?}, Redis replied {theirs:?}",
+                    show(command)
+                ));
+            }
         }
         match &command[0][..] {
             "EXEC" | "DISCARD" => queued.clear(),
-            _ if *theirs == Value::Simple("QUEUED".into()) => queued.push(command.clone()),
+            _ if theirs.is("QUEUED") => queued.push(command.clone()),
             _ => {}
         }
     }
     None
+}
+
+fn show(command: &[String]) -> String {
+    command.iter().map(|argument| format!("'{argument:.70}'")).collect::<Vec<_>>().join(" ")
 }
 
 /// Commands that read all data.
@@ -158,52 +517,152 @@ fn dump() -> Vec<Command> {
     let mut commands = Vec::new();
     for database in DATABASES {
         commands.extend([vec!["SELECT", database], vec!["KEYS", "*"]]);
+        commands.extend(STREAM_KEYS.map(|key| vec!["XINFO", "STREAM", key, "FULL", "COUNT", "0"]));
+        commands.extend(BITMAP_KEYS.iter().chain(&["float"]).map(|key| vec!["GET", key]));
         commands.extend(KEYS.iter().flat_map(|key| [vec!["GET", key], vec!["EXPIRETIME", key]]));
+        for key in KEYS.iter().chain(&LIST_KEYS).chain(&SORTED_SET_KEYS).chain(&["lex"]) {
+            commands.extend([vec!["LRANGE", key, "0", "-1"], vec!["ZRANGE", key, "0", "-1", "WITHSCORES"]]);
+        }
+        for key in KEYS.iter().chain(&HASH_KEYS).chain(&SET_KEYS) {
+            commands.extend(["HGETALL", "SMEMBERS", "EXPIRETIME"].map(|name| vec![name, key]));
+        }
     }
     commands.into_iter().map(|command| command.into_iter().map(str::to_owned).collect()).collect()
 }
 
-#[test]
-fn random_commands_get_the_same_replies_as_from_redis() {
-    let (cluster, redis_port) = (Cluster::start(), free_port());
-    let mut server = cluster.env.command("redis-server");
-    server
-        .args(["--port", &redis_port.to_string(), "--bind", "127.0.0.1", "--save", ""])
-        .stdout(Stdio::null());
-    let _server = ChildGuard(server.spawn().expect("redis-server is installed; run scripts/setup test"));
-    wait_until("Redis accepts connections", || Redis::connect(redis_port).ok());
+/// A cluster and a Redis server.
+struct Servers {
+    cluster: Cluster,
+    redis_port: u16,
+    _redis: ChildGuard,
+}
 
-    // Two clients interleave, so that one changes the keys that the other watches. One is forwarded.
-    let mut clients = [cluster.worker.port, cluster.master.port]
-        .map(|port| (Redis::connect(port).unwrap(), Redis::connect(redis_port).unwrap()));
-    let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(2000, |steps| steps.parse().unwrap());
+impl Servers {
+    fn start() -> Servers {
+        let (cluster, redis_port) = (Cluster::start(), free_port());
+        let mut redis = cluster.env.command("redis-server");
+        redis
+            .args(["--port", &redis_port.to_string(), "--bind", "127.0.0.1", "--save", "", "--hz", "100"])
+            .stdout(Stdio::null());
+        let redis = ChildGuard(redis.spawn().expect("redis-server is installed; run scripts/setup test"));
+        wait_until("Redis accepts connections", || Redis::connect(redis_port).ok());
+        Servers { cluster, redis_port, _redis: redis }
+    }
+
+    /// Connects to the node on `port` and to Redis.
+    fn connect(&self, port: u16, protocol: &str) -> Client {
+        let [ours, theirs] = [port, self.redis_port].map(|port| Redis::connect(port).unwrap());
+        let mut client = Client { ours, theirs };
+        client.send(&[vec!["HELLO".into(), protocol.into()]]);
+        client
+    }
+}
+
+/// A connection to each server.
+struct Client {
+    ours: Redis,
+    theirs: Redis,
+}
+
+impl Client {
+    /// Returns the replies of catstore and of Redis.
+    fn send(&mut self, pipeline: &[Command]) -> [Vec<Frame>; 2] {
+        let bytes: Vec<u8> = pipeline.iter().flat_map(|command| encode_command(command)).collect();
+        self.ours.send(&bytes).and_then(|()| self.theirs.send(&bytes)).unwrap();
+        [&mut self.ours, &mut self.theirs]
+            .map(|server| pipeline.iter().map(|_| Frame::read(server)).collect())
+    }
+
+    /// Returns the messages that Redis has delivered, and the same number from catstore. An extra message from
+    /// catstore is later read as a reply, which then fails the comparison.
+    fn receive_messages(&mut self) -> [Vec<Frame>; 2] {
+        self.theirs.send(&encode_command(&["PING", "end"])).unwrap();
+        let theirs: Vec<Frame> = std::iter::repeat_with(|| Frame::read(&mut self.theirs))
+            .take_while(|frame| !frame.items().last().unwrap_or(frame).is("end"))
+            .collect();
+        [theirs.iter().map(|_| Frame::read(&mut self.ours)).collect(), theirs]
+    }
+}
+
+fn compare_random_commands(protocol: &str) {
+    const SUBSCRIBER: usize = 2;
+    let servers = Servers::start();
+    let (worker, master) = (servers.cluster.worker.port, servers.cluster.master.port);
+    // Two clients interleave, so that one changes the keys that the other watches. One connects through the
+    // master, which forwards its commands.
+    let mut clients = [worker, master, worker].map(|port| servers.connect(port, protocol));
+    let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
     let (mut rng, mut history) = (Rng::from_env(), VecDeque::new());
     for step in 1..=steps {
         let client = rng.below(2) as usize;
-        let pipeline = match step % 100 {
-            _ if step == steps => dump(),
-            0 => dump(),
+        let (client, pipeline) = match step % 100 {
+            _ if step == steps => (client, dump()),
+            0 => (client, dump()),
             1 => {
                 // Unlike in Redis, a flush can abort a transaction that watches a missing key.
-                for (ours, theirs) in &mut clients {
-                    assert_eq!(ours.query("UNWATCH").unwrap(), theirs.query("UNWATCH").unwrap());
+                for client in &mut clients[..SUBSCRIBER] {
+                    client.send(&[vec!["UNWATCH".into()]]);
                 }
-                vec![generate(&mut rng, &["FLUSHDB|FLUSHALL"])]
+                (client, generate(&mut rng, FLUSH_COMMANDS))
             }
-            _ => generate_pipeline(&mut rng),
+            _ if step % 10 == 5 => (SUBSCRIBER, generate(&mut rng, SUBSCRIBER_COMMANDS)),
+            _ => (client, generate_pipeline(&mut rng)),
         };
-        let (ours, theirs) =
-            (send(&mut clients[client].0, &pipeline), send(&mut clients[client].1, &pipeline));
+        if client == SUBSCRIBER {
+            let [ours, theirs] = clients[client].receive_messages();
+            assert_eq!(ours, theirs, "step {step}: the messages differ\n{}", Vec::from(history).join("\n"));
+        }
+        let [ours, theirs] = clients[client].send(&pipeline);
         for (command, reply) in pipeline.iter().zip(&theirs) {
-            history.push_back(format!(
-                "client {client}: {:.100} -> {:.60}",
-                command.join(" "),
-                format!("{reply:?}")
-            ));
+            history.push_back(format!("client {client}: {} -> {:.100}", show(command), format!("{reply:?}")));
         }
-        history.drain(..history.len().saturating_sub(60));
+        history.drain(..history.len().saturating_sub(1000));
         if let Some(difference) = first_difference(&pipeline, &ours, &theirs) {
-            panic!("step {step}: {difference}\n{}", Vec::from(history).join("\n"));
+            panic!("{}\nstep {step}: {difference}", Vec::from(history).join("\n"));
         }
+    }
+}
+
+#[test]
+fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
+    compare_random_commands("2");
+}
+
+#[test]
+fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
+    compare_random_commands("3");
+}
+
+#[test]
+fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
+    let others = [
+        KEYSPACE_COMMANDS,
+        SUBSCRIBER_COMMANDS,
+        CONTROL_COMMANDS,
+        WATCH_COMMANDS,
+        BEGIN_COMMANDS,
+        FLUSH_COMMANDS,
+    ];
+    let templates = FAMILIES.iter().chain(&others).flat_map(|templates| templates.iter());
+    let compared: BTreeSet<&str> = templates
+        .flat_map(|template| template.split(" ; "))
+        .flat_map(|command| command.split(' ').next().unwrap().split('|'))
+        .map(|choice| choice.split('+').next().unwrap())
+        .collect();
+    let exceptions: BTreeSet<&str> = EXCEPTIONS.iter().flat_map(|(names, _)| names.split(' ')).collect();
+
+    let servers = Servers::start();
+    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    let [ours, _] = client.send(&[vec!["COMMAND".into(), "LIST".into()]]);
+    let names =
+        ours[0].items().iter().map(|name| format!("{name:?}")[1..].to_uppercase()).collect::<Vec<_>>();
+    let remaining: BTreeSet<&str> =
+        names.iter().map(String::as_str).filter(|name| !compared.contains(name)).collect();
+    assert_eq!(remaining, exceptions, "each command needs either a template or an entry in EXCEPTIONS");
+
+    for name in compared {
+        let replies = client.send(&[vec!["COMMAND".into(), "INFO".into(), name.into()]]);
+        let [ours, theirs] = replies.map(|replies| replies[0].items()[0].items().get(1).cloned());
+        assert_eq!(ours, theirs, "the arity of {name}");
     }
 }

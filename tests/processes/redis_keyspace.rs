@@ -2,6 +2,7 @@
 //! resource use is bounded.
 
 use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster};
 use crate::common::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const RELEASE_LOCK: &str =
@@ -94,7 +95,8 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     }
     // This transaction exceeds the work limit halfway and is rolled back.
     assert_eq!(redis.query("MULTI").unwrap(), ok());
-    (0..50).for_each(|index| drop(redis.query(&format!("SETRANGE aborted{index} 1000000 x")).unwrap()));
+    redis.query("SETRANGE sparse 1000000 x").unwrap();
+    (0..50).for_each(|index| drop(redis.query(&format!("BITOP NOT aborted{index} sparse")).unwrap()));
     let reply = format!("{:?}", redis.query("EXEC").unwrap());
     assert!(reply.contains("Error"), "{reply}");
     wait_until("brief keys expire", || (redis.query("DBSIZE").unwrap() == Value::Integer(99)).then_some(()));
@@ -242,6 +244,30 @@ fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
 }
 
 #[test]
+fn client_list_shows_only_the_open_connections_of_the_same_token() {
+    let cluster = TenantCluster::start(1);
+    let clients = [(ADMIN, "admin"), (PREFIX_WRITER, "worker"), (PREFIX_WRITER, "web"), (BYSTANDER, "other")];
+    let [mut admin, worker, mut web, mut other] = clients.map(|(token, name)| {
+        let mut client = connect(&cluster.master);
+        assert_eq!(call(&mut client, &["AUTH", token.secret]), ok());
+        assert_eq!(call(&mut client, &["CLIENT", "SETNAME", name]), ok());
+        client
+    });
+    let names = |client: &mut Redis| {
+        let list = text(call(client, &["CLIENT", "LIST"]));
+        let mut names: Vec<_> = list.split(' ').filter_map(|field| field.strip_prefix("name=")).collect();
+        names.sort_unstable();
+        names.join(" ")
+    };
+    assert_eq!(
+        [&mut admin, &mut web, &mut other].map(names),
+        ["admin other web worker", "web worker", "other"]
+    );
+    drop(worker);
+    wait_until("the closed connection is not listed", || (names(&mut web) == "web").then_some(()));
+}
+
+#[test]
 fn expensive_arguments_are_rejected() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.worker);
@@ -254,7 +280,7 @@ fn expensive_arguments_are_rejected() {
         (vec!["CONFIG", "GET", &long], "limited to 256 bytes"),
         (vec!["CLIENT", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["HELLO", "2", "SETNAME", &long], "longer than 1024 bytes"),
-        (vec!["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {long}")], "exceeds 65536 bytes"),
+        (vec!["SCRIPT", "LOAD", &long.repeat(3)], "exceeds 262144 bytes"),
         ([&["COMMAND", "INFO"], &["get"; 2000][..]].concat(), "at most 1024 arguments"),
     ] {
         assert_error(call(&mut redis, &command), error);

@@ -35,8 +35,8 @@ fn oversized_requests_are_rejected_before_they_reach_the_log() {
         assert_eq!(client.call(&with_keys("WATCH", 1500, 4000, None)), Value::ok());
         client.transaction(&vec![format!("SET a {value}"); 4]).assert_error("limited to 8 MiB");
 
-        let expanding: Vec<String> =
-            (0..2000).map(|number| format!("SETRANGE k{number} {} x", MIB - 1)).collect();
+        let mut expanding = vec![format!("SET source {}", "v".repeat(MIB))];
+        expanding.extend((0..2000).map(|number| format!("COPY source k{number}")));
         client.transaction(&expanding).assert_error("at most 32 MiB");
         assert_eq!(client.query("DBSIZE").unwrap(), Value::Integer(0));
     }

@@ -164,3 +164,18 @@ fn multi_across_groups_can_be_split_per_group() {
     second.kill();
     client.transaction(&["SET a 1", "SET b 2"]).assert_error("ERR outcome");
 }
+
+#[test]
+fn an_aborted_transaction_does_not_flush() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    redis.query("SET k v").unwrap();
+    redis.query(&format!("CLIENT SETNAME {}", "n".repeat(1000))).unwrap();
+    let commands = [vec!["FLUSHALL"], vec!["CLIENT GETNAME"; 9000]].concat();
+    redis.transaction(&commands).assert_error("EXECABORT");
+    assert_eq!(redis.query("GET k").unwrap(), bulk("v"));
+
+    let replies = redis.transaction(&["FLUSHDB", "SELECT 1", "ECHO x"]);
+    assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok(), bulk("x")]));
+    assert_eq!(redis.pipeline(&["SELECT 0", "GET k"]), [Value::ok(), Value::Nil]);
+}

@@ -45,8 +45,8 @@ fn acknowledged_writes_survive_replica_crashes() {
     fleet.assert_running();
 }
 
-/// A leader that resumes after a pause, as a suspended virtual machine would, briefly believes that it still
-/// leads.
+/// A leader that resumes after a pause, as a suspended virtual machine would, briefly believes that it is still
+/// the leader.
 #[test]
 fn resumed_leader_serves_no_stale_reads() {
     let mut fleet = Fleet::new(1, 3);

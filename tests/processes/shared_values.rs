@@ -8,7 +8,7 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn shared_value_is_counted_and_relocated_once() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(&["--watch-history", "2s"]);
     let worker = &cluster.worker;
     let mut redis = Redis::connect(worker.port).unwrap();
     let (shared, garbage) = ("s".repeat(MIB), "g".repeat(MIB));

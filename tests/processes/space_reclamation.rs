@@ -1,5 +1,7 @@
 //! The disk space of expired and deleted data is reclaimed without further writes and without any scan.
 
+use crate::common::collections::create_samples;
+use crate::common::group::worker_status;
 use crate::common::node_process::kv;
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::tmpfs::{Tmpfs, free_bytes};
@@ -8,6 +10,8 @@ use crate::common::{
 };
 
 const MIB: u64 = 1 << 20;
+/// The log is reclaimed only after watchers have had time to read it.
+const SHORT_HISTORY: [&str; 2] = ["--watch-history", "2s"];
 
 /// Returns the size in bytes of a subdirectory of the node's data directory.
 fn size(node: &Node, directory: &str) -> u64 {
@@ -32,7 +36,7 @@ fn for_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 
 #[test]
 fn followers_reclaim_deleted_values_of_all_sizes() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Group::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
     let (node, chunked) = (&group.workers[leader], Rng::new(2).bytes(12 << 20));
     node.put("kept", &chunked[..1000]);
@@ -56,20 +60,33 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
     };
     wait_for_followers("state", 5 * MIB);
     group.master.assert_value("kept", &chunked[..1000]);
-    // One live value may keep its whole segment, because the value log tolerates that much garbage.
+    // A single live value may keep its whole segment on disk, because the value log tolerates that much garbage.
     group.master.request("DELETE", "/kv/kept", &[], None).assert_status(204);
     wait_for_followers("log", 8 * MIB);
 }
 
 #[test]
 fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with(&SHORT_HISTORY);
     let worker = &mut cluster.worker;
     for_keys(worker, 40_000, "SET", &[&[b'v'; 250]]);
     for_keys(worker, 40_000, "EXPIRE", &[b"3"]);
     worker.stop();
     worker.restart();
     wait_until("the data directory has shrunk", || (size(worker, "") < 8 * MIB).then_some(()));
+}
+
+#[test]
+fn expired_keys_of_every_type_are_reclaimed() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    for key in create_samples(&mut redis) {
+        assert_eq!(redis.call(&["PEXPIRE", key, "200"]), Value::Integer(1));
+    }
+    wait_until("no data is left", || {
+        let status = worker_status(&cluster.worker);
+        (status["keys"] == 0 && status["bytes"] == 0 && status["unreferenced_bytes"] == 0).then_some(())
+    });
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! `catstore verify` detects bit flips in values and tables, repairs values from another replica, and reports
 //! keys that have no intact replica.
 
+use crate::common::collections::create_samples;
 use crate::common::group::Group;
-use crate::common::{Node, Rng, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until};
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{Cluster, Node, Rng, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
 
@@ -66,6 +68,46 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     group.env.run_at(&group.master, &["verify"]).assert_exit(0);
 }
 
+#[test]
+fn elements_of_collections_are_verified_and_repaired() {
+    let mut group = Group::start(3, &[]);
+    let leader = group.wait_stable();
+    let mut redis = Redis::connect(group.workers[leader].port).unwrap();
+    let keys = create_samples(&mut redis).len();
+    // Only these types have elements in the value log.
+    let elements = [1, 2, 3].map(|seed| Rng::new(seed).bytes(2000));
+    redis.call(&[&b"HSET"[..], b"large-hash", b"field", &elements[0]]);
+    redis.call(&[&b"RPUSH"[..], b"large-list", &elements[1]]);
+    redis.call(&[&b"XADD"[..], b"large-stream", b"*", b"field", &elements[2]]);
+    let follower = (group.wait_stable() + 1) % 3;
+    elements.iter().for_each(|element| assert!(corrupt_bytes(&group.workers[follower].data, element) > 0));
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    assert_eq!(output.matches(&format!(": {keys} keys, ")).count(), 3, "{output}");
+    assert!(output.contains("3 corrupt values repaired"), "{output}");
+
+    group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &elements[1]) > 0));
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
+    assert!(output.contains("1 key is corrupt and could not be repaired: large-list;"), "{output}");
+    assert!(matches!(redis.query("LINDEX large-list -1").unwrap(), Value::Error(_)));
+    group.workers[follower].stop();
+    let dir = group.workers[follower].data.display().to_string();
+    assert!(group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr.contains("large-list"));
+}
+
+/// The rows of sets, sorted sets and block strings exist only in the tables.
+#[test]
+fn corrupt_table_in_the_middle_of_a_set_is_detected() {
+    let mut cluster = Cluster::start();
+    let members: Vec<_> = (0..2000).map(|seed| Rng::new(seed).bytes(100)).collect();
+    let command = [&[b"SADD".to_vec(), b"set".to_vec()], &members[..]].concat();
+    assert_eq!(Redis::connect(cluster.worker.port).unwrap().call(&command), Value::Integer(2000));
+    cluster.worker.stop();
+    cluster.worker.restart();
+    cluster.run(&["verify"]).assert_exit(0);
+    assert!(corrupt_bytes(&cluster.worker.data.join("state"), &members[0]) > 0);
+    cluster.run(&["verify"]).assert_exit(5);
+}
+
 /// Flips a bit in the largest table of a running worker. The worker is restarted first to flush its memtable.
 fn corrupt_table(node: &mut Node) {
     node.stop();
@@ -92,7 +134,7 @@ fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     assert_eq!(corrupt_worker.wait(WAIT_TIMEOUT), 5, "{}", corrupt_worker.log());
     let master = group.master.port.to_string();
     let spec = group.env.node_spec("worker", free_port(), &["--master", &master, "--replace", "1"]);
-    // The masters must have seen that it is down.
+    // The replacement is rejected until the masters detect that the worker is down.
     group.workers.push(wait_until("the replacement is accepted", || spec.try_spawn().ok()));
     group.wait_stable();
     let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();

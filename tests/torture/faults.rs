@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Maximum number of active faults before no new one is injected.
+/// No new fault is injected while this many are active.
 const MAX_ACTIVE_FAULTS: usize = 3;
 const POLL_INTERVAL_MS: u64 = 20;
 

@@ -2,13 +2,15 @@
 //!
 //! HTTP and Redis clients use three masters and a group of three workers for `TORTURE_MINUTES`, while nodes are
 //! killed, suspended and partitioned at random. Each key's history must be linearizable, no acknowledged
-//! write may be lost, no node may exit unexpectedly, and the cluster must recover when the faults stop.
+//! write may be lost, watchers must receive every change once and in order, no node may exit unexpectedly,
+//! and the cluster must recover when the faults stop.
 
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
 mod redis;
 
+use common::watch_workload::WatchWorkload;
 use common::workload::{Workload, WorkloadConfig};
 use common::{Fleet, Rng};
 use faults::FaultInjector;
@@ -36,7 +38,9 @@ fn history_is_linearizable_under_random_faults() {
     };
     let clients = Workload::start(&fleet.ports(), config);
     let redis_clients = redis::RedisWorkload::start(&fleet.ports());
+    let mut watched = WatchWorkload::start(&fleet.ports());
     clients.wait_for_progress(200);
+    watched.add_watcher(&fleet.ports(), 200);
     let mut injector = FaultInjector::new(Rng::from_env());
     let mut next_recovery = Instant::now() + RECOVERY_INTERVAL;
     while Instant::now() < end {
@@ -47,6 +51,7 @@ fn history_is_linearizable_under_random_faults() {
         }
     }
     recover(&mut injector, &mut fleet, &clients);
+    watched.finish_and_check(fleet.ports()[0]);
     redis_clients.finish_and_check(fleet.ports()[0]);
     clients.finish_and_check(&fleet.ports());
     fleet.assert_running();

@@ -105,7 +105,7 @@ fn step(redis: &mut Redis, own: usize, other: usize, shared: &Shared) -> io::Res
     Ok(())
 }
 
-/// Checks a reply that shows a pair, and returns its value. Returns `None` for an error reply.
+/// Checks a reply that contains a pair of counters, and returns their value. Returns `None` for an error reply.
 fn check(reply: &Value, floor: i64, bounds: &Bounds) -> Option<i64> {
     let Value::Array(pair) = reply else {
         assert!(matches!(reply, Value::Error(_)), "unexpected reply {reply:?}");

@@ -10,7 +10,7 @@
 //! Every operation that modifies the disk is a *step*. A step that is hit by an injected fault may or may not
 //! take effect. All randomness is seeded, so every run is reproducible.
 //!
-//! Both users include this module with `#[path]`. Integration tests cannot see the library's `#[cfg(test)]`
+//! Both test suites include this module with `#[path]`. Integration tests cannot see the library's `#[cfg(test)]`
 //! items, so the alternative would be to ship these doubles in the library.
 
 mod files;

@@ -1,43 +1,78 @@
 //! An ordered map that is cheap to clone, because clones share all pages that neither has modified.
 
-use bytes::Bytes;
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 const MAX_PAGE_ENTRIES: usize = 24;
 
-type Page = Vec<(Bytes, Bytes)>;
+/// A key and its value in one allocation.
+#[derive(Clone)]
+pub(super) struct Entry {
+    /// See [`prefix`].
+    prefix: u64,
+    key_len: usize,
+    bytes: Arc<[u8]>,
+}
+
+/// Returns the first bytes of `key` as a number, which is enough to decide most comparisons.
+fn prefix(key: &[u8]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|position| key.get(position).copied().unwrap_or(0)))
+}
+
+impl Entry {
+    fn new(key: &[u8], value: &[u8]) -> Entry {
+        Entry { prefix: prefix(key), key_len: key.len(), bytes: [key, value].concat().into() }
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len]
+    }
+
+    pub(super) fn value(&self) -> &[u8] {
+        &self.bytes[self.key_len..]
+    }
+}
+
+/// Returns a function that compares the key of an entry with `key`.
+fn compare_with(key: &[u8]) -> impl Fn(&Entry) -> Ordering {
+    let prefix = prefix(key);
+    move |entry| entry.prefix.cmp(&prefix).then_with(|| entry.key().cmp(key))
+}
+
+type Page = Vec<Entry>;
 
 /// Sorted pages, none of which is empty.
 #[derive(Clone, Default)]
 pub(super) struct PagedMap(Arc<Vec<Arc<Page>>>);
 
 fn search(page: &Page, key: &[u8]) -> Result<usize, usize> {
-    page.binary_search_by(|(other, _)| other[..].cmp(key))
+    page.binary_search_by(compare_with(key))
 }
 
 impl PagedMap {
     /// The position of the page that holds `key`, or would hold it.
     fn page_of(&self, key: &[u8]) -> usize {
-        self.0.partition_point(|page| page[0].0[..] <= *key).saturating_sub(1)
+        let compare = compare_with(key);
+        self.0.partition_point(|page| compare(&page[0]).is_le()).saturating_sub(1)
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let page = self.0.get(self.page_of(key))?;
-        search(page, key).ok().map(|position| &page[position].1[..])
+        search(page, key).ok().map(|position| page[position].value())
     }
 
-    /// Sets the value of `key`, or removes it. Returns the previous value.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
+    /// Sets the value of `key`, or removes it. Returns the previous entry.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Entry> {
         let (number, pages) = (self.page_of(key), Arc::make_mut(&mut self.0));
         if pages.is_empty() {
             pages.push(Arc::default());
         }
         let page = Arc::make_mut(&mut pages[number]);
-        let previous = match (search(page, key), value.map(Bytes::copy_from_slice)) {
-            (Ok(position), Some(value)) => Some(std::mem::replace(&mut page[position].1, value)),
-            (Ok(position), None) => Some(page.remove(position).1),
-            (Err(position), Some(value)) => {
-                page.insert(position, (Bytes::copy_from_slice(key), value));
+        let previous = match (search(page, key), value.map(|value| Entry::new(key, value))) {
+            (Ok(position), Some(entry)) => Some(std::mem::replace(&mut page[position], entry)),
+            (Ok(position), None) => Some(page.remove(position)),
+            (Err(position), Some(entry)) => {
+                page.insert(position, entry);
                 None
             }
             (Err(_), None) => None,
@@ -56,8 +91,12 @@ impl PagedMap {
         &'a self,
         from: &'a [u8],
         to: &'a [u8],
-    ) -> impl DoubleEndedIterator<Item = &'a (Bytes, Bytes)> {
+    ) -> impl DoubleEndedIterator<Item = (&'a [u8], &'a [u8])> {
         let pages = self.0.get(self.page_of(from)..=self.page_of(to)).unwrap_or_default();
-        pages.iter().flat_map(|page| page.iter()).filter(move |(key, _)| (from..to).contains(&&key[..]))
+        let (from, to) = (compare_with(from), compare_with(to));
+        let entries = pages.iter().flat_map(|page| page.iter());
+        entries
+            .filter(move |entry| from(entry).is_ge() && to(entry).is_lt())
+            .map(|entry| (entry.key(), entry.value()))
     }
 }

@@ -7,7 +7,7 @@ use catstore::store::keys::COUNTERS_ROW;
 use catstore::store::record;
 use catstore::store::state::{Batch, GenerationBuilder, Generations, State, View, Visitor};
 use catstore::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 /// A copy-on-write set of rows with an incrementally maintained digest.
@@ -25,17 +25,15 @@ impl Rows {
                 self.digest = self.digest.wrapping_add(row_digest(row, value));
             }
             if let Some(old) = self.map.set(row, value.as_deref()) {
-                self.digest = self.digest.wrapping_sub(row_digest(row, &old));
+                self.digest = self.digest.wrapping_sub(row_digest(row, old.value()));
             }
         }
     }
 }
 
-/// Hashes one row. `DefaultHasher::new` uses fixed keys, so the result is stable across runs of one build.
+/// Hashes one row. The hasher has a fixed seed, so the result is stable across runs of one build.
 fn row_digest(row: &[u8], value: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    (row, record::digest_bytes(row, value)).hash(&mut hasher);
-    hasher.finish()
+    foldhash::quality::FixedState::default().hash_one((row, record::digest_bytes(row, value)))
 }
 
 /// The contents of one generation.

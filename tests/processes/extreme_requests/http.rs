@@ -69,7 +69,7 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     }
 }
 
-/// One of a few keys, so that reads and deletes find values; sometimes a very long one.
+/// Picks from a small set of keys, so that reads and deletes find values. Sometimes returns a very long key.
 fn key(rng: &mut Rng) -> String {
     let key = format!("t/{{t}}{}", rng.below(8));
     let length = if rng.below(6) == 0 { extreme(rng, MAX_KEY) } else { 0 };
@@ -188,7 +188,8 @@ fn list(rng: &mut Rng) -> Request {
     Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)
 }
 
-/// Any endpoint that the node documents, so that new ones are covered, or an admin one.
+/// Builds a request for a random admin or documented endpoint. Newly documented endpoints are covered
+/// automatically.
 fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
     let headers = [("Authorization", &token.bearer()[..])];
     let reply = Session::with_timeout(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;

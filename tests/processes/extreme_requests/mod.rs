@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 const MEMORY_LIMIT: u64 = 1 << 30;
 const DEFAULT_SECONDS: u64 = 20;
-/// One thread per entry.
+/// The attackers' tokens. Each entry gets its own thread.
 const ATTACKERS: [Token; 6] = [PREFIX_READER, PREFIX_WRITER, PREFIX_WRITER, PREFIX_WRITER, READER, WRITER];
 /// Maximum number of connections with unread replies that one attacker keeps open.
 const MAX_STALLED: usize = 50;

@@ -13,8 +13,8 @@ const MIB: usize = 1 << 20;
 const MAX_KEY: usize = 4096;
 const MAX_KEYS: usize = 32 << 10;
 const MAX_TRANSACTION: usize = 8 * MIB;
-/// Requests are capped at this size to keep the test cheap. It is above every limit but that of a plain
-/// `SET`.
+/// Requests are capped at this size to keep the test cheap. It exceeds every size limit except the one for a
+/// plain `SET`.
 const MAX_SENT: usize = 20 * MIB;
 /// Attackers give up early, which also exercises disconnects.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,131 @@
+//! Sample keys of every type, and helpers for comparing their contents between servers.
+
+use super::redis_client::{Redis, Value};
+
+/// The number of elements of the large samples, which need several pages.
+pub const LARGE_LEN: usize = 2500;
+
+/// Creates the sample keys and returns their names.
+pub fn create_samples(redis: &mut Redis) -> Vec<&'static str> {
+    let mut commands: Vec<String> = [
+        "SET string happy",
+        "SET expiring x EX 3600",
+        "SETBIT bitmap 72000000 1",
+        "SETRANGE bitmap 70000 middle",
+        "HSET hash name Tom age 3",
+        "EXPIRE hash 3600",
+        "RPUSH list a b a",
+        "SADD set 1 2 x",
+        "ZADD zset -inf low 0.1 tenth 1e300 huge 9007199254740991 exact inf high",
+        "XADD stream 1-1 f v f w",
+        "XADD stream 2-0 f v",
+        "XADD stream 3-0 f v",
+        "XADD stream 4-0 f v",
+        "XGROUP CREATE stream workers 0",
+        "XGROUP CREATE stream late $",
+        "XGROUP CREATECONSUMER stream late idle",
+        "XREADGROUP GROUP workers ann COUNT 2 STREAMS stream >",
+        "XREADGROUP GROUP workers bob COUNT 1 STREAMS stream >",
+        "XCLAIM stream workers bob 0 1-1 IDLE 600000 RETRYCOUNT 7",
+        // 2-0 stays pending, and the last ID stays 4-0.
+        "XDEL stream 2-0 4-0",
+        "XGROUP CREATE empty-stream g $ MKSTREAM",
+    ]
+    .map(str::to_owned)
+    .into();
+    for start in (0..LARGE_LEN).step_by(100) {
+        let join =
+            |element: fn(usize) -> String| (start..start + 100).map(element).collect::<Vec<_>>().join(" ");
+        commands.push(format!("HSET large-hash {}", join(|n| format!("f{n} {n:0500}"))));
+        commands.push(format!("RPUSH large-list {}", join(|n| format!("{n:02000}"))));
+        commands.push(format!("SADD large-set {}", join(|n| format!("m{n}"))));
+        // The members differ only after a long prefix.
+        commands.push(format!("ZADD large-zset {}", join(|n| format!("{} {n:01100}", n / 2000))));
+    }
+    commands.extend((1..=LARGE_LEN).map(|n| format!("XADD large-stream {n}-0 n {n:0500}")));
+    commands.push("XGROUP CREATE large-stream g 0".to_owned());
+    commands.push("XREADGROUP GROUP g ann COUNT 1200 STREAMS large-stream >".to_owned());
+    commands.push("EXPIRE large-list 3600".to_owned());
+    for chunk in commands.chunks(20) {
+        let replies = redis.pipeline(chunk);
+        assert!(
+            !replies.iter().any(|reply| matches!(reply, Value::Error(_))),
+            "{:.300}",
+            format!("{replies:?}")
+        );
+    }
+    redis.call(&[&b"HSET"[..], b"hash", b"\xff\0", b"\xfe\n"]);
+    redis.call(&["RPUSH", "list", ""]);
+    let small = ["string", "expiring", "bitmap", "hash", "list", "set", "zset", "stream", "empty-stream"];
+    [&small[..], &["large-hash", "large-list", "large-set", "large-zset", "large-stream"]].concat()
+}
+
+/// Asserts that `keys` have the same contents on both servers.
+#[track_caller]
+pub fn assert_same_keys(expected: &mut Redis, actual: &mut Redis, keys: &[&str]) {
+    for key in keys {
+        let (expected, actual) = (describe(expected, key), describe(actual, key));
+        let difference = expected.iter().zip(&actual).find(|(a, b)| a != b);
+        assert!(expected == actual, "{key} differs: {:.600}", format!("{difference:?}"));
+    }
+}
+
+fn elements(reply: Value) -> Vec<Value> {
+    let Value::Array(elements) = reply else { panic!("not an array: {reply:?}") };
+    elements
+}
+
+/// Returns the values of the fields `names` of an `XINFO` reply.
+fn fields(reply: Value, names: &[&str]) -> Vec<Value> {
+    let pairs = elements(reply);
+    let value = |name: &&str| {
+        pairs.chunks(2).find(|pair| pair[0] == Value::Bulk((*name).into())).expect("the field exists")[1]
+            .clone()
+    };
+    names.iter().map(value).collect()
+}
+
+fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
+    let mut query = |command: &str| redis.query(&command.replace("KEY", key)).expect("the connection works");
+    let (Value::Simple(key_type), Value::Integer(ttl)) = (query("TYPE KEY"), query("TTL KEY")) else {
+        panic!()
+    };
+    let sorted = |reply: Value, width: usize| {
+        let mut groups: Vec<Value> =
+            elements(reply).chunks(width).map(|group| Value::Array(group.to_vec())).collect();
+        groups.sort_by_cached_key(|group| format!("{group:?}"));
+        groups
+    };
+    // Times are compared in units of ten minutes.
+    let mut values =
+        vec![Value::Simple(key_type.clone()), Value::Integer(if ttl < 0 { ttl } else { (ttl + 300) / 600 })];
+    match key_type.as_str() {
+        "string" => values.push(query("GET KEY")),
+        "hash" => values.extend(sorted(query("HGETALL KEY"), 2)),
+        "set" => values.extend(sorted(query("SMEMBERS KEY"), 1)),
+        "list" => values.extend(elements(query("LRANGE KEY 0 -1"))),
+        "zset" => values.extend(elements(query("ZRANGE KEY 0 -1 WITHSCORES"))),
+        "stream" => {
+            values.extend(fields(
+                query("XINFO STREAM KEY"),
+                &["last-generated-id", "entries-added", "max-deleted-entry-id"],
+            ));
+            values.extend(elements(query("XRANGE KEY - +")));
+            for group in elements(query("XINFO GROUPS KEY")) {
+                let group = fields(group, &["name", "consumers", "last-delivered-id", "entries-read"]);
+                let Value::Bulk(name) = &group[0] else { panic!() };
+                for pending in
+                    elements(query(&format!("XPENDING KEY {} - + 10000", String::from_utf8_lossy(name))))
+                {
+                    let mut columns = elements(pending);
+                    let Value::Integer(idle_ms) = &mut columns[2] else { panic!() };
+                    *idle_ms = (*idle_ms + 1000) / 600_000;
+                    values.push(Value::Array(columns));
+                }
+                values.extend(group);
+            }
+        }
+        other => panic!("{key} has type {other}"),
+    }
+    values
+}

@@ -1,0 +1,46 @@
+//! A string that is modified in place is stored as blocks, but remains a string for every reader.
+
+use crate::common::Cluster;
+use crate::common::redis_client::{Redis, Value};
+
+#[test]
+fn http_reads_ranges_and_the_checksum_of_a_modified_string() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut expected = vec![b'a'; 3 << 19];
+    redis.call(&[&b"SET"[..], b"log", &expected]);
+    for (offset, text) in [(1020, "across a boundary"), (2 << 20, "after a gap"), (5, "\0\0\0")] {
+        redis.call(&["SETRANGE", "log", &offset.to_string(), text]);
+        expected.resize(expected.len().max(offset + text.len()), 0);
+        expected[offset..][..text.len()].copy_from_slice(text.as_bytes());
+    }
+    let get = |headers: &[(&str, &str)]| cluster.master.request("GET", "/kv/log", headers, None);
+    let checksum = format!("crc32={:08X}", crc32fast::hash(&expected));
+    for reply in [get(&[]), get(&[("Range", "bytes=0-9"), ("If-Range", "\"1\"")])] {
+        assert_eq!(reply.header("catstore-checksum"), Some(&checksum[..]));
+        assert!(reply.assert_status(200).body == expected);
+    }
+    assert_eq!(
+        cluster.master.request("HEAD", "/kv/log", &[], None).header("catstore-checksum"),
+        Some(&checksum[..])
+    );
+    assert_eq!(get(&[("Range", "bytes=1020-1025")]).assert_status(206).text(), "across");
+    assert_eq!(get(&[("Range", "bytes=-3")]).assert_status(206).text(), "gap");
+    get(&[("Range", "bytes=9999999-")]).assert_status(416);
+}
+
+#[test]
+fn a_sparse_bitmap_of_the_maximum_length_is_cheap() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut query = |command| redis.query(command).unwrap();
+    assert_eq!(query("SETBIT bits 4294967295 1"), Value::Integer(0));
+    assert_eq!(query("BITOP OR copy bits missing"), Value::Integer(512 << 20));
+    assert_eq!(query("BITCOUNT copy 1 -1"), Value::Integer(1));
+    assert_eq!(query("BITPOS copy 1"), Value::Integer(u32::MAX.into()));
+    query("APPEND bits x").assert_error("maximum allowed size");
+    query("GET bits").assert_error("GETRANGE");
+    query("BITOP NOT copy bits").assert_error("limited to 8 MiB");
+    let last = cluster.master.request("GET", "/kv/bits", &[("Range", "bytes=-2")], None);
+    assert_eq!(last.assert_status(206).body, [0, 1]);
+}

@@ -1,0 +1,240 @@
+//! Blocking commands through every kind of node, and across failovers.
+
+use crate::common::group::Group;
+use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::{Cluster, Node, TestEnv, sleep_ms, slot_counts, wait_until};
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+fn bulks(texts: &[&str]) -> Value {
+    Value::Array(texts.iter().map(|text| Value::Bulk(text.as_bytes().into())).collect())
+}
+
+fn connect(node: &Node) -> Redis {
+    Redis::connect(node.port).unwrap()
+}
+
+fn blocked_clients(node: &Node) -> usize {
+    let Value::Bulk(info) = connect(node).query("INFO clients").unwrap() else { panic!("INFO failed") };
+    let info = String::from_utf8(info).unwrap();
+    info.lines().find_map(|line| line.strip_prefix("blocked_clients:")).unwrap().parse().unwrap()
+}
+
+/// Sends a blocking command on a new connection, and waits until it has reached the leader.
+fn block(node: &Node, command: &str) -> Redis {
+    let (mut client, before) = (connect(node), blocked_clients(node));
+    let command = encode_command(&command.split(' ').collect::<Vec<_>>());
+    client.send(&[encode_command(&["INCR", "{q}earlier"]), command].concat()).unwrap();
+    assert!(matches!(client.read().unwrap(), Value::Integer(_)), "earlier replies are not held back");
+    wait_until("the client is blocked", || (blocked_clients(node) > before).then_some(()));
+    sleep_ms(100);
+    client
+}
+
+#[test]
+fn push_through_any_node_serves_waiters_in_order() {
+    let group = Group::start(3, &[]);
+    let leader = group.wait_stable();
+    let (follower, leader) = (&group.workers[(leader + 1) % 3], &group.workers[leader]);
+    let mut producer = connect(follower);
+
+    let gone = [&group.master, follower, leader].map(|node| block(node, "BLPOP queue 0"));
+    let mut first = block(&group.master, "BLMOVE queue next LEFT RIGHT 0");
+    let mut second = block(leader, "BLPOP other queue 0");
+    let mut third = block(follower, "BLPOP queue 0");
+    let mut chained = block(follower, "BRPOP next 0");
+    let mut reader = block(&group.master, "XREAD BLOCK 0 STREAMS events $");
+    drop(gone);
+    // A key of another type is ignored, and a waiter keeps its queue position across several attempts.
+    producer.query("SET other text").unwrap();
+    let started = Instant::now();
+    assert_eq!(producer.query("BZPOPMIN empty 6").unwrap(), Value::Nil);
+    assert!((6000..7000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    assert_eq!([&group.master, follower, leader].map(blocked_clients), [2, 2, 1]);
+
+    let replies = producer.pipeline(&["RPUSH queue a b c d", "EXISTS next", "LRANGE queue 0 -1"]);
+    assert_eq!(replies, [Value::Integer(4), Value::Integer(0), bulks(&["d"])]);
+    assert_eq!(first.read().unwrap(), Value::Bulk("a".into()));
+    assert_eq!(chained.read().unwrap(), bulks(&["next", "a"]));
+    assert_eq!(second.read().unwrap(), bulks(&["queue", "b"]));
+    assert_eq!(third.read().unwrap(), bulks(&["queue", "c"]));
+    producer.query("XADD events 1-1 field value").unwrap();
+    assert!(matches!(reader.read().unwrap(), Value::Array(_)));
+}
+
+#[test]
+fn a_flush_keeps_pops_waiting_and_releases_readers_of_a_deleted_group() {
+    let cluster = Cluster::start();
+    let mut redis = connect(&cluster.worker);
+    // With a key in another database, `FLUSHDB` deletes the keys one by one.
+    for (flush, other_database) in [("FLUSHALL", 0), ("FLUSHDB", 0), ("FLUSHDB", 1)] {
+        let select = format!("SELECT {other_database}");
+        redis.pipeline(&[&select, "SET other 1", "SELECT 0", "XGROUP CREATE stream group $ MKSTREAM"]);
+        let mut pop = block(&cluster.worker, "BLPOP list 0");
+        let mut read = block(&cluster.worker, "XREADGROUP GROUP group reader BLOCK 0 STREAMS stream >");
+        assert_eq!(redis.query(flush).unwrap(), Value::ok());
+        assert!(matches!(read.read().unwrap(), Value::Error(_)), "{flush}");
+        redis.query("RPUSH list x").unwrap();
+        assert_eq!(pop.read().unwrap(), bulks(&["list", "x"]));
+    }
+}
+
+#[test]
+fn failover_is_invisible_to_a_waiting_client() {
+    let mut group = Group::start(3, &[]);
+    for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
+        let leader = group.wait_stable();
+        let follower = &group.workers[(leader + 1) % 3];
+        let mut waiters = [&group.master, follower].map(|node| block(node, "BLPOP queue 0"));
+        let mut reader = block(follower, "XREAD BLOCK 0 STREAMS events $");
+        let mut timed = block(&group.master, "BLPOP empty 2");
+
+        group.workers[leader].signal(signal);
+        let mut producer = connect(follower);
+        wait_until("there is a new leader", || {
+            (producer.query("SET a 1").unwrap() == Value::ok()).then_some(())
+        });
+        sleep_ms(if signal == Signal::TERM { 500 } else { 0 });
+        producer.pipeline(&["XADD events * field value", "RPUSH queue job job"]);
+        waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
+        assert!(matches!(reader.read().unwrap(), Value::Array(_)), "{signal:?}");
+        assert_eq!(timed.read().unwrap(), Value::Nil, "{signal:?}");
+        group.workers[leader].kill_and_restart();
+    }
+}
+
+#[test]
+fn killed_leaders_neither_lose_nor_duplicate_an_element() {
+    const JOBS_PER_PUSH: usize = 20;
+    let mut group = Group::start(3, &[]);
+    let (port, stop, padding) = (group.master.port, AtomicBool::new(false), "x".repeat(2000));
+    let consume = || {
+        let (mut client, mut jobs) = (Redis::connect(port).unwrap(), Vec::new());
+        loop {
+            let was_stopped = stop.load(Ordering::Relaxed);
+            match client.query("BLPOP queue 1").unwrap() {
+                Value::Array(mut reply) => jobs.push(reply.remove(1)),
+                Value::Nil if was_stopped => return jobs,
+                reply => assert_eq!(reply, Value::Nil),
+            }
+        }
+    };
+    let produce = || {
+        let (mut client, mut acknowledged) = (Redis::connect(port).unwrap(), Vec::new());
+        for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let jobs: Vec<String> = (0..JOBS_PER_PUSH).map(|job| format!("{round}.{job}{padding}")).collect();
+            if let Value::Integer(_) = client.query(&format!("RPUSH queue {}", jobs.join(" "))).unwrap() {
+                acknowledged.extend(jobs);
+            }
+            sleep_ms(10);
+        }
+        acknowledged
+    };
+    let (acknowledged, popped) = std::thread::scope(|scope| {
+        let (producer, consumers) = (scope.spawn(produce), [(); 8].map(|()| scope.spawn(consume)));
+        for _ in 0..4 {
+            sleep_ms(500);
+            let leader = group.wait_stable_under_load();
+            group.workers[leader].kill_and_restart();
+        }
+        group.wait_stable_under_load();
+        stop.store(true, Ordering::Relaxed);
+        let acknowledged = producer.join().unwrap();
+        let popped = consumers.into_iter().flat_map(|consumer| consumer.join().unwrap());
+        (acknowledged, popped.chain(consume()).collect::<Vec<_>>())
+    });
+    let mut distinct = BTreeSet::new();
+    for job in popped {
+        let Value::Bulk(job) = job else { panic!("{job:?}") };
+        assert!(distinct.insert(job), "a job was popped twice");
+    }
+    let lost = acknowledged.iter().filter(|job| !distinct.contains(job.as_bytes())).count();
+    assert!(lost == 0 && acknowledged.len() > 100, "{lost} of {} jobs were lost", acknowledged.len());
+}
+
+#[test]
+fn waiter_follows_its_key_to_another_group() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let first = env.worker(&master);
+    // `a` moves to the second group, and `b` stays.
+    let mut waiters = ["BLPOP a 0", "BLPOP b 0"].map(|command| block(&first, command));
+    let second = env.worker(&master);
+    wait_until("both groups own slots", || {
+        (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    connect(&second).pipeline(&["RPUSH a 1", "RPUSH b 2"]);
+    assert_eq!(
+        waiters.each_mut().map(|waiter| waiter.read().unwrap()),
+        [bulks(&["a", "1"]), bulks(&["b", "2"])]
+    );
+}
+
+#[test]
+fn waiters_delay_neither_other_requests_nor_shutdown() {
+    let mut cluster = Cluster::start();
+    // More than the quota for forwarded requests.
+    let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(&cluster.master)).collect();
+    waiters.iter_mut().for_each(|waiter| waiter.send(&encode_command(&["BLPOP", "queue", "0"])).unwrap());
+    wait_until("all clients are blocked", || {
+        (blocked_clients(&cluster.master) == waiters.len()).then_some(())
+    });
+    let mut local = block(&cluster.worker, "BLPOP queue 0");
+    assert_eq!(connect(&cluster.master).query("SET key value").unwrap(), Value::ok());
+
+    let started = Instant::now();
+    cluster.worker.stop();
+    assert!(started.elapsed() < Duration::from_millis(2500), "{:?}", started.elapsed());
+    assert!(local.read().is_err());
+    cluster.worker.restart();
+    connect(&cluster.worker).query(&format!("RPUSH queue{}", " job".repeat(waiters.len()))).unwrap();
+    waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
+}
+
+/// Without a request ID, the write that is in flight when the leader dies would fail with an unknown outcome.
+#[test]
+fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
+    let mut group = Group::start(3, &[]);
+    let (port, stop) = (group.master.port, AtomicBool::new(false));
+    // Returns the errors. Each success must see exactly the increments before it, unless one had an unknown
+    // outcome.
+    let count = |key: &str, increment: fn(&mut Redis, &str) -> Value| {
+        let (mut client, mut last, mut errors) = (Redis::connect(port).unwrap(), Some(0), Vec::new());
+        while !stop.load(Ordering::Relaxed) {
+            match increment(&mut client, key) {
+                Value::Array(replies) => {
+                    let Value::Integer(count) = replies[0] else { panic!("{replies:?}") };
+                    assert!(last.is_none_or(|last| count == last + 1), "{count} follows {last:?}");
+                    last = Some(count);
+                }
+                Value::Error(error) => {
+                    last = None;
+                    errors.push(error);
+                }
+                reply => panic!("{reply:?}"),
+            }
+        }
+        errors
+    };
+    let script = |client: &mut Redis, key: &str| {
+        client.call(&["EVAL", "return {redis.call('INCR', KEYS[1]), string.rep('x', 2000)}", "1", key])
+    };
+    let multi = |client: &mut Redis, key: &str| client.transaction(&[&format!("INCR {key}"), "SET last 1"]);
+    let errors = std::thread::scope(|scope| {
+        let clients = [scope.spawn(|| count("a", script)), scope.spawn(|| count("b", multi))];
+        for _ in 0..3 {
+            sleep_ms(300);
+            let leader = group.wait_stable_under_load();
+            group.workers[leader].kill_and_restart();
+        }
+        group.wait_stable_under_load();
+        stop.store(true, Ordering::Relaxed);
+        clients.map(|client| client.join().unwrap()).concat()
+    });
+    // An election can still outlast a command on a busy machine, but the command must have been retried.
+    for error in errors {
+        assert!(!error.contains("but its outcome is unknown"), "{error}");
+    }
+}

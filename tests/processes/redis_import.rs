@@ -1,0 +1,129 @@
+//! `catstore import` copies every type from a real Redis server, replaces existing keys, and reports the keys that
+//! it cannot copy.
+
+use crate::common::collections::{assert_same_keys, create_samples};
+use crate::common::redis_client::{Redis, Value};
+use crate::common::{
+    BINARY, ChildGuard, Cluster, Group, TestEnv, free_port, run_command, slot_counts, wait_until,
+};
+use std::process::Stdio;
+
+const PASSWORD: &str = "top/secret";
+
+/// Starts Redis with a password. Returns its process, its address and a connection.
+fn start_redis(env: &TestEnv) -> (ChildGuard, String, Redis) {
+    let (port, mut server) = (free_port(), env.command("redis-server"));
+    server.args([
+        "--port",
+        &port.to_string(),
+        "--bind",
+        "127.0.0.1",
+        "--save",
+        "",
+        "--requirepass",
+        PASSWORD,
+    ]);
+    let server = ChildGuard(server.stdout(Stdio::null()).spawn().expect("redis-server is installed"));
+    let mut redis = wait_until("Redis accepts connections", || Redis::connect(port).ok());
+    assert_eq!(redis.call(&["AUTH", PASSWORD]), Value::ok());
+    (server, format!("127.0.0.1:{port}"), redis)
+}
+
+fn url(address: &str) -> String {
+    format!("redis://:{}@{address}", PASSWORD.replace('/', "%2F"))
+}
+
+#[test]
+fn imports_every_type_into_two_groups() {
+    let env = TestEnv::new();
+    let master = env.start("master", &[]);
+    let cluster = Cluster { worker: env.worker(&master), master, env };
+    let _second = cluster.env.worker(&cluster.master);
+    let (_server, address, mut source) = start_redis(&cluster.env);
+    let keys = create_samples(&mut source);
+    source.pipeline(&(0..3000).map(|n| format!("SET small{n} {n}")).collect::<Vec<_>>());
+    wait_until("the slots are balanced", || {
+        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    let mut target = Redis::connect(cluster.master.port).unwrap();
+    target.pipeline(&["HSET hash old 1", "RPUSH string old", "SADD large-set old", "EXPIRE large-set 100"]);
+
+    let total = keys.len() + 3000;
+    let dry_run = cluster.run(&["import", &url(&address), "--dry-run"]).assert_exit(0).text();
+    assert!(dry_run.starts_with(&format!("would import {total} keys")), "{dry_run}");
+    assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(3));
+
+    let imported = cluster.run(&["import", &url(&address)]).assert_exit(0).text();
+    assert!(imported.starts_with(&format!("imported {total} keys")), "{imported}");
+    assert_same_keys(&mut source, &mut target, &[&keys[..], &["small0", "small2999"]].concat());
+    assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(total as i64), "no staging key remains");
+    assert_eq!(
+        target.query("SETBIT bitmap 0 0").unwrap(),
+        Value::Integer(0),
+        "a large string can be modified"
+    );
+
+    cluster.run(&["import", &url(&address), "--match", "*list", "--db", "3"]).assert_exit(0);
+    assert_eq!(target.pipeline(&["SELECT 3", "DBSIZE"])[1], Value::Integer(2));
+    assert_same_keys(&mut source, &mut target, &["list", "large-list"]);
+}
+
+#[test]
+fn reports_keys_that_cannot_be_imported() {
+    let cluster = Cluster::start();
+    let (_server, address, mut source) = start_redis(&cluster.env);
+    let (too_long, small): (String, Vec<String>) =
+        ("x".repeat(5 << 20), (0..2000).map(|n| n.to_string()).collect());
+    source.pipeline(&["SELECT 2", "SET good 1", "HSET fine a b"]);
+    source.call(&["SET", "", "no name"]);
+    source.call(&["SADD", "bad-set", "a", &too_long[..300 << 10]]);
+    source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
+    let mut target = Redis::connect(cluster.worker.port).unwrap();
+    target.pipeline(&["SELECT 2", "SET bad-list old"]);
+
+    let mut import = cluster.env.command(BINARY);
+    import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.master.address()]);
+    import.env("REDISCLI_AUTH", PASSWORD);
+    let output = run_command(import, b"").assert_exit(4);
+    assert!(output.text().starts_with("imported 2 keys into database 2"), "{}", output.text());
+    for text in ["import \"\"", "import \"bad-set\"", "import \"bad-list\"", "3 keys could not be imported"] {
+        assert!(output.stderr.contains(text), "{}", output.stderr);
+    }
+    assert_eq!(target.pipeline(&["DBSIZE", "GET bad-list"]), [Value::Integer(3), Value::Bulk("old".into())]);
+
+    for (url, code) in [
+        (format!("redis://:wrong-secret@{address}"), 4),
+        (format!("redis://{address}"), 4),
+        (format!("redis://:{PASSWORD}@{address}"), 2),
+        (url("127.0.0.1:1"), 3),
+    ] {
+        let output = cluster.run(&["import", &url]).assert_exit(code);
+        assert!(!(output.text() + &output.stderr).contains("secret"), "{}", output.stderr);
+        assert_eq!(output.text(), "", "nothing was imported");
+    }
+}
+
+#[test]
+fn large_list_survives_a_leader_failure() {
+    let mut group = Group::start(3, &[]);
+    let (_server, address, mut source) = start_redis(&group.env);
+    let push =
+        |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
+    source.pipeline(&(0..40_000).step_by(1000).map(push).collect::<Vec<_>>());
+    let leader = group.wait_stable();
+    let mut target = Redis::connect(group.master.port).unwrap();
+    let mut import = group.env.command(BINARY);
+    import.args(["import", &url(&address), "--master", &group.master.address()]);
+    std::thread::scope(|scope| {
+        let import = scope.spawn(|| run_command(import, b""));
+        wait_until("the import has begun", || {
+            (target.query("DBSIZE").ok()? == Value::Integer(1)).then_some(())
+        });
+        group.workers[leader].kill();
+        import.join().unwrap().assert_exit(0);
+    });
+    wait_until("the group has a leader", || {
+        (target.query("DBSIZE").ok()? == Value::Integer(1)).then_some(())
+    });
+    assert_same_keys(&mut source, &mut target, &["queue"]);
+}

@@ -1,0 +1,122 @@
+//! Pub/sub across nodes, in transactions, and with failing nodes and subscribers.
+
+use crate::common::group::Group;
+use crate::common::redis_client::{Redis, Value};
+use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster};
+use crate::common::{Cluster, Node, wait_until};
+use rustix::process::Signal;
+use std::time::{Duration, Instant};
+
+/// How long a publisher waits for a node that does not reply.
+const PEER_TIMEOUT: Duration = Duration::from_millis(700);
+
+fn bulk(text: &str) -> Value {
+    Value::Bulk(text.into())
+}
+
+fn connect(node: &Node) -> Redis {
+    Redis::connect(node.port).unwrap()
+}
+
+fn subscribe(node: &Node, command: &str) -> Redis {
+    let mut client = connect(node);
+    assert!(matches!(client.query(command).unwrap(), Value::Array(_)));
+    client
+}
+
+fn next_payload(subscriber: &mut Redis) -> Value {
+    let Value::Array(mut message) = subscriber.read().unwrap() else { panic!("not a message") };
+    message.pop().unwrap()
+}
+
+#[test]
+fn messages_reach_every_node_in_order_and_only_after_the_commit() {
+    let group = Group::start(3, &[]);
+    let nodes: Vec<&Node> = group.nodes().into_iter().map(|(_, node)| node).collect();
+    let mut subscribers: Vec<Redis> = nodes.iter().map(|node| subscribe(node, "SUBSCRIBE news")).collect();
+    subscribers.push(subscribe(&group.master, "PSUBSCRIBE n*s"));
+    for node in nodes {
+        let mut publisher = connect(node);
+        let commands: Vec<String> = (0..300).map(|number| format!("PUBLISH news {number}")).collect();
+        assert_eq!(publisher.pipeline(&commands), vec![Value::Integer(5); 300]);
+        let replies = publisher.pipeline(&["PUBSUB NUMSUB news", "PUBSUB CHANNELS n*", "PUBSUB NUMPAT"]);
+        let subscriptions = Value::Array(vec![bulk("news"), Value::Integer(4)]);
+        assert_eq!(replies, [subscriptions, Value::Array(vec![bulk("news")]), Value::Integer(1)]);
+
+        publisher.pipeline(&["WATCH key", "INCR key"]);
+        assert_eq!(publisher.transaction(&["PUBLISH news aborted"]), Value::Nil);
+        let too_large = format!("PUBLISH news {}", "x".repeat(5 << 20));
+        publisher.transaction(&["PUBLISH news aborted", &too_large]).assert_error("limited to 4 MiB");
+        let replies = publisher.transaction(&["SET key 1", "PUBLISH news committed"]);
+        assert_eq!(replies, Value::Array(vec![Value::ok(), Value::Integer(5)]));
+        for subscriber in &mut subscribers {
+            (0..300).for_each(|number| assert_eq!(next_payload(subscriber), bulk(&number.to_string())));
+            assert_eq!(next_payload(subscriber), bulk("committed"));
+        }
+    }
+    subscribers[0].query("GET key").unwrap().assert_error("allowed in this context");
+    assert_eq!(subscribers[0].pipeline(&["RESET", "GET key"])[1], bulk("1"));
+}
+
+#[test]
+fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
+    let mut group = Group::start(3, &[]);
+    for signal in [Signal::KILL, Signal::STOP] {
+        let leader = group.wait_stable();
+        let mut subscriber = subscribe(&group.workers[(leader + 1) % 3], "SUBSCRIBE news");
+        let mut publisher = connect(&group.master);
+        group.workers[leader].signal(signal);
+        let mut timeouts = 0;
+        for number in 0..200 {
+            let started = Instant::now();
+            assert_eq!(publisher.query(&format!("PUBLISH news {number}")).unwrap(), Value::Integer(1));
+            timeouts += usize::from(started.elapsed() >= PEER_TIMEOUT);
+            assert!(timeouts < 10, "{signal:?}: the publisher keeps waiting for the failed node");
+            assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string()));
+        }
+
+        group.workers[leader].kill_and_restart();
+        let mut returned = subscribe(&group.workers[leader], "SUBSCRIBE other");
+        publisher.query("PUBLISH other first").unwrap();
+        assert_eq!(next_payload(&mut returned), bulk("first"));
+        wait_until("the node is counted again", || {
+            (publisher.query("PUBLISH other again").unwrap() == Value::Integer(1)).then_some(())
+        });
+    }
+}
+
+#[test]
+fn slow_subscriber_is_disconnected() {
+    let cluster = Cluster::start();
+    let [mut slow, mut fast] = [(); 2].map(|()| subscribe(&cluster.worker, "SUBSCRIBE news"));
+    let (mut publisher, payload) = (connect(&cluster.master), "x".repeat(1 << 20));
+    for _ in 0..64 {
+        publisher.call(&["PUBLISH", "news", &payload]);
+        assert!(next_payload(&mut fast) == bulk(&payload));
+    }
+    let subscriptions = Value::Array(vec![bulk("news"), Value::Integer(1)]);
+    assert_eq!(publisher.query("PUBSUB NUMSUB news").unwrap(), subscriptions);
+    assert!(std::iter::from_fn(|| slow.read().ok()).count() < 32);
+}
+
+#[test]
+fn tokens_apply_to_channels_and_patterns() {
+    let cluster = TenantCluster::start(1);
+    let [mut reader, mut writer, mut bystander] = [PREFIX_READER, PREFIX_WRITER, BYSTANDER].map(|token| {
+        let mut client = connect(&cluster.master);
+        assert_eq!(client.call(&["AUTH", token.secret]), Value::ok());
+        client
+    });
+    for command in
+        ["PUBLISH t/a x", "SUBSCRIBE t/a b/a", "PSUBSCRIBE *", "PSUBSCRIBE t*", "PUBSUB NUMSUB b/a"]
+    {
+        reader.query(command).unwrap().assert_error("NOPERM");
+    }
+    writer.query("PUBLISH b/a x").unwrap().assert_error("NOPERM");
+    writer.transaction(&["PUBLISH b/a x"]).assert_error("NOPERM");
+    bystander.query("SUBSCRIBE b/a").unwrap();
+    reader.query("PSUBSCRIBE t/*").unwrap();
+    let replies = writer.pipeline(&["PUBSUB CHANNELS", "PUBLISH t/a x"]);
+    assert_eq!(replies, [Value::Array(Vec::new()), Value::Integer(1)]);
+    assert_eq!(next_payload(&mut reader), bulk("x"));
+}

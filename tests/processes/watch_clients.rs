@@ -1,0 +1,184 @@
+//! `catstore watch`, `Client::watch`, and the examples that use it.
+
+use crate::common::redis_client::Redis;
+use crate::common::tenants::{ADMIN, PREFIX_READER, TenantCluster};
+use crate::common::test_env::CapturedPipe;
+use crate::common::watcher::EventStream;
+use crate::common::{BINARY, ChildGuard, Cluster, Node, TestEnv, WAIT_TIMEOUT, wait_until};
+use catstore::client::{Client, WatchEventKind, WatchOptions};
+use catstore::error::ErrorCode;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::ops::ControlFlow;
+use std::process::Stdio;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+mod config {
+    include!("../../examples/config_reload/config.rs");
+}
+mod election {
+    include!("../../examples/leader_election/election.rs");
+}
+
+/// A running `catstore watch`.
+struct WatchProcess {
+    child: ChildGuard,
+    stdout: CapturedPipe,
+    lines_read: usize,
+}
+
+impl WatchProcess {
+    fn start(env: &TestEnv, node: &Node, args: &[&str]) -> WatchProcess {
+        let mut command = env.command(BINARY);
+        command.args(["watch", "--master", &node.address()]).args(args).stdout(Stdio::piped());
+        let mut child = ChildGuard(command.spawn().unwrap());
+        WatchProcess { stdout: CapturedPipe::from(child.0.stdout.take().unwrap()), child, lines_read: 0 }
+    }
+
+    fn line(&mut self) -> String {
+        self.lines_read += 1;
+        wait_until("catstore watch prints a line", || {
+            let text = self.stdout.text();
+            Some(text.split_inclusive('\n').nth(self.lines_read - 1)?.strip_suffix('\n')?.to_owned())
+        })
+    }
+
+    fn json(&mut self) -> Value {
+        serde_json::from_str(&self.line()).unwrap()
+    }
+
+    fn exit_code(&mut self) -> Option<i32> {
+        wait_until("catstore watch exits", || self.child.0.try_wait().unwrap()).code()
+    }
+}
+
+#[test]
+fn cli_resumes_through_other_nodes_and_after_an_outage() {
+    let Cluster { master, worker, env } = &mut Cluster::start();
+    let version = worker.put("a/\t", "one\n").version();
+    let mut watch = WatchProcess::start(env, master, &["--prefix", "a/", "--initial", "--values"]);
+    assert_eq!(watch.line(), format!("put\ta/\\t\t{version}\tstring\tone\\n"));
+    assert_eq!(watch.line(), "synced");
+
+    master.kill();
+    let version = worker.put("a/2", "two").version();
+    assert_eq!(watch.line(), format!("put\ta/2\t{version}\tstring\ttwo"));
+    worker.kill_and_restart();
+    let version = worker.put("a/3", "three").version();
+    assert_eq!(watch.line(), format!("put\ta/3\t{version}\tstring\tthree"));
+}
+
+#[test]
+fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
+    let Cluster { master, worker, env } = &Cluster::start();
+    let mut watch = WatchProcess::start(env, master, &["--key", "a", "--initial"]);
+    assert_eq!(watch.line(), "synced");
+    master.signal(Signal::STOP);
+    let version = worker.put("a", "x").version();
+    let mut idle = EventStream::open(worker.port, "key=idle");
+    let first = idle.read().unwrap();
+    worker.put("b", "x").assert_status(201);
+    let second = idle.read().unwrap();
+    assert!(second.name == "progress" && second.id != first.id, "{first:?} {second:?}");
+    assert_eq!(watch.line(), format!("put\ta\t{version}\tstring"));
+}
+
+#[test]
+fn cli_prints_cursors_and_reports_a_reset() {
+    let cluster = Cluster::start();
+    let Cluster { master, env, .. } = &cluster;
+    let mut plain = WatchProcess::start(env, master, &["--json", "--progress"]);
+    let start = plain.json();
+    assert_eq!(start["event"], "progress");
+    let version = master.put(b"\xff", "x").version();
+    let mut resumed = WatchProcess::start(
+        env,
+        master,
+        &["--json", "--initial", "--since", start["cursor"].as_str().unwrap()],
+    );
+    let event = resumed.json();
+    let key = json!({"base64": "/w=="});
+    let cursor = event["cursor"].as_str().unwrap();
+    assert_eq!(
+        event,
+        json!({"event": "put", "cursor": cursor, "key": key, "type": "string", "version": version, "size": 1})
+    );
+
+    master.get("/clear/0").assert_status(200);
+    assert_eq!([&resumed.json()["event"], &resumed.json()["event"]], ["reset", "synced"]);
+    assert_eq!(plain.exit_code(), Some(4));
+    let reset =
+        wait_until("the reset is printed", || Some(plain.json()).filter(|event| event["event"] == "reset"));
+
+    let expired = reset["cursor"].as_str().unwrap();
+    let missed = cluster.run(&["watch", "--since", expired]);
+    assert!(missed.code == 4 && missed.stderr.contains("run again with --initial"), "{}", missed.stderr);
+    let mut relisted = WatchProcess::start(env, master, &["--initial", "--since", expired]);
+    assert_eq!([relisted.line(), relisted.line()], ["reset\tcursor_expired", "synced"]);
+    let garbled = cluster.run(&["watch", "--since", "garbled"]);
+    assert!(garbled.code == 2 && garbled.stderr.contains("not a version"), "{}", garbled.stderr);
+    cluster.run(&["watch", "a", "--key", "a"]).assert_exit(2);
+}
+
+#[test]
+fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
+    let TenantCluster { master, env, .. } = &TenantCluster::start(1);
+    let client =
+        Client::builder(&master.address()).token(Some(PREFIX_READER.secret.into())).connect().unwrap();
+    assert_eq!(client.watch("b/").err().map(|error| error.code()), Some(ErrorCode::Forbidden));
+    // Progress events keep the iterator from blocking forever if the test fails.
+    let watch = client.watch_with("t/", WatchOptions { progress: true, ..WatchOptions::default() }).unwrap();
+    let mut events = watch
+        .take(8)
+        .map(|event| event.map(|event| event.kind).map_err(|error| error.code()))
+        .filter(|event| *event != Ok(WatchEventKind::Progress));
+    let version = ADMIN.put(master, "/kv/t/1", b"x").version();
+    assert!(matches!(events.next(), Some(Ok(WatchEventKind::Put(change))) if change.version == version));
+    std::fs::write(env.path("cwd/tokens"), format!("admin {}\n", ADMIN.secret)).unwrap();
+    assert_eq!(events.collect::<Vec<_>>(), [Err(ErrorCode::Unauthorized)]);
+}
+
+#[test]
+fn config_reload_example_follows_changes_and_resets() {
+    let Cluster { master, .. } = &Cluster::start();
+    master.put("config/color", "red").assert_status(201);
+    master.put("config/size", "1").assert_status(201);
+    let (client, (sender, configs)) = (Client::connect(&master.address()).unwrap(), mpsc::channel());
+    let follower = thread::spawn(move || {
+        config::follow(&client, "config/", |config| {
+            sender.send(config.values().cloned().collect::<Vec<_>>().join(" ")).unwrap();
+            if config.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    });
+    let expect = |values: &str| assert_eq!(configs.recv_timeout(WAIT_TIMEOUT).unwrap(), values);
+    expect("red 1");
+    master.put("config/color", "blue").assert_status(200);
+    expect("blue 1");
+    master.get("/delete/config%2Fsize").assert_status(200);
+    expect("blue");
+    master.get("/clear/0").assert_status(200);
+    expect("");
+    follower.join().unwrap().unwrap();
+}
+
+#[test]
+fn leader_election_example_fences_a_leader_that_stops_renewing() {
+    let Cluster { master, .. } = &Cluster::start();
+    let connect = || Client::connect(&master.address()).unwrap();
+    let (alice, bob, (sender, elected)) = (connect(), connect(), mpsc::channel());
+    let mut leadership = election::Leadership::campaign(&alice, "leader", "alice", WAIT_TIMEOUT).unwrap();
+    thread::spawn(move || {
+        let leadership = election::Leadership::campaign(&bob, "leader", "bob", WAIT_TIMEOUT).unwrap();
+        sender.send(leadership.fencing_token).unwrap();
+    });
+    assert!(elected.recv_timeout(Duration::from_millis(500)).is_err(), "there are two leaders");
+    assert!(leadership.renew().unwrap());
+
+    // Let the TTL run out early.
+    Redis::connect(master.port).unwrap().query("PEXPIRE leader 100").unwrap();
+    assert!(elected.recv_timeout(WAIT_TIMEOUT).unwrap() > leadership.fencing_token);
+    assert!(!leadership.renew().unwrap());
+    master.assert_value("leader", "bob");
+}

@@ -1,0 +1,177 @@
+//! The protocol of `GET /watch`: events, cursors, permissions, and the lifetime of a stream.
+
+use crate::common::redis_client::Redis;
+use crate::common::tenants::{ADMIN, PREFIX_READER, READER, TenantCluster, Token};
+use crate::common::watcher::EventStream;
+use crate::common::{Cluster, Node, counter, wait_until};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use std::io::ErrorKind;
+
+/// The name and the data of the next event.
+#[track_caller]
+fn next(stream: &mut EventStream) -> (String, Value) {
+    let event = stream.next_event();
+    assert!(event.id.is_some(), "{event:?}");
+    (event.name, event.data)
+}
+
+/// Asserts that the node ends the stream without another change.
+#[track_caller]
+fn assert_ends(stream: &mut EventStream) {
+    wait_until("the stream ends", || match stream.read() {
+        Ok(event) if event.name == "progress" => None,
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Some(()),
+        other => panic!("{other:?}"),
+    });
+}
+
+fn metric(node: &Node, name: &str) -> f64 {
+    counter(&node.get("/metrics").text(), name)
+}
+
+#[test]
+fn events_describe_changes_made_through_either_protocol() {
+    let Cluster { master, worker, .. } = &Cluster::start();
+    let old = master.put("a/old", "1").version();
+    master.put("b", "outside").assert_status(201);
+    let mut stream = EventStream::open(master.port, "prefix=a/&initial=true&values=true");
+    let data = json!({"key": "a/old", "type": "string", "version": old, "size": 1, "value": "1"});
+    assert_eq!(next(&mut stream), ("put".into(), data));
+    assert_eq!(next(&mut stream), ("synced".into(), json!({})));
+    let mut single = EventStream::open(worker.port, "key=a/old");
+
+    master.put(b"a/\xff", b"\xff\0").assert_status(201);
+    let (_, data) = next(&mut stream);
+    assert_eq!((&data["key"], &data["value"]), (&json!({"base64": "YS//"}), &json!({"base64": "/wA="})));
+    // JSON escaping makes the last value six times as long.
+    for text in ["\r\n\nevent: reset\ndata: {}\n\n".to_owned(), "\0".repeat(1 << 20)] {
+        master.put("a/old\n\n", &text);
+        let (_, data) = next(&mut stream);
+        assert!(data["key"] == "a/old\n\n" && data["value"] == text);
+    }
+    master.put("a/large", vec![b'x'; (1 << 20) + 1]).assert_status(201);
+    let (_, data) = next(&mut stream);
+    assert_eq!((&data["size"], data.get("value")), (&json!((1 << 20) + 1), None));
+
+    let mut redis = Redis::connect(worker.port).unwrap();
+    redis.pipeline(&["HSET a/hash f v", "DEL a/old", "SET a/brief x PX 200"]);
+    for expected in ["put a/hash hash", "delete a/old string", "put a/brief string", "expire a/brief string"]
+    {
+        let (name, data) = next(&mut stream);
+        assert_eq!(format!("{name} {} {}", data["key"], data["type"]).replace('"', ""), expected);
+    }
+    let (name, data) = next(&mut single);
+    assert!(name == "delete" && data["key"] == "a/old" && data["version"].as_u64() > Some(old), "{data}");
+    assert_eq!(metric(master, "catstore_watch_events_total"), 9.0);
+}
+
+#[test]
+fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
+    let Cluster { master, worker, .. } = &Cluster::start();
+    let mut stream = EventStream::open(master.port, "prefix=");
+    let cursors = ["1", "2", "3"].map(|key| {
+        master.put(key, "x").assert_status(201);
+        stream.next_event().id.unwrap()
+    });
+    let query = format!("initial=true&since={}", cursors[0]);
+    assert_eq!(EventStream::open(worker.port, &query).next_event().key(), Some("2"));
+    // An `EventSource` keeps its URL and adds the header.
+    let resumed = EventStream::try_open(worker.port, &query, &[("Last-Event-ID", &cursors[1])]);
+    assert_eq!(resumed.unwrap().unwrap().next_event().key(), Some("3"));
+
+    let cursor = &cursors[0];
+    let altered = format!("{}{}{}", &cursor[..4], if &cursor[4..5] == "A" { "B" } else { "A" }, &cursor[5..]);
+    for garbled in ["x", &cursor[1..], &cursor[..cursor.len() - 2], &altered, &"A".repeat(50_000)] {
+        worker.get(&format!("/watch?since={garbled}")).assert_problem(400, "bad_request");
+        worker
+            .request("GET", "/watch", &[("Last-Event-ID", garbled)], None)
+            .assert_problem(400, "bad_request");
+    }
+    for query in ["prefix=a&key=a", "key=", "since=", "initial=1", &format!("prefix={}", "k".repeat(5000))] {
+        worker.get(&format!("/watch?{query}")).assert_status(400);
+    }
+    worker.request("GET", "/watch", &[("Host", "evil.example")], None).assert_problem(403, "forbidden");
+
+    master.get("/clear/0").assert_status(200);
+    let reset = stream.next_event();
+    assert!(reset.name == "reset" && reset.data["reason"].is_string(), "{reset:?}");
+    assert_ends(&mut stream);
+    assert_eq!(metric(master, "catstore_watch_resets_total"), 1.0);
+    worker.get(&format!("/watch?since={}", reset.id.unwrap())).assert_problem(410, "cursor_expired");
+}
+
+#[test]
+fn cursor_that_names_groups_that_never_existed_is_rejected() {
+    let Cluster { master, worker, .. } = &Cluster::start();
+    let cursor = EventStream::open(master.port, "prefix=").read().unwrap().id.unwrap();
+    let forge = |added_groups: u8, is_removed: bool| {
+        let mut bytes = URL_SAFE_NO_PAD.decode(&cursor).unwrap();
+        bytes.truncate(bytes.len() - 4);
+        // The group count comes after the format byte, the cluster hash (a varint), and the reset reason.
+        let count_at = 3 + bytes[1..].iter().position(|byte| *byte < 0x80).unwrap();
+        bytes[count_at] += added_groups;
+        bytes.extend((1..=added_groups).flat_map(|group| [group, 1, 1, 0, 0, 0, 0, 0, u8::from(is_removed)]));
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        format!("since={}", URL_SAFE_NO_PAD.encode(bytes))
+    };
+    assert_eq!(forge(0, false), format!("since={cursor}"));
+    for (node, query) in [(master, forge(100, true)), (worker, forge(1, false))] {
+        let reply = wait_until("the node has refreshed its routes", || {
+            let opened = EventStream::try_open(node.port, &query, &[]).unwrap();
+            Some(opened.err().expect("the cursor is rejected")).filter(|reply| reply.status != 503)
+        });
+        assert!(reply.status == 400 && reply.text().contains("group 1"), "{}", reply.text());
+    }
+}
+
+#[test]
+fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
+    let TenantCluster { master, env, .. } = &TenantCluster::start(1);
+    let open = |token: Token, query| {
+        EventStream::try_open(master.port, query, &[("Authorization", &token.bearer())]).unwrap().unwrap()
+    };
+    let put =
+        |keys: &[&str]| keys.iter().for_each(|key| drop(ADMIN.put(master, &format!("/kv/{key}"), b"x")));
+    master.get("/watch").assert_problem(401, "unauthorized");
+    for query in ["prefix=b/", "key=t", "key=b/1"] {
+        PREFIX_READER.get(master, &format!("/watch?{query}")).assert_problem(403, "forbidden");
+    }
+    let (mut unrestricted, mut admin) = (open(READER, ""), open(ADMIN, "prefix=b/"));
+    let since = format!("since={}", unrestricted.read().unwrap().id.unwrap());
+    put(&["b/1", "t", "t/1"]);
+    // A cursor obtained with another token grants no additional access.
+    let (mut resumed, mut listed) = (open(PREFIX_READER, &since), open(PREFIX_READER, "initial=true"));
+    assert_eq!(resumed.next_event().key(), Some("t/1"));
+    assert_eq!(listed.next_event().key(), Some("t/1"));
+    assert_eq!(listed.next_event().name, "synced");
+    for key in ["b/1", "t", "t/1"] {
+        assert_eq!(unrestricted.next_event().key(), Some(key));
+    }
+
+    // One token is revoked, and the other is restricted to a prefix.
+    let tokens = format!("admin {}\nread {} t/\n", ADMIN.secret, READER.secret);
+    std::fs::write(env.path("cwd/tokens.new"), tokens).unwrap();
+    std::fs::rename(env.path("cwd/tokens.new"), env.path("cwd/tokens")).unwrap();
+    assert_ends(&mut resumed);
+    assert_ends(&mut listed);
+    put(&["b/2"]);
+    assert_ends(&mut unrestricted);
+    assert_eq!([admin.next_event().key(), admin.next_event().key()], [Some("b/1"), Some("b/2")]);
+}
+
+#[test]
+fn streams_end_on_disconnect_or_shutdown_and_do_not_count_as_in_flight() {
+    let mut cluster = Cluster::start();
+    let worker = &mut cluster.worker;
+    let mut streams: Vec<_> = (0..20).map(|_| EventStream::open(worker.port, "prefix=a")).collect();
+    // Drain the input, so that closing sends a FIN rather than a RST, which would be easier to detect.
+    streams.iter_mut().for_each(|stream| assert_eq!(stream.read().unwrap().name, "progress"));
+    assert_eq!(metric(worker, "catstore_watchers"), 20.0);
+    assert_eq!(metric(worker, "catstore_requests_in_flight"), 1.0);
+    streams.truncate(1);
+    wait_until("the node drops the watchers", || (metric(worker, "catstore_watchers") == 1.0).then_some(()));
+    worker.stop();
+    assert_ends(&mut streams[0]);
+}

@@ -1,0 +1,68 @@
+//! Events are not held up by writes to other keys or by an unresponsive group.
+
+use crate::common::watcher::EventStream;
+use crate::common::{Cluster, Session, slot_counts, wait_until};
+use catstore::cluster::slots::slot;
+use rustix::process::Signal;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// A watcher that is not woken continues only with its next progress event, after 10 seconds.
+const DEADLINE: Duration = Duration::from_secs(9);
+
+#[test]
+fn synced_does_not_wait_for_the_progress_timer_while_other_keys_change() {
+    let cluster = Cluster::start();
+    let (master, worker) = (cluster.master.port, cluster.worker.port);
+    // Keeps the feed running.
+    let _idle = EventStream::open(master, "prefix=idle");
+    let watchers = thread::spawn(move || {
+        for _ in 0..100 {
+            let mut stream = EventStream::open(master, "prefix=config/&initial=true");
+            let start = Instant::now();
+            assert_eq!(stream.next_event().name, "synced");
+            assert!(start.elapsed() < DEADLINE, "the watcher was not woken");
+        }
+    });
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let mut session = Session::new(worker);
+                while !watchers.is_finished() {
+                    session.request("PUT", "/kv/other", &[], Some(&b"x"[..]));
+                }
+            });
+        }
+    });
+    watchers.join().unwrap();
+}
+
+#[test]
+fn unresponsive_group_does_not_delay_the_other_groups() {
+    let cluster = Cluster::start();
+    let second = cluster.env.worker(&cluster.master);
+    wait_until("the slots are rebalanced", || {
+        cluster.run(&["rebalance"]).text().contains("8192 slots").then_some(())
+    });
+    wait_until("the slots have moved", || {
+        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    let view = cluster.master.get("/cluster").json();
+    let range = view["slots"].as_array().unwrap().iter().find(|range| range["group"] == 0).unwrap();
+    let slots = range["first"].as_u64().unwrap()..=range["last"].as_u64().unwrap();
+    let mut keys = (0..100_000).map(|number| format!("k{number}"));
+    let key = keys.find(|key| slots.contains(&u64::from(slot(key.as_bytes())))).unwrap();
+    let cursor = EventStream::open(cluster.worker.port, "prefix=k").read().unwrap().id.unwrap();
+
+    // The master has no feed yet, so its watcher has to query the stopped group itself.
+    second.signal(Signal::STOP);
+    let mut stream = EventStream::open(cluster.master.port, &format!("prefix=k&since={cursor}"));
+    let mut waited = Duration::ZERO;
+    for _ in 0..15 {
+        let version = cluster.worker.put(&key, "x").version();
+        let start = Instant::now();
+        assert_eq!(stream.next_event().data["version"], version);
+        waited += start.elapsed();
+        assert!(waited < DEADLINE, "events wait for requests to the stopped group to time out");
+    }
+}

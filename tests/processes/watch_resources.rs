@@ -1,0 +1,129 @@
+//! Watchers that stop reading, and the history that is kept for them, use bounded memory and disk space.
+
+use crate::common::tmpfs::{Tmpfs, free_bytes};
+use crate::common::watcher::{Change, EventStream, Watcher};
+use crate::common::{Cluster, Node, Session, TestEnv, anon_rss_bytes, free_port, sleep_ms, wait_until};
+
+const MIB: u64 = 1 << 20;
+const QUERY: &str = "prefix=hot&values=true";
+
+/// Overwrites `key` with `count` values of `size` bytes, and returns their versions.
+fn overwrite(node: &Node, key: &str, count: usize, size: usize) -> Vec<u64> {
+    let (mut session, value) = (Session::new(node.port), vec![b'v'; size]);
+    let mut put = |number| {
+        let reply = session.request("PUT", &format!("/kv/{key}"), &[], Some(&value));
+        assert!(reply.status < 300, "write {number} was rejected: {}", reply.text());
+        reply.version()
+    };
+    (0..count).map(&mut put).collect()
+}
+
+/// Reads a stream that has fallen behind, and resumes it if the node has closed it. Asserts that it has no
+/// gap, and returns whether it delivered all `versions` with their values, which only the log has.
+fn catches_up(node: &Node, mut stream: EventStream, versions: &[u64]) -> bool {
+    let (mut remaining, mut cursor) = (versions, None::<String>);
+    while let Some((expected, rest)) = remaining.split_first() {
+        let Ok(event) = stream.read() else {
+            let cursor = cursor.take().expect("a stream starts with a cursor");
+            match EventStream::try_open(node.port, QUERY, &[("Last-Event-ID", &cursor)]).unwrap() {
+                Ok(resumed) => stream = resumed,
+                Err(reply) => {
+                    reply.assert_problem(410, "cursor_expired");
+                    return false;
+                }
+            }
+            continue;
+        };
+        match event.name.as_str() {
+            "reset" => return false,
+            "progress" => {}
+            _ => {
+                assert_eq!(event.data["version"], *expected, "a change was skipped or repeated");
+                if event.data.get("value").is_none() {
+                    return false;
+                }
+                remaining = rest;
+            }
+        }
+        cursor = event.id;
+    }
+    true
+}
+
+#[test]
+fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watchers() {
+    const STALLED: usize = 10;
+    let cluster = Cluster::start();
+    let nodes = [&cluster.worker, &cluster.master];
+    let stall = |node: &Node| (0..STALLED).map(|_| EventStream::open(node.port, QUERY)).collect::<Vec<_>>();
+    let stalled = nodes.map(stall);
+    let attentive = nodes.map(|node| Watcher::start(&[node.port], "prefix=hot", usize::MAX));
+    attentive.iter().for_each(Watcher::wait_until_synced);
+
+    // These values fill the socket buffers, and whatever the node buffers.
+    let mut versions = overwrite(&cluster.worker, "hot", 200, 200_000);
+    let before = nodes.map(|node| anon_rss_bytes(node.pid()));
+    versions.extend(overwrite(&cluster.worker, "hot", 600, 200_000));
+    let changes: Vec<Change> = versions.iter().copied().map(Change::Put).collect();
+    for watcher in &attentive {
+        wait_until("the other watchers have received every change", || {
+            watcher.inspect(|received| received.changes.get("hot") == Some(&changes)).then_some(())
+        });
+    }
+    for (node, before) in nodes.into_iter().zip(before) {
+        // Even one shared copy of the backlog would take 114 MiB.
+        let after = anon_rss_bytes(node.pid());
+        println!("{}: {} MiB, then {} MiB", node.ready_line, before / MIB, after / MIB);
+        assert!(after < before + 64 * MIB && after < 256 * MIB, "memory grew from {before} to {after} bytes");
+    }
+    for (node, mut streams) in nodes.into_iter().zip(stalled) {
+        assert!(catches_up(node, streams.remove(0), &versions), "the history should be retained");
+    }
+}
+
+/// Starts a cluster whose worker has a disk of its own, and rejects writes unless 128 MiB of it are free.
+fn start_on_disk(size: &str) -> Option<(Cluster, Tmpfs)> {
+    let env = TestEnv::new();
+    let disk = Tmpfs::mount(env.path("disk"), &format!("size={size}"))?;
+    let master = env.master();
+    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
+    let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    Some((Cluster { worker, master, env }, disk))
+}
+
+/// Overwrites one key until `megabytes` MB have been written, and returns the versions.
+fn churn(node: &Node, megabytes: usize) -> Vec<u64> {
+    let burst = |_| {
+        // Pause so that background flushes and free-space checks can keep up with writes to a RAM disk.
+        sleep_ms(150);
+        overwrite(node, "hot", 20, 500_000)
+    };
+    (0..megabytes / 10).flat_map(burst).collect()
+}
+
+#[test]
+fn history_neither_fills_a_small_disk_nor_causes_a_rejected_write() {
+    let Some((cluster, _disk)) = start_on_disk("576m") else { return };
+    let stalled = EventStream::open(cluster.worker.port, QUERY);
+    let versions = churn(&cluster.worker, 600);
+    assert!(!catches_up(&cluster.worker, stalled, &versions), "the disk cannot hold this history");
+}
+
+#[test]
+fn history_is_released_when_other_files_fill_the_disk() {
+    let Some((cluster, disk)) = start_on_disk("1500m") else { return };
+    let [early, late] = [(); 2].map(|()| EventStream::open(cluster.worker.port, QUERY));
+    let mut versions = churn(&cluster.worker, 200);
+    assert!(catches_up(&cluster.worker, early, &versions), "the history should be retained");
+
+    // This leaves too little space for the history to grow to its limit.
+    let ballast = std::fs::File::create(disk.path.join("ballast")).unwrap();
+    let length = free_bytes(&disk.path) as u64 - (128 + 70) * MIB;
+    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, length).unwrap();
+    // Do not write while waiting: a write could need a new segment before the node rechecks its free space.
+    wait_until("the history is released", || {
+        (free_bytes(&disk.path) as u64 > (128 + 100) * MIB).then_some(())
+    });
+    versions.extend(churn(&cluster.worker, 100));
+    assert!(!catches_up(&cluster.worker, late, &versions), "the disk cannot hold this history");
+}
