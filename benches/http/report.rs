@@ -30,7 +30,7 @@ pub struct Report {
     pub puts_per_sync: f64,
     pub first_start: Vec<Duration>,
     pub start_loaded: Vec<Duration>,
-    /// Total and anonymous resident memory in MiB, like the following fields.
+    /// Total and anonymous resident memory in MiB. The following fields use the same format.
     pub idle: (f64, f64),
     pub idle_master: (f64, f64),
     pub loaded: (f64, f64),

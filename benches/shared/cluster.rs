@@ -87,6 +87,10 @@ impl ExternalServer {
         format!("127.0.0.1:{}", self.port)
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.0.id()
+    }
+
     /// Sends `SIGTERM` and waits for the process to exit.
     pub fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.child.0), Signal::TERM)?;

@@ -145,6 +145,14 @@ impl Etcd {
         self.server.address()
     }
 
+    pub fn port(&self) -> u16 {
+        self.server.port
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.server.pid()
+    }
+
     /// Returns the script for linearizable reads of random keys.
     pub fn get(&self) -> &Script {
         &self.get

@@ -48,7 +48,7 @@ impl Config {
 }
 
 /// Parses a numeric environment variable.
-fn env_number(variable: &str, default: usize) -> Result<usize> {
+pub fn env_number(variable: &str, default: usize) -> Result<usize> {
     match std::env::var(variable) {
         Ok(text) => text.parse().map_err(|_| format!("{variable}={text} is not a number").into()),
         Err(_) => Ok(default),

@@ -1,4 +1,4 @@
-//! Medians, and a description of the benchmark environment.
+//! Computes medians and describes the benchmark environment.
 
 use super::wrk::Sample;
 
