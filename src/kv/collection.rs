@@ -257,7 +257,7 @@ impl Rows {
     }
 }
 
-/// An open collection. At most one may be open per key, and its changes must be [saved](Collection::save).
+/// An open collection. At most one may be open per key, and its changes must be saved with `save`.
 #[derive(Debug)]
 pub struct Collection<'k, S> {
     /// The number of elements, which the data type maintains. For a block string, the number of bytes.

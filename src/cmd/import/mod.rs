@@ -29,7 +29,7 @@ const HYPERLOGLOG_MAGIC: &[u8] = b"HYLL";
 /// Arguments of `catstore import`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Redis server, as redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], or rediss://... for TLS. The password may also be
+    /// Redis server, as `redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]`, or rediss:// for TLS. The password may also be
     /// in $REDISCLI_AUTH
     #[arg(value_name = "URL")]
     url: String,

@@ -5,7 +5,7 @@
 //!
 //! | Space | Subkey | Value |
 //! |---|---|---|
-//! | index | block number | up to [`BLOCK_SIZE`] bytes, without trailing zeros |
+//! | index | block number | up to `BLOCK_SIZE` bytes, without trailing zeros |
 //!
 //! A block of zeros has no row. The header holds the checksum and the number of set bits of the whole string.
 

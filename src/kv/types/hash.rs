@@ -1,4 +1,4 @@
-//! Commands on hashes. See [`super::dictionary`] for their rows.
+//! Commands on hashes. See the `dictionary` module for their rows.
 
 use super::dictionary::{Dictionary, Field};
 use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};

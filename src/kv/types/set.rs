@@ -1,4 +1,4 @@
-//! Commands on sets. See [`super::dictionary`] for their rows.
+//! Commands on sets. See the `dictionary` module for their rows.
 
 use super::dictionary::{Dictionary, Field};
 use super::number::parse_integer;
