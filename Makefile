@@ -59,9 +59,11 @@ demo: setup
 	@scripts/run-in-foreground $(CARGO) run --locked --quiet -- demo
 
 # Many tests spend their time waiting for timeouts, so run six at a time even on a small machine.
+# `extreme_requests` runs alone: it fails on any election or timeout, which other tests can cause by starving it of CPU.
 test: setup
 	@scripts/setup test
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-6} $(CARGO) test --locked
+	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-6} $(CARGO) test --locked -- --skip extreme_requests::
+	$(CARGO) test --locked --test processes extreme_requests::
 
 check: setup
 	$(CARGO) fmt --check
