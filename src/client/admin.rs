@@ -103,8 +103,9 @@ impl Client {
 
     /// Starts verifying all data on worker `index` and returns the progress.
     ///
-    /// If a verification is already running, or has finished without its result being fetched, that one is
-    /// returned instead. The request is sent once, with a short timeout, and is safe to repeat.
+    /// If a verification is already running, or has finished but its result has not been fetched yet, its status
+    /// is returned and no new verification is started. The request is sent once, with a short timeout, and is
+    /// safe to repeat.
     ///
     /// # Errors
     ///
@@ -205,7 +206,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Migrating`] if a slot migration blocks the snapshot until the timeout.
+    /// Returns [`ErrorCode::Migrating`] if a slot migration is still blocking the snapshot when the timeout
+    /// expires.
     pub fn begin_backup(&self, group: u32) -> Result<BackupView> {
         let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups?group={group}"));
         self.execute(Target::Group(group), &request, NodeResponse::json)
@@ -223,13 +225,14 @@ impl Client {
         self.fetch_backup(backup, &NodeRequest::idempotent(Method::GET, path))
     }
 
-    /// Returns the next batch of collections in a backup. `range` and the result are in the nodes' binary encoding.
+    /// Returns the next batch of collections in a backup. `range` and the result use the binary encoding of
+    /// messages between nodes.
     ///
     /// # Errors
     ///
     /// See [`Client::read_backup`].
     pub fn export_backup(&self, backup: &BackupView, range: &[u8]) -> Result<Vec<u8>> {
-        // The range can be too long for a URL.
+        // Send the range in the body, because it can be too long for a URL.
         let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
         self.fetch_backup(backup, &request.body("application/octet-stream", range))
     }

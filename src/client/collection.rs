@@ -1,4 +1,4 @@
-//! Reading hashes, lists, sets, sorted sets and streams. They are written with a Redis client.
+//! Reading hashes, lists, sets, sorted sets and streams. Use a Redis client to write them.
 
 use super::Client;
 use super::http::{NodeRequest, NodeResponse};
@@ -16,7 +16,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::BadRequest`] if the key holds a string, or if the cursor is invalid.
+    /// Returns [`ErrorCode::BadRequest`] if the key holds a string, or if the cursor is invalid.
     ///
     /// # Examples
     ///
@@ -54,7 +54,7 @@ impl Client {
     }
 }
 
-/// The type of the key that a response describes.
+/// Returns the key type reported in the response headers.
 pub(super) fn key_type(response: &NodeResponse) -> KeyType {
     response.header("Catstore-Type").and_then(KeyType::from_name).unwrap_or_default()
 }

@@ -34,8 +34,8 @@ impl Client {
     pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64> {
         let (prefix, mut after, mut deleted) = (percent_encode(prefix.as_ref()), String::new(), 0);
         loop {
-            // A request with an unknown outcome is not resent. It could still be executed after this method has
-            // reported success, and delete keys that the caller has written since.
+            // A request with an unknown outcome is not resent. Otherwise, the original request could be executed
+            // after this method has reported success, and delete keys that the caller has written since.
             let path = format!("/kv?prefix={prefix}&after={after}&limit={KEYS_PER_REQUEST}");
             let request = NodeRequest::write(Method::DELETE, path, &[]);
             let page: DeletedKeys = self

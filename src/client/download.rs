@@ -15,12 +15,12 @@ use std::sync::mpsc::{channel, sync_channel};
 use std::thread;
 use ureq::http::Method;
 
-/// Size of the buffers passed to the writer. File systems handle large writes more efficiently than the small
-/// reads that the network delivers.
+/// Size of the buffers passed to the writer. Data arrives from the network in small pieces, but file systems
+/// handle large writes more efficiently.
 const BUFFER_SIZE: usize = 512 << 10;
 /// Maximum number of filled buffers waiting for the writer.
 const MAX_QUEUED_BUFFERS: usize = 4;
-/// Number of interruptions that a download tolerates, plus one for each MiB received.
+/// Base number of interruptions that a download tolerates. One more is allowed for each MiB received.
 const MAX_INTERRUPTIONS: u64 = 5;
 
 /// The metadata of a value, available before its contents are read.
@@ -233,7 +233,8 @@ impl Download<'_> {
             let write = move || -> io::Result<()> {
                 for buffer in to_write {
                     writer.write_all(&buffer)?;
-                    // Return the buffer for reuse. It is not needed after the last read.
+                    // Return the buffer for reuse. Errors are ignored, because no buffer is needed after the
+                    // last read.
                     let _ = written.send(buffer);
                 }
                 writer.flush()

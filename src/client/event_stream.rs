@@ -1,4 +1,4 @@
-//! A reader of the server-sent events that a node writes (WHATWG HTML, section 9.2).
+//! Parses the stream of server-sent events from a node (WHATWG HTML, section 9.2).
 
 use std::io::{self, BufRead as _, BufReader, Read};
 

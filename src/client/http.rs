@@ -36,7 +36,8 @@ pub(super) struct NodeRequest<'a> {
     /// Whether the request is safe to resend after an attempt with an unknown outcome.
     pub is_idempotent: bool,
     /// Errors that only the state machine returns. The state machine deduplicates by request ID and would
-    /// have replayed the reply of an earlier successful attempt, so these errors prove that none was applied.
+    /// have replayed the reply of an earlier successful attempt, so these errors prove that no earlier attempt
+    /// was applied.
     pub definitive_errors: &'static [ErrorCode],
 }
 
@@ -135,7 +136,7 @@ impl Client {
         if let Some(token) = &self.token {
             builder = builder.header("Authorization", format!("Bearer {token}"));
         }
-        // Give a forwarding node a shorter deadline, so that its error arrives before this attempt times out.
+        // Send a shorter deadline, so that an error from a forwarding node arrives before this attempt times out.
         builder = builder.header("Catstore-Deadline", (timeout * 4 / 5).as_millis().to_string());
         let result = match request.body {
             Some(body) => self.exchange(builder.body(body), timeout),
@@ -275,7 +276,8 @@ impl NodeResponse {
             }
             None => self.protocol_error(&format!("status {status} without a known error code")),
         };
-        // Honor `Retry-After` only for overload. A leader election usually ends sooner than it suggests.
+        // Honor `Retry-After` only for overload. A leader election usually takes less time than the header
+        // suggests.
         let seconds = self.parse_header("Retry-After").filter(|_| error.code() == ErrorCode::Overloaded);
         AttemptError { retry_after: Duration::from_secs(seconds.unwrap_or_default()), ..error.into() }
     }
@@ -335,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_errors_before_a_connection_count_as_not_sent() {
+    fn only_connect_errors_prove_that_a_write_was_not_sent() {
         let io = |kind: io::ErrorKind| ureq::Error::Io(kind.into());
         for (error, expected) in [
             (io(io::ErrorKind::ConnectionRefused), ErrorCode::Unreachable),

@@ -29,8 +29,8 @@ pub struct PutOptions<'a> {
     pub ttl: Option<Duration>,
     /// The precondition for the write. By default, the write is unconditional.
     pub condition: Condition,
-    /// Called during a chunked upload with the number of bytes uploaded so far, including those of a resumed
-    /// upload. The count starts over if the upload has to restart.
+    /// Called during a chunked upload with the number of bytes uploaded so far, including any that were stored
+    /// before the upload was resumed. The count starts over if the upload has to restart.
     pub progress: Option<&'a (dyn Fn(u64) + Sync)>,
     /// Identifies a chunked upload, so that a later put with the same ID can resume it. Must be 1 to 128
     /// bytes long and must not be reused for different content. Defaults to a random ID.

@@ -57,8 +57,8 @@ use ureq::Agent;
 pub const MAX_KEY_LEN: usize = 4096;
 /// Maximum size of a value returned by [`Client::get`], in bytes. Use [`Client::download`] for larger values.
 pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
-/// Upper bound on the request timeout. Retries must end well before a group forgets the request ID, which it
-/// does after ten minutes.
+/// Upper bound on the request timeout. Retries must end well before the request ID expires on the server, which
+/// happens after ten minutes.
 const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Delay between connection attempts while the node is still starting.
@@ -71,9 +71,10 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 ///
-/// In addition to the errors that they list, methods that contact the cluster can fail with:
+/// Any method that contacts the cluster can fail with the following errors, in addition to those listed in its
+/// own documentation:
 ///
-/// - [`ErrorCode::Unreachable`], [`ErrorCode::NoQuorum`] or another transient error, if retrying did not help
+/// - [`ErrorCode::Unreachable`], [`ErrorCode::NoQuorum`] or another transient error, if no attempt succeeded
 ///   before the [timeout](ClientBuilder::timeout).
 /// - [`ErrorCode::Unauthorized`] if the token is missing or wrong.
 /// - [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`] unless the key is 1 to [`MAX_KEY_LEN`] bytes long.
@@ -124,7 +125,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the time limit for a write, including retries. Reads and topology changes get a third of it.
+    /// Sets the time limit for a write, including retries. The limit for reads and topology changes is a third of
+    /// this value.
     ///
     /// The default is 30 seconds, and values above 5 minutes are clamped. For a large upload, the limit
     /// applies to each chunk separately.

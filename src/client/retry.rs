@@ -4,10 +4,11 @@
 //!   become idempotent by carrying a request ID.
 //! - After any other failure, the next candidate node is tried. The client backs off first if the node is
 //!   overloaded or unavailable, if the request was misdirected, or if every candidate has been tried. The backoff
-//!   is exponential, and the topology is refreshed after each one.
-//! - Once an attempt may have been applied, only a reply from the state machine settles the request. Any
-//!   other rejection proves only that the rejected attempt wrote nothing; the earlier one may still have been
-//!   applied. If no such reply arrives before the deadline, the request fails with [`ErrorCode::UnknownOutcome`].
+//!   is exponential, and the topology is refreshed after each backoff.
+//! - Once an attempt may have been applied, only a reply from the state machine can determine the outcome of the
+//!   request. Any other rejection proves only that the rejected attempt wrote nothing; the earlier one may still
+//!   have been applied. If no such reply arrives before the deadline, the request fails with
+//!   [`ErrorCode::UnknownOutcome`].
 
 use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::routes::{Candidates, Target};
@@ -25,7 +26,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout of the first attempt of an idempotent request. It doubles after each backoff, up to
 /// [`MAX_ATTEMPT_TIMEOUT`].
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node responds within 10 seconds of receiving the request body. The rest allows for network delay.
+/// Upper bound on the timeout of one attempt. A node responds within 10 seconds of receiving the request body,
+/// and the remaining time allows for network delay.
 pub(super) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a request waits for an empty cluster to get its first worker.
 const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +53,7 @@ enum RetryAction {
 #[derive(Debug, Clone, Copy)]
 struct AttemptState {
     is_idempotent: bool,
-    /// Whether an attempt may have been applied and no later reply has settled it.
+    /// Whether an attempt may have been applied and no later reply has revealed its outcome.
     outcome_unknown: bool,
     /// Whether any member of the owning group has not been tried yet.
     members_left: bool,
@@ -186,8 +188,8 @@ struct Attempts {
     backoff_count: u32,
     /// The error of the latest attempt that may have been applied.
     unknown: Option<Error>,
-    /// The most recent error other than `DeadlineExceeded`. The last attempt often has too little time left to
-    /// be served, and its error would hide why the earlier attempts failed.
+    /// The most recent error other than `DeadlineExceeded`. The last attempt often starts too close to the
+    /// deadline to succeed, and its error would hide why the earlier attempts failed.
     cause: Option<Error>,
 }
 
@@ -261,7 +263,8 @@ impl Attempts {
         Ok(backoff)
     }
 
-    /// Returns the error to report. An unsettled earlier attempt takes precedence over the last error.
+    /// Returns the error to report. If the outcome of an earlier attempt is still unknown, that attempt's error
+    /// takes precedence over the last error.
     fn final_error(&mut self, last: Error) -> Error {
         let last = self.cause.take().unwrap_or(last);
         match self.unknown.take() {
@@ -399,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_exclusive_and_advance_on_reuse() {
+    fn sessions_are_exclusive_and_reuse_increments_the_sequence() {
         let sessions = SessionPool::default();
         let first = sessions.acquire().unwrap();
         let (id, other) = (first.id, sessions.acquire().unwrap());

@@ -95,8 +95,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns the first error that a node responded with, such as that of a node that is still starting, or
-    /// [`ErrorCode::Unreachable`] if none responded. The cached topology is then unchanged.
+    /// Returns the first error response, for example from a node that is still starting, or
+    /// [`ErrorCode::Unreachable`] if no node responded. On error, the cached topology is left unchanged.
     pub(super) fn refresh_routes(&self, deadline: Instant) -> Result<()> {
         let mut nodes = self.candidates(Target::Any).addresses;
         nodes.extend_from_slice(&self.seeds);

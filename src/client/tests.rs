@@ -301,7 +301,7 @@ fn closed_store_is_not_retried() {
 }
 
 #[test]
-fn moved_slots_are_followed() {
+fn write_is_retried_on_the_new_owner_of_a_moved_slot() {
     let owner = single_node_cluster(|_| respond("200 OK", ETAG_HEADER, ""));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let old = listener.local_addr().unwrap().to_string();

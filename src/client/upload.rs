@@ -3,7 +3,7 @@
 //! A large value is sent as numbered chunks (`part` in the HTTP API), several at a time. Storing a chunk is
 //! idempotent, so each one is retried independently and an upload survives leader changes. A later upload
 //! with the same ID skips the chunks that are already stored. The final request commits the value if the
-//! checksum of the stored chunks matches that of the source.
+//! checksum of the stored chunks matches the checksum of the source.
 
 use super::http::{AttemptError, NodeRequest, NodeResponse};
 use super::kv::{
@@ -162,7 +162,7 @@ struct ChunkReader<'a> {
     next: u64,
     in_flight: BTreeSet<u64>,
     checksum: crc32fast::Hasher,
-    /// Bytes uploaded so far, including those of skipped chunks.
+    /// Bytes uploaded so far, including skipped chunks.
     uploaded_bytes: u64,
     failed: bool,
 }

@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// A stream that ends sooner than this is reopened only after a backoff.
+/// If a stream stays open for less than this duration, the client backs off before reopening it.
 const MIN_HEALTHY_STREAM: Duration = Duration::from_secs(1);
 
 /// Options for [`Client::watch_with`] and [`Client::watch_key`].
@@ -34,7 +34,7 @@ pub struct WatchOptions {
 pub struct WatchEvent {
     /// What happened.
     pub kind: WatchEventKind,
-    /// The position after this event, for [`WatchOptions::since`].
+    /// The position after this event. Pass it as [`WatchOptions::since`] to resume from here.
     pub cursor: String,
 }
 
@@ -51,13 +51,13 @@ pub enum WatchEventKind {
     Synced,
     /// The cursor has advanced. An idle watch receives this every ten seconds, even while a group is unavailable.
     Progress,
-    /// Changes were missed, so discard everything that earlier events reported. With [`WatchOptions::initial`], the
-    /// existing keys follow. Otherwise the watch ends with [`ErrorCode::CursorExpired`].
+    /// Changes were missed, so discard everything that earlier events reported. With [`WatchOptions::initial`],
+    /// the existing keys are then reported again. Otherwise the watch ends with [`ErrorCode::CursorExpired`].
     Reset(WatchReset),
 }
 
 impl WatchEventKind {
-    /// The name of the event in the HTTP API, such as `put`.
+    /// Returns the name of the event in the HTTP API, such as `put`.
     pub fn name(&self) -> &'static str {
         match self {
             WatchEventKind::Put(_) => "put",
@@ -78,7 +78,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`] if the token may not read any key with this prefix.
+    /// Returns [`ErrorCode::Forbidden`] if the token may not read any key with this prefix.
     ///
     /// # Examples
     ///
@@ -160,7 +160,7 @@ pub struct Watch<'a> {
     client: &'a Client,
     /// The path and query, without the cursor.
     path: String,
-    /// `since` is the cursor of the last event that was received.
+    /// The options of the watch. `since` is updated to the cursor of each event as it is received.
     options: WatchOptions,
     state: State,
     /// An event that was produced while connecting.

@@ -57,7 +57,7 @@ fn writes_without_an_id_are_not_retried() {
 }
 
 #[test]
-fn later_rejection_does_not_settle_an_unknown_outcome() {
+fn later_rejection_does_not_resolve_an_unknown_outcome() {
     for (status, code) in [
         ("503 Service Unavailable", ErrorCode::NoQuorum),
         ("503 Service Unavailable", ErrorCode::Closed),
@@ -83,15 +83,15 @@ fn later_rejection_does_not_settle_an_unknown_outcome() {
 }
 
 #[test]
-fn state_machine_reply_settles_an_unknown_outcome() {
+fn state_machine_reply_resolves_an_unknown_outcome() {
     let condition = || problem_response("412 Precondition Failed", ErrorCode::ConditionFailed, "");
     let node = single_node_cluster(first_n_then(1, || MockAction::Disconnect, condition));
     assert_eq!(put(&client(&node.address)), Err(ErrorCode::ConditionFailed));
     let absent = || problem_response("404 Not Found", ErrorCode::NotFound, "");
     let node = single_node_cluster(first_n_then(1, || MockAction::Disconnect, absent));
     assert!(!client(&node.address).delete("A").unwrap());
-    // For a clear, a 404 only means that the node does not know the group. It does not come from the state
-    // machine, so it cannot settle the earlier attempt.
+    // For `clear_group`, a 404 only means that the node does not know the group. It does not come from the state
+    // machine, so the outcome of the earlier attempt remains unknown.
     let node = single_node_cluster(first_n_then(1, || MockAction::Disconnect, absent));
     assert_eq!(
         short_timeout_client(&node.address).clear_group(0).unwrap_err().code(),
