@@ -26,6 +26,6 @@ pub struct ChangedKey {
 /// The data of a `reset` event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchReset {
-    /// Why the watch cannot be continued, such as `too_old` or `cleared`.
+    /// The reason the watch cannot continue, such as `too_old` or `cleared`.
     pub reason: String,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct DeletedKeys {
     /// The number of keys that this request deleted.
     pub deleted: u64,
-    /// Where to continue. Present only if the request had a `limit` and more keys may remain.
+    /// The cursor for the next request. Present only if the request had a `limit` and more keys may remain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<JsonBytes>,
 }
@@ -20,7 +20,7 @@ impl DeletedKeys {
         if deleted == 0 {
             return error;
         }
-        // The cause may state that nothing was written, which holds only for the step that failed.
+        // Strip any claim that nothing was written from the message, since it is true only of the step that failed.
         let cause = error.detail().split("; nothing was").next().unwrap_or_default();
         let detail =
             format!("partially applied: at least {deleted} keys were deleted, others may remain ({cause})");

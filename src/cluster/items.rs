@@ -25,7 +25,7 @@ pub enum KeyType {
 }
 
 impl KeyType {
-    /// The name that the Redis `TYPE` command reports.
+    /// Returns the name that the Redis `TYPE` command reports.
     pub fn as_str(self) -> &'static str {
         match self {
             KeyType::String => "string",
@@ -37,7 +37,7 @@ impl KeyType {
         }
     }
 
-    /// The inverse of [`KeyType::as_str`].
+    /// Parses a type name. This is the inverse of [`KeyType::as_str`].
     pub fn from_name(name: &str) -> Option<KeyType> {
         use KeyType::{Hash, List, Set, SortedSet, Stream, String};
         [String, Hash, List, Set, SortedSet, Stream].into_iter().find(|key_type| key_type.as_str() == name)
@@ -56,13 +56,13 @@ pub struct CollectionPage {
     /// The type of the collection.
     #[serde(rename = "type")]
     pub key_type: KeyType,
-    /// The key's version. Pages with the same version show the same state.
+    /// The key's version. Pages with the same version reflect the same state of the collection.
     pub version: u64,
     /// The number of elements in the whole collection.
     pub length: u64,
     /// The elements on this page.
     pub items: Vec<Item>,
-    /// The cursor of the next page, absent on the last page. A page can be short without being the last.
+    /// The cursor of the next page, absent on the last page. A short page is not necessarily the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
@@ -128,22 +128,22 @@ pub enum Item {
     },
     /// The counters of a stream.
     StreamState {
-        /// The greatest ID that was ever added.
+        /// The highest ID ever added to the stream.
         last_id: String,
         /// The number of entries that were ever added.
         entries_added: u64,
-        /// The greatest ID that was deleted with `XDEL`.
+        /// The highest ID that was deleted with `XDEL`.
         max_deleted_id: String,
     },
 }
 
 impl Item {
-    /// Whether the item counts toward the length of its collection.
+    /// Returns whether the item counts toward the length of its collection.
     pub fn is_element(&self) -> bool {
         matches!(self, Item::Value(_) | Item::Field { .. } | Item::Scored { .. } | Item::Entry { .. })
     }
 
-    /// The approximate size in bytes.
+    /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         match self {
             Item::Value(value) => value.0.len(),

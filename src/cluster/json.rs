@@ -60,8 +60,8 @@ pub struct ListedKey {
 pub struct ListPage {
     /// Keys in byte order.
     pub keys: Vec<ListedKey>,
-    /// The cursor for the next page, absent on the last page. It need not be one of `keys`: a page can be
-    /// short or empty without being the last.
+    /// The cursor for the next page, absent on the last page. The cursor is not necessarily one of `keys`, and a
+    /// short or empty page is not necessarily the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<JsonBytes>,
 }
@@ -114,9 +114,9 @@ pub struct BatchReply {
     pub versions: Vec<Option<u64>>,
 }
 
-/// The fields of any [`BatchOp`]. Serde's tagged and untagged enums buffer arbitrary JSON before they check
-/// it, which takes up to 80 times the size of the input. This struct and [`JsonBytesVisitor`] reject
-/// unexpected input at its first token.
+/// The fields of any [`BatchOp`]. Serde's tagged and untagged enums buffer arbitrary JSON before validating it,
+/// which can use up to 80 times the input size in memory. This struct and [`JsonBytesVisitor`] reject unexpected
+/// input at its first token.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an operation")]
 struct BatchOpFields {

@@ -1,14 +1,14 @@
 //! Reconciles a group's Raft configuration with the topology.
 //!
 //! [`next_change`] is a pure function from the [`DesiredMembership`] and the leader's [`CurrentMembership`]
-//! to a single [`MembershipChange`]. The leader applies the change and calls it again.
+//! to a single [`MembershipChange`]. The leader applies the change and calls the function again.
 //!
 //! # Rules
 //!
 //! - The number of voters is the largest odd number that does not exceed the number of members. The other members
 //!   are learners.
 //! - The voter set changes from one odd size to another through joint consensus (Ongaro, "Consensus: Bridging
-//!   Theory and Practice", section 4.3). The joint configuration is left explicitly.
+//!   Theory and Practice", section 4.3). The group leaves the joint configuration through an explicit proposal.
 //! - A voter that is down keeps its vote. Once the topology marks it ineligible, it swaps roles with a live
 //!   learner that has caught up.
 //! - A removed member leaves the configuration permanently.
@@ -47,7 +47,7 @@ pub fn index_of(raft_id: u64) -> Option<u32> {
 }
 
 impl DesiredMembership {
-    /// `members` yields `(index, is_ineligible)` pairs.
+    /// Creates a desired membership from node indices. `members` yields `(index, is_ineligible)` pairs.
     fn new(
         members: impl Iterator<Item = (u32, bool)>,
         removed: impl Iterator<Item = u32>,
@@ -252,7 +252,8 @@ impl Reconciler<'_> {
         2 * active > voters.len() && 2 * ready > chosen.len()
     }
 
-    /// Picks another ready voter as the next leader, preferring eligible over ineligible over removed ones.
+    /// Picks another ready voter as the next leader. Eligible voters are preferred, then ineligible ones, then
+    /// removed ones.
     fn next_leader(&self) -> Option<u64> {
         let others =
             self.current.voters.iter().filter(|id| **id != self.current.leader_id && self.ready(**id));

@@ -105,8 +105,9 @@ pub(super) fn latest_config_report<'a>(
 /// `None` if no report contains a configuration.
 ///
 /// Stopping a voter may cost the group its quorum, and a learner may be about to become a voter. The worker
-/// is therefore needed until it is absent from the latest configuration and the voters know this: in each
-/// half of the configuration, a majority has applied its removal and no live voter still lists it.
+/// is therefore needed until it is absent from the latest configuration and the voters are aware of its removal.
+/// That is, among both the incoming and the outgoing voters, a majority must have applied the removal, and no live
+/// voter may still list the worker.
 ///
 /// Otherwise, a voter that has the removal entry but does not know that it is committed would need the
 /// departing worker's vote to win an election. A voter that has applied the entry passes on the commit index
@@ -162,8 +163,8 @@ pub struct SnapshotProgress {
 pub struct RegisterRequest {
     /// The UUID of the node's data directory.
     pub uuid: String,
-    /// A random ID of this process. It distinguishes a retry from a second process that runs on a copy of the
-    /// data directory.
+    /// A random ID that identifies this process. It distinguishes a retry from a second process that runs on a copy
+    /// of the data directory.
     pub run_id: u64,
     /// The number of times the data directory has been opened.
     pub start_count: u64,
@@ -177,7 +178,7 @@ pub struct RegisterRequest {
     pub cluster: Option<String>,
     /// The group incarnation stored in the data directory, or 0 if unset.
     pub group_incarnation: u64,
-    /// The index of a worker whose group to join (`--clone`).
+    /// The index of an existing worker whose group this node should join (`--clone`).
     pub clone: Option<u32>,
     /// The index of a lost node to replace (`--replace`).
     pub replace: Option<u32>,
@@ -251,7 +252,7 @@ pub struct HeartbeatReply {
     pub topology: Option<Topology>,
     /// The known leaders, by group ID.
     pub leaders: BTreeMap<u32, u32>,
-    /// The workers from which this master has no recent heartbeat.
+    /// The workers that have not sent this master a heartbeat recently.
     #[serde(default)]
     pub down: BTreeSet<u32>,
     /// Set if the worker was permanently removed. The worker reports this reason and exits.
@@ -262,7 +263,7 @@ pub struct HeartbeatReply {
     pub incarnation: u64,
 }
 
-/// A worker's input to master recovery. Requesting it does not open a closed worker.
+/// The state that a worker reports during master recovery. Requesting this report does not open a closed worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryReport {
     /// The worker's current status.

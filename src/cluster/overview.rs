@@ -51,7 +51,7 @@ pub struct GroupStatus {
     pub fault_tolerance: String,
     /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
-    /// Why the group has less than its share of slots, such as
+    /// The reason the group owns fewer slots than its share, such as
     /// `group 3 needs 2 more members before it receives slots`.
     pub waiting_reason: Option<String>,
     /// The ID of the group's active migration.
@@ -157,7 +157,7 @@ impl GroupStatus {
             let reports = members.filter_map(|member| member.report.as_ref());
             reports.filter(|report| report.belongs_to(group.group, group.incarnation))
         };
-        // Followers keep reporting a stalled leader until they elect another, and learners do so
+        // Followers keep reporting a stalled leader until a new one is elected, and learners keep reporting it
         // indefinitely.
         let is_stalled =
             |index| reports(true).any(|report| report.index == index && report.state == "stalled");
@@ -370,8 +370,8 @@ mod tests {
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
         assert!(GroupStatus::new(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
-        // After the leader fails, a follower still reports it as the leader, and its last configuration is
-        // still the latest.
+        // After the leader fails, a follower still reports it as the leader, and the last configuration that the
+        // failed leader reported is still the most recent one.
         workers[1].alive = false;
         assert_eq!(GroupStatus::new(&group, 16384, &workers).leader, Some(1));
         workers[2].report.as_mut().unwrap().leader = None;

@@ -9,8 +9,8 @@
 //! would have fewer replicas. Such a group keeps the slots that it has, up to an equal share, and waits for more
 //! members.
 //!
-//! All functions are pure. Groups run migrations on their own, so a master that was offline catches up from
-//! the current heartbeats.
+//! All functions are pure. Groups run migrations independently of the masters, so a master that was offline can
+//! catch up using only the latest heartbeats.
 
 use super::messages::{latest_config_report, reported_leader};
 use super::slot_migration::{
@@ -22,7 +22,7 @@ use super::view::WorkerReport;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A group's input to [`balance_slots`].
+/// The state of a group, as passed to [`balance_slots`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The group ID.
@@ -33,7 +33,8 @@ pub struct Candidate {
     pub members: usize,
     /// Whether the group has a leader that can send or receive slots now.
     pub ready: bool,
-    /// Whether the group has an active migration. It is still assigned a share but starts no other migration.
+    /// Whether the group has an active migration. A busy group is still assigned a share of the slots, but cannot
+    /// start another migration.
     pub busy: bool,
     /// Whether the group must give up all of its slots.
     pub draining: bool,
@@ -64,7 +65,7 @@ pub struct Plan {
     /// The groups that get less than an equal share because they have too few voters, each with an
     /// explanation for the operator.
     pub waiting_groups: BTreeMap<u32, String>,
-    /// The number of slots that each group will own afterwards.
+    /// The number of slots that each group will own once the plan has been executed.
     pub target_slots: BTreeMap<u32, u16>,
     /// The groups that cannot take part because they have no known leader.
     pub leaderless_groups: Vec<u32>,
@@ -106,7 +107,7 @@ pub struct DrainReply {
     pub leaving: Vec<u32>,
     /// Whether the drain is complete.
     pub done: bool,
-    /// Whether this is a dry run for a group that is not being drained, and which therefore keeps its slots.
+    /// Whether the group keeps its slots because this is a dry run and the group is not already being drained.
     pub keeps_slots: bool,
     /// The planned migrations, if a group is being drained.
     pub plan: Plan,
@@ -117,8 +118,8 @@ pub struct DrainReply {
 /// The algorithm is greedy: it repeatedly moves one slot from the group with the most slots to the eligible
 /// group with the fewest. Slots of groups that are not in `candidates` stay in place.
 pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
-    // A group that is down still gets a share, so that an outage does not move slots back and forth. The
-    // exception is a drain, which does not wait for such a group.
+    // A group that is down still gets a share, so that an outage does not move slots back and forth. The exception
+    // is during a drain, when such groups are skipped so that they do not block it.
     let any_draining = candidates.iter().any(|candidate| candidate.draining);
     let participates = |candidate: &&Candidate| {
         candidate.voters.is_some()
@@ -252,8 +253,8 @@ pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>)
     commands
 }
 
-/// Returns the command that records a migration's progress, if the topology is behind. A target's report that
-/// it owns the slots overrides the source's.
+/// Returns the command that records a migration's progress, if the topology is behind. If the target reports that
+/// it owns the slots, this takes precedence over the source's report.
 pub(super) fn migration_update(
     task: &MigrationTask,
     reports: &BTreeMap<u32, GroupReports>,
@@ -328,8 +329,8 @@ fn candidates(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec
     ids.map(candidate).collect()
 }
 
-/// Returns the members of draining groups that have no slots left. The group's leader must confirm this,
-/// unless all members are dead.
+/// Returns the members of draining groups that have no slots left. The group's leader must confirm that it has no
+/// slots, unless all members are dead.
 fn drained_members(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> impl Iterator<Item = u32> {
     let is_empty = |group: u32| topology.slots.count(group) == 0 && topology.migration_of(group).is_none();
     let is_confirmed = |group: u32| match leader(reports, group) {

@@ -12,7 +12,7 @@ pub struct SlotSpan {
     pub last: u16,
 }
 
-/// A set of slots, stored as sorted spans that neither overlap nor touch.
+/// A set of slots, stored as sorted, non-overlapping, non-adjacent spans.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotSet {
@@ -106,8 +106,8 @@ pub struct MigrationTask {
     pub from: u32,
     /// The target group.
     pub to: u32,
-    /// Whether the migration was cancelled. The source then asks the target to reject it, which the target
-    /// does unless it already owns the slots.
+    /// Whether the migration was cancelled. If so, the source asks the target to reject the migration. The target
+    /// rejects it unless it already owns the slots.
     pub cancelled: bool,
     /// Whether the masters know that the target owns the slots. Only cleanup on the source remains.
     pub switched: bool,

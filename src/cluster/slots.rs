@@ -120,7 +120,7 @@ impl SlotTable {
         self.set_owner(slots, Some(group));
     }
 
-    /// Leaves `slots` without an owner.
+    /// Marks `slots` as unassigned.
     pub fn unassign(&mut self, slots: &SlotSet) {
         self.set_owner(slots, None);
     }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn each_numbered_database_has_one_slot() {
+    fn each_nonzero_database_maps_to_one_slot() {
         let key = |database, name: &str| [&database_prefix(database), name.as_bytes()].concat();
         for database in 1..DATABASE_COUNT {
             assert_eq!(split_database(&key(database, "a")), (database, &b"a"[..]));

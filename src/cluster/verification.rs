@@ -22,7 +22,7 @@ pub struct VerificationStats {
     /// The reason for the most recent repair failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_error: Option<String>,
-    /// The leader's index, if all rows matched the leader's.
+    /// The index of the leader, set if all rows of this replica matched the leader's rows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub matches_leader: Option<u32>,
 }

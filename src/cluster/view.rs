@@ -33,7 +33,7 @@ pub enum Condition {
 pub struct ClusterView {
     /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// The masters' incarnation, which `--recover` increases. 0 means unset and is treated as 1.
+    /// The incarnation of the masters, which increases with each `--recover`. A value of 0 is treated as 1.
     pub incarnation: u64,
     /// Increases with every topology change. Within an incarnation, a higher epoch supersedes a lower one.
     pub epoch: u64,
@@ -41,7 +41,7 @@ pub struct ClusterView {
     pub masters: Vec<String>,
     /// The groups, sorted by ID.
     pub groups: Vec<GroupView>,
-    /// Slot ranges and the group that owns them.
+    /// Maps each slot range to the group that owns it.
     pub slots: SlotTable,
     /// Migrations in progress, sorted by ID.
     pub migrations: Vec<MigrationTask>,
@@ -67,12 +67,12 @@ pub struct GroupView {
     pub members: Vec<MemberView>,
     /// Increases when the group is restarted after losing its quorum. Earlier incarnations are fenced.
     pub incarnation: u64,
-    /// The member whose replica seeded this incarnation, if it began with a forced promotion.
+    /// If this incarnation began with a forced promotion, the index of the promoted member.
     pub promoted: Option<u32>,
     /// The indices of permanently removed members, sorted.
     pub removed: Vec<u32>,
-    /// The removed members that were drained. Their addresses are kept because the others may still need to
-    /// fetch data from them until they have left the Raft configuration.
+    /// The members that were removed by draining. Their addresses are kept because the remaining members may need
+    /// to fetch data from a drained member until it has left the Raft configuration.
     pub drained: Vec<MemberView>,
     /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
@@ -130,8 +130,8 @@ impl ClusterView {
         self.groups.iter().any(|group| group.removed.contains(&index))
     }
 
-    /// Returns whether `group` has moved past `incarnation` without worker `index`. The data and
-    /// acknowledgements of a fenced worker must be ignored.
+    /// Returns whether worker `index` is fenced: `group` is in a later incarnation than `incarnation`, and this
+    /// worker is not the one that was promoted. The data and acknowledgements of a fenced worker must be ignored.
     pub fn is_fenced(&self, group: u32, index: u32, incarnation: u64) -> bool {
         let is_newer = |group: &GroupView| group.incarnation > incarnation && group.promoted != Some(index);
         self.group(group).is_some_and(is_newer)

@@ -336,13 +336,13 @@ impl Model {
             .collect()
     }
 
-    /// Asserts the properties of a converged group.
+    /// Asserts the invariants that must hold once the group has converged.
     fn check(&self) {
         let DesiredMembership { members, removed, ineligible } = &self.desired;
         let CurrentMembership { leader_id, voters, learners, outgoing_voters: outgoing, .. } = &self.current;
         if !outgoing.is_empty() || !voters.contains(leader_id) {
             let stuck = voters.iter().all(|id| id == leader_id || !self.ready(*id));
-            assert!(stuck && !voters.contains(leader_id), "a joint configuration was not left");
+            assert!(stuck && !voters.contains(leader_id), "the group is stuck in a joint configuration");
             return;
         }
         assert!(members.is_subset(&self.joined()), "a member was not added");

@@ -251,7 +251,7 @@ fn drained_group_is_dissolved() {
 }
 
 #[test]
-fn unreachable_drained_group_is_dissolved_once_dead() {
+fn unreachable_draining_group_is_dissolved_once_marked_dead() {
     let mut cluster = TestCluster::new(2);
     cluster.apply(&TopologyCommand::DrainGroup { group: 1, undo: false });
     cluster.leaders.remove(&1);

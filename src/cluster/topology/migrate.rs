@@ -1,7 +1,7 @@
 //! Topology commands for slot migration and for draining groups and members.
 //!
 //! The masters only schedule migrations and record their outcome; the groups carry them out. A group's report
-//! is therefore accepted however late it arrives, and applying it twice has no effect.
+//! is therefore accepted no matter how late it arrives, and applying it twice has no effect.
 
 use super::{
     CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, Topology, TopologyReply, format_ids, reject,
@@ -55,8 +55,9 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    /// The groups decide the final owner. A migration can be aborted even after it switched, if the target
-    /// was then restarted from an older replica and lost the slots. They return to the source in that case.
+    /// Records the outcome of a migration, as reported by the groups. A migration can be aborted even after
+    /// ownership has switched, if the target was later restarted from an older replica and lost the slots. In that
+    /// case, the slots return to the source.
     pub(super) fn migration_done(&mut self, id: u64, aborted: bool) -> CommandResult {
         self.check_migration(id)?;
         if let Some(task) = self.migrations.remove(&id) {
@@ -133,7 +134,7 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    /// Cancels the migration into `group`, unless it has already switched.
+    /// Cancels the migration into `group`, unless ownership of the slots has already switched.
     pub(super) fn cancel_migrations_to(&mut self, group: u32) {
         for task in self.migrations.values_mut().filter(|task| task.to == group && !task.switched) {
             task.cancelled = true;

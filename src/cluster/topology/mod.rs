@@ -14,8 +14,8 @@
 //! - A group takes part in at most one unfinished migration.
 //! - A rejected command changes nothing.
 //!
-//! The topology does not record voters or leaders. Each group determines its own (see [`super::membership`])
-//! and reports them in heartbeats.
+//! The topology does not record voters or leaders. Each group chooses these itself (see [`super::membership`]) and
+//! reports them in heartbeats.
 
 mod migrate;
 mod promote;
@@ -33,8 +33,8 @@ use super::view::{ClusterView, GroupView, MemberView, RegisterRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The removal reason of a drained worker, which exits without an error. This value is persisted and
-/// compared, so it is part of the on-disk format.
+/// The removal reason for a drained worker. A worker removed for this reason exits without an error. This value is
+/// persisted and compared, so it is part of the on-disk format.
 pub const REMOVAL_REASON_DRAINED: &str = "drained";
 
 /// Node roles, as they appear in messages.
@@ -57,7 +57,8 @@ pub struct NodeEntry {
     pub start_count: u64,
     /// The run ID from the node's last registration.
     pub run_id: u64,
-    /// Why the node was permanently removed. The text follows `worker 0 was removed: ` in messages.
+    /// The reason the node was permanently removed. In messages, it appears after a prefix such as
+    /// `worker 0 was removed: `.
     pub removal_reason: Option<String>,
     /// Whether the node has been down for too long to vote.
     pub dead: bool,
@@ -69,7 +70,7 @@ pub struct NodeEntry {
 pub struct GroupEntry {
     /// Starts at 1 and increases each time the group is restarted without a quorum.
     pub incarnation: u64,
-    /// The member whose replica seeded this incarnation.
+    /// The member whose replica was used to start this incarnation.
     pub promoted: Option<u32>,
     /// The worker that bootstrapped this incarnation with no data, if the group was reset.
     pub bootstrap_worker: Option<u32>,
@@ -152,7 +153,7 @@ pub enum TopologyCommand {
         /// Whether the worker is dead.
         dead: bool,
     },
-    /// Restarts a group that has lost its quorum from one worker's replica.
+    /// Restarts a group from one worker's replica after the group has lost its quorum.
     Promote {
         /// The worker to promote.
         index: u32,
@@ -323,7 +324,7 @@ impl Topology {
     ///
     /// # Errors
     ///
-    /// Describes the first violated invariant.
+    /// Returns a description of the first violated invariant.
     pub fn validate(&self) -> Result<(), String> {
         let ensure =
             |condition: bool, violation: &str| if condition { Ok(()) } else { Err(violation.to_owned()) };

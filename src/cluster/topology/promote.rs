@@ -10,9 +10,9 @@
 //! disk, because another replica may have been promoted since. It closes its store, persists the new
 //! incarnation with itself as the only voter, and reopens the store.
 //!
-//! Before these steps it records its intent. A data directory with that marker does not serve requests until a
-//! master confirms the promotion again. Otherwise, a crash midway could leave the worker as an unfenced sole
-//! voter of the old incarnation.
+//! Before taking these steps, the worker writes a marker to record that a promotion is in progress. A worker that
+//! finds this marker in its data directory does not serve requests until a master confirms the promotion again.
+//! Otherwise, a crash midway could leave the worker as an unfenced sole voter of the old incarnation.
 
 use super::register::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, format_ids, reject};
@@ -27,8 +27,8 @@ const INCARNATION_EPOCH_GAP: u64 = 1000;
 
 /// The state of a group as observed by the proposing master.
 ///
-/// It may be stale by the time the command is applied. Members removed in the meantime are ignored, and so is
-/// the entire observation if the incarnation has changed.
+/// It may be stale by the time the command is applied. Members removed in the meantime are ignored. If the
+/// incarnation has changed, the entire observation is ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupHealth {
     /// The group incarnation that was observed.
@@ -105,7 +105,7 @@ impl Topology {
     }
 
     /// Returns whether a majority of the voters is available, not counting `excluded`. If the voters are
-    /// unknown, every unavailable member is assumed to be one.
+    /// unknown, every unavailable member is assumed to be a voter.
     pub(super) fn has_majority(&self, group: u32, health: &GroupHealth, excluded: Option<u32>) -> bool {
         let is_available = |index: &u32| health.available.contains(index) && Some(*index) != excluded;
         if health.voters.is_empty() {
@@ -227,8 +227,7 @@ impl Topology {
     /// The other members are removed with the given `reason`.
     ///
     /// An incoming migration is cancelled because the data received so far may be lost. An outgoing migration
-    /// continues because the target may already own the slots, which the source must find out from the
-    /// target.
+    /// continues because the target may already own the slots, and the source must ask the target to find out.
     pub(super) fn start_incarnation(&mut self, group: u32, member: u32, promoted: bool, reason: &str) {
         for other in self.members(group).filter(|other| *other != member).collect::<Vec<_>>() {
             self.remove_worker(other, reason.to_owned());

@@ -13,14 +13,14 @@
 //!   their data directories are still rejected.
 //! - **Fencing.** The masters' incarnation increases by a random step, so that concurrent recoveries produce
 //!   different incarnations and the higher one wins. Workers persist the highest incarnation that they have
-//!   seen, ignore topologies and replies from lower ones, and include it in registrations and heartbeats. A
-//!   master that sees a higher incarnation checks with its workers, as it does at startup, and exits if they
-//!   follow that incarnation.
-//! - **Discovery.** The new master must listen on the address of a lost one, or the workers must be restarted
+//!   seen, ignore topologies and replies from lower ones, and include it in registrations and heartbeats. A master
+//!   that sees a higher incarnation queries its workers, as it does at startup, and exits if they have adopted that
+//!   incarnation.
+//! - **Discovery.** The new master must listen on the address of a lost master, or the workers must be restarted
 //!   with a new `--master`.
 //! - **Crash safety.** The new master writes its identity, including the incarnation, before it creates its
-//!   stores. A data directory with an identity but no stores never bootstraps a cluster; it requires
-//!   `--recover` again.
+//!   stores. A master that finds an identity but no stores never bootstraps a cluster and must be restarted with
+//!   `--recover`.
 
 use super::Topology;
 use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
@@ -48,8 +48,8 @@ pub struct RecoveredTopology {
 
 /// Rebuilds the topology from the workers' reports.
 ///
-/// The masters' incarnation increases by `step`, or by 1 if `step` is 0. Choose it at random so that one of
-/// two concurrent recoveries fences the other.
+/// The masters' incarnation increases by `step`, or by 1 if `step` is 0. Choose `step` at random so that one of two
+/// concurrent recoveries fences the other.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Registration of workers and masters, and the assignment of new workers to groups.
 //!
-//! A lost master is replaced by starting one with an empty data directory at the same address and path. This
-//! cannot lose the topology, because a quorum of the remaining masters must commit the replacement.
+//! A lost master is replaced by starting a new master with an empty data directory at the same address and path.
+//! This cannot lose the topology, because a quorum of the remaining masters must commit the replacement.
 
 use super::{
     CommandResult, GroupHealth, MASTER, NodeEntry, Topology, TopologyReply, WORKER, format_ids, reject,
@@ -132,8 +132,8 @@ impl Topology {
         })
     }
 
-    /// Returns the lost master that a new one replaces: the one named by `--replace`, or else the one that
-    /// was registered at the same address.
+    /// Returns the index of the lost master that the registering master replaces. This is the master given by
+    /// `--replace`, or else the master previously registered at the same address.
     fn lost_master(&self, request: &RegisterRequest, alive: &[u32]) -> Result<Option<u32>, TopologyReply> {
         if let Some(lost) = request.replace {
             let master = self.master_nodes.get(&lost).filter(|master| master.removal_reason.is_none());
@@ -261,7 +261,8 @@ impl Topology {
         Ok(GroupAssignment { group: Some(group), ..GroupAssignment::default() })
     }
 
-    /// Returns worker `index`, even if it was removed. `action` names the operation in the rejection.
+    /// Returns worker `index`, even if it was removed. `action` is the operation name to use in the error message
+    /// if the worker does not exist.
     pub(super) fn require_worker(&self, index: u32, action: &str) -> Result<&NodeEntry, TopologyReply> {
         if let Some(worker) = self.workers.get(&index) {
             return Ok(worker);

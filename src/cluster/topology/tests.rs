@@ -77,7 +77,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T, String>, expected: &str
     assert!(message.contains(expected), "{message}\nexpected to contain: {expected}");
 }
 
-/// Returns a topology with one group of `members` workers, on ports from 3001 and with UUIDs from `a`.
+/// Returns a topology with one group of `members` workers, with ports starting at 3001 and UUIDs starting at `a`.
 fn group_of(members: u16) -> Topology {
     let mut topology = topology();
     register(&mut topology, request("a", 3001, 1), &[]).unwrap();
@@ -422,7 +422,7 @@ fn quorum_counts_only_available_voters() {
     assert!(!majority(&group_health(&[0, 1, 2], &[(0, 1), (3, 1)]), None), "a learner does not count");
     let joint = GroupHealth { outgoing_voters: vec![0, 2, 3], ..group_health(&[0, 1, 2], &[(0, 1), (1, 1)]) };
     assert!(!majority(&joint, None), "a joint configuration needs both majorities");
-    // With unknown voters, three of the four members are assumed to vote.
+    // If the voters are unknown, three of the four members are assumed to be voters.
     assert!(majority(&group_health(&[], &[(0, 1), (1, 1), (2, 1)]), None));
     assert!(!majority(&group_health(&[], &[(0, 1), (1, 1)]), None));
 }

@@ -1,4 +1,4 @@
-//! Tests of `balance_slots`: examples, invariants, and comparison with a naive optimum.
+//! Tests of `balance_slots`: examples, invariants, and a comparison with the optimal assignment.
 
 use crate::cluster::planning::*;
 use crate::cluster::slots::{SLOT_COUNT, SlotRange};
@@ -54,7 +54,7 @@ fn shares(plan: &Plan) -> Vec<u16> {
 }
 
 #[test]
-fn second_group_receives_half_as_one_range() {
+fn second_group_receives_half_of_the_slots_as_one_range() {
     let plan = balance_slots(&SlotTable::with_single_owner(0), &candidates(&[1, 1]), false);
     let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }]);
     let expected = PlannedMigration { from: 0, to: 1, slots, keys: 0, bytes: 0 };
@@ -113,7 +113,7 @@ fn draining_group_is_emptied_if_a_target_is_eligible() {
     assert_eq!(shares(&balance_slots(&table, &groups, false)), [16384, 0, 0]);
     groups[1].draining = false;
     let plan = balance_slots(&table, &groups, false);
-    assert_eq!((plan.migrations.len(), plan.target_slots[&2]), (0, 5461), "an outage changes no shares");
+    assert_eq!((plan.migrations.len(), plan.target_slots[&2]), (0, 5461), "the shares are unchanged");
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn planner_skips_groups_with_an_active_migration() {
     assert_eq!(plan.migrations.len(), 1);
     assert_eq!((plan.migrations[0].from, plan.migrations[0].to), (1, 3));
     groups[3].voters = None;
-    assert_eq!(balance_slots(&table, &groups, false).target_slots[&3], 0, "its voters are unknown");
+    assert_eq!(balance_slots(&table, &groups, false).target_slots[&3], 0, "group 3 has unknown voters");
 }
 
 #[test]
@@ -174,7 +174,7 @@ proptest! {
         }
         let counts = || remaining.iter().map(|group| balanced.count(*group));
         prop_assert!(counts().max().unwrap() - counts().min().unwrap() <= 1);
-        // The optimum gives the remainder slots to the groups that already own the most.
+        // The optimal assignment gives the leftover slots to the groups that already own the most.
         let (base, mut extra) = (16384 / remaining.len() as u32, 16384 % remaining.len() as u32);
         let mut owned: Vec<u32> = remaining.iter().map(|group| u32::from(table.count(*group))).collect();
         owned.sort_unstable_by_key(|owned| Reverse(*owned));
