@@ -51,7 +51,7 @@ pub struct ArchiveEntry {
     pub expires_at_ms: Option<u64>,
     /// Size of the value in bytes.
     pub size: u64,
-    /// Set if the entry is a part of a collection.
+    /// The part number, if the entry is part of a collection.
     pub part: Option<PartNumber>,
     /// Whether the value is a string that was modified in place, and must remain modifiable.
     pub is_block_string: bool,
@@ -85,12 +85,12 @@ pub struct ArchiveIndex {
 }
 
 impl ArchiveEntry {
-    /// Whether this is the only or the last entry of its key.
+    /// Returns whether this is the last (or only) entry for its key.
     pub fn completes_key(&self) -> bool {
         self.part.is_none_or(|part| part.is_last)
     }
 
-    /// The value of [`PAX_PART`]. Empty for a string.
+    /// Returns the value of the [`PAX_PART`] record, which is empty if the entry is not part of a collection.
     fn part_text(&self) -> String {
         let format = |part: PartNumber| format!("{}{}", part.number, if part.is_last { " last" } else { "" });
         self.part.map(format).unwrap_or_default()
@@ -248,7 +248,7 @@ pub fn read_entries(
     let (crc, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
     let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
     let mut found = ArchiveIndex::default();
-    // The key and the number of the part that must come next.
+    // While a collection is incomplete, this holds its key and the next expected part number.
     let mut unfinished: Option<(Vec<u8>, u64)> = None;
     for entry in archive.entries().map_err(tar_error)? {
         let mut entry = entry.map_err(tar_error)?;
@@ -273,7 +273,7 @@ pub fn read_entries(
                 "it is truncated within {name}, which claims {size} bytes"
             )));
         }
-        // Allow this value plus the headers of the next entry.
+        // Limit further reads to this value plus the headers of the next entry.
         allowance.set(size + MAX_HEADER_BYTES);
         let (mut metadata, mut checksum) = (ArchiveEntry { size, ..ArchiveEntry::default() }, String::new());
         let bad_metadata = || corrupt_archive(&format!("the metadata of {name} is malformed"));
@@ -374,7 +374,7 @@ pub fn corrupt_archive(reason: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("the archive is corrupt: {reason}"))
 }
 
-/// Returns the content type to restore an entry with, substituting the default if it has none.
+/// Returns the content type to use when restoring `entry`, or the default type if the entry has none.
 pub fn content_type(entry: &ArchiveEntry) -> String {
     match entry.content_type.strip_prefix('\n') {
         None if !entry.content_type.is_empty() => entry.content_type.clone(),

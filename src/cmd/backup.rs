@@ -34,7 +34,8 @@ use std::time::{Duration, Instant, SystemTime};
 const MAX_RETRIES: usize = 5;
 /// Delay before a retry, which gives the group time to elect a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// During a restore, larger values are staged in a temporary file until their checksum is verified.
+/// Maximum size of a value that is buffered in memory. During a restore, larger values are staged in a temporary
+/// file until their checksum is verified.
 const MAX_BUFFERED_VALUE: u64 = 1 << 20;
 /// Number of concurrent writes during a restore.
 const RESTORE_CONCURRENCY: usize = 32;
@@ -72,9 +73,9 @@ type Archive = ArchiveWriter<BufWriter<PacedFile>>;
 
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
-/// Every write is synced immediately, because one fsync of several gigabytes at the end would stall the Raft
-/// log of a worker on the same disk for seconds. The writer then sleeps for as long as the chunk took, up to
-/// 50 ms.
+/// Every write is synced immediately, because one fsync of several gigabytes at the end would stall the Raft log of
+/// a worker on the same disk for seconds. After each write, the writer sleeps for as long as it took to produce and
+/// write that chunk, up to 50 ms.
 struct PacedFile {
     file: File,
     chunk_start: Instant,
@@ -185,8 +186,8 @@ impl Args {
         Ok(file)
     }
 
-    /// Archives and releases the snapshot of `group`. Writes only keys in `missing` slots, and returns the
-    /// slots that it covered.
+    /// Writes the snapshot of `group` to the archive and then releases the snapshot. Only keys in the `missing`
+    /// slots are written. Returns the slots that were backed up.
     fn write_group(
         &self,
         client: &Client,
@@ -307,7 +308,8 @@ impl KeyFilter<'_> {
     }
 }
 
-/// The collections and block strings among the records that have been read.
+/// The key range and number of the collections and block strings found while scanning a snapshot. Their contents
+/// are fetched in a second pass.
 struct Collections {
     first: Vec<u8>,
     last: Vec<u8>,
@@ -334,7 +336,7 @@ impl Collections {
                 let Some(entry) = filter.entry(key, &meta) else { continue };
                 bar.inc(data.len() as u64);
                 if meta.value_type.is_string() {
-                    // The entry's checksum precedes its value.
+                    // Buffer the whole value, because its checksum must be written to the archive first.
                     let (file, hasher) = string.get_or_insert_with(|| {
                         (tempfile::spooled_tempfile(MAX_BUFFERED_VALUE as usize), crc32fast::Hasher::new())
                     });
@@ -447,7 +449,8 @@ impl RestoreArgs {
         let bar = progress::bytes_bar(&name, metadata.len());
         let length = metadata.is_file().then_some(metadata.len());
         let mut reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
-        // An archive starts with a PAX header, never with the name of a key.
+        // Detect Redis RDB files. A valid archive cannot match, because it starts with a PAX header rather than a
+        // key name.
         if reader.fill_buf().map_err(read_error)?.starts_with(b"REDIS") {
             return Err(import::rdb_error());
         }

@@ -154,7 +154,7 @@ impl Args {
     }
 }
 
-/// Returns a histogram for up to one hour in microseconds, with three significant digits.
+/// Returns a histogram that records latencies of up to one hour, in microseconds, with three significant digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 3_600_000_000, 3).expect("the bounds are valid")
 }

@@ -16,7 +16,7 @@ pub(super) fn dry_run(client: &ClientArgs, prefix: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Prompts for confirmation unless `is_confirmed` is set, deletes the keys, and prints their number.
+/// Prompts for confirmation unless `is_confirmed` is set, deletes the keys, and prints how many were deleted.
 pub(super) fn delete(client: &ClientArgs, prefix: &[u8], is_confirmed: bool) -> Result<()> {
     check_prefix(prefix)?;
     let client = client.connect()?;

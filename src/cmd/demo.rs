@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// The value of key `B`.
 const SAMPLE_IMAGE: &[u8] = include_bytes!("../../examples/cat.jpg");
-/// Tells a node to exit when its parent process does.
+/// The environment variable that makes a node exit when its parent process exits.
 const EXIT_WITH_PARENT_ENV: &str = "CATSTORE_EXIT_WITH_PARENT";
 /// Maximum time to wait for heartbeats to report the voters and keys to the master.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ impl Args {
         let client = Client::connect(&master)?;
         put_and_get(&client, "A", b"happy", "text/plain; charset=utf-8")?;
         put_and_get(&client, "B", SAMPLE_IMAGE, "image/jpeg")?;
-        // The master learns of voters and keys from the next heartbeats.
+        // Wait for the next heartbeats to report the voters and key counts to the master.
         let (deadline, voters) =
             (Instant::now() + STATUS_TIMEOUT, usize::from((self.workers - 1) / 2 * 2 + 1));
         let mut status = status::fetch(&client)?;

@@ -45,7 +45,7 @@ impl Args {
             None => self.copy(&client, &mut io::stdout()),
         };
         let metadata = match downloaded {
-            // A collection cannot be downloaded.
+            // The key holds a collection, which must be read in pages instead of downloaded.
             Err(error) if error.code() == ErrorCode::BadRequest => {
                 return match path {
                     Some(path) => self.save_collection(&client, path),
@@ -63,7 +63,7 @@ impl Args {
         Ok(())
     }
 
-    /// Passes the lines of each page of a collection to `write`.
+    /// Fetches a collection page by page, and passes the formatted lines of each page to `write`.
     fn copy_collection(&self, client: &Client, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let key = &self.database.key(&self.key)[..];
         let fetch = |cursor: Option<&str>| {
@@ -180,7 +180,7 @@ impl Args {
         replace_file(&file, temp_path, target).map(|()| metadata)
     }
 
-    /// Creates a temporary file next to `target`. With `--resume`, reopens the one that an earlier run left.
+    /// Creates a temporary file next to `target`. With `--resume`, reopens the file left by an earlier run.
     fn open_temp_file(&self, target: &Path) -> io::Result<(File, TempPath)> {
         if self.resume {
             let mut name = OsString::from(".");
@@ -209,7 +209,7 @@ impl Args {
             file.set_len(download.position()).map_err(io_error)?;
         }
         file.seek(SeekFrom::End(0)).map_err(io_error)?;
-        // Preallocation only speeds up the writes, which report any real problem themselves.
+        // Preallocation is only an optimization, so errors are ignored. Any real problem will make the writes fail.
         let _ = rustix::fs::fallocate(&*file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, metadata.size);
         let bar = progress::bytes_bar(&text::escape(arg_bytes(&self.key)), metadata.size);
         bar.set_position(download.position());
@@ -237,7 +237,7 @@ fn format_item(item: &Item) -> String {
 
 /// Returns the file to replace for `path`, or `None` if `path` must be appended to instead.
 fn replaceable_target(path: &Path) -> Result<Option<PathBuf>> {
-    // These paths refer to open descriptors. The shell may have opened one for appending.
+    // These paths refer to open file descriptors, which the shell may have opened in append mode.
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|root| path.starts_with(root));
     if is_descriptor || std::fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {
         return Ok(None);

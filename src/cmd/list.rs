@@ -84,7 +84,7 @@ fn table(keys: &[ListedKey]) -> String {
 }
 
 /// Streams the keys as one JSON document, in bounded memory. If more keys remain, `after` holds the last key
-/// listed. An error after output has begun is reported in the `problem` field.
+/// listed. An error that occurs after output has begun is reported in the `problem` field.
 fn write_json(keys: &mut impl Iterator<Item = Result<ListedKey>>, limit: usize) -> Result<()> {
     let (mut text, mut last) = ("{\"keys\":[".to_owned(), None);
     for listed in keys.take(limit) {

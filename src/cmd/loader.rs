@@ -2,7 +2,7 @@
 //!
 //! A key is replaced atomically, never merged:
 //!
-//! - Small keys of one group are written together in a `MULTI`, which is safe to repeat.
+//! - Small keys that belong to the same group are written in a single `MULTI`, which is safe to retry.
 //! - A larger key is built page by page under a *staging key* in the same slot, and then renamed. The staging
 //!   key has a TTL, so it disappears if this process is killed.
 
@@ -20,14 +20,14 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The weight at which a batch or a page is written. An element weighs its bytes plus [`ELEMENT_WEIGHT`], so a
-/// transaction has at most about 1,000 elements.
+/// A batch or page is written once its total weight reaches this threshold. The weight of an element is its size in
+/// bytes plus [`ELEMENT_WEIGHT`], which limits a transaction to about 1,000 elements.
 const BATCH_WEIGHT: usize = 1 << 20;
 const ELEMENT_WEIGHT: usize = 1 << 10;
-/// How long a staging key outlives its last write.
+/// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 const STAGING_KEY_LOST: &str = "its staging key expired or was deleted";
-/// The number of bytes that the name of a staging key may add to its key.
+/// Maximum length of the suffix that is appended to a key to form the name of its staging key.
 const MAX_STAGING_SUFFIX_LEN: usize = 48;
 /// How long a write is retried while the cluster is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,9 +36,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A key that was not written, and why.
 #[derive(Debug)]
 pub struct Rejection {
-    /// The stored key.
+    /// The key, including its database prefix.
     pub key: Vec<u8>,
-    /// The reason.
+    /// Why the key was not written.
     pub reason: String,
 }
 
@@ -62,12 +62,13 @@ impl Draft {
         Draft { key, key_type, items: Vec::new(), weight: 0, staging: None, length: 0, rejection: None }
     }
 
-    /// Whether the cluster has rejected a page, so that further items are ignored.
+    /// Returns whether the cluster has rejected a page, in which case further items are ignored.
     fn is_rejected(&self) -> bool {
         self.rejection.is_some()
     }
 
-    /// The command that returns the length of the staging key, for the types whose writes are not idempotent.
+    /// Returns the command that reads the length of the staging key, or `None` if writes to this type are
+    /// idempotent.
     fn length_command(&self, staging: &[u8]) -> Option<Cmd> {
         match self.key_type {
             KeyType::List => Some(command("LLEN", staging)),
@@ -95,11 +96,11 @@ struct Batch {
     weight: usize,
 }
 
-/// Why a transaction did not return its replies.
+/// The ways in which a transaction can fail.
 enum Failure {
-    /// It may succeed later, and may already have been applied.
+    /// The transaction may succeed if retried, and may already have been applied.
     Transient(String),
-    /// It was rejected and wrote nothing.
+    /// The transaction was rejected, and nothing was written.
     Rejected(String),
     /// No transaction can succeed.
     Fatal(Error),
@@ -107,12 +108,12 @@ enum Failure {
 
 /// Writes keys to a cluster. Keys are in their stored form, and expiry times are on this machine's clock.
 ///
-/// The methods fail only if loading cannot continue. Problems with single keys are collected in
+/// The methods fail only if loading cannot continue. Problems with individual keys are collected in
 /// [`Loader::rejections`].
 pub struct Loader<'a> {
     client: &'a Client,
     view: ClusterView,
-    /// The nodes to connect to. The first is in use.
+    /// The addresses of the nodes to connect to. The current connection uses the first address.
     addresses: Vec<String>,
     token: Option<String>,
     ca: Option<Arc<CaBundle>>,
@@ -126,7 +127,8 @@ pub struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    /// Creates a loader for the cluster that `client` was connected to with `args`.
+    /// Creates a loader for the cluster that `client` is connected to. `args` must be the arguments used to create
+    /// `client`.
     pub fn new(client: &'a Client, args: &ClientArgs) -> Result<Loader<'a>> {
         let addresses = masters_or_default(&args.master);
         let addresses = addresses.iter().map(|address| parse_address(&address.replace("https://", "")));
@@ -152,7 +154,8 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Replaces `key` with the `size` bytes of `value`. Unlike an upload, the result can be modified in place.
+    /// Replaces `key` with the `size` bytes of `value`. Unlike an uploaded value, the resulting string can be
+    /// modified in place.
     pub fn put_blocks(
         &mut self,
         key: Vec<u8>,
@@ -221,7 +224,7 @@ impl<'a> Loader<'a> {
     /// Discards `draft` and leaves its key as it was.
     pub fn abandon(&mut self, draft: Draft) {
         if let Some(staging) = &draft.staging {
-            // If this fails, the staging key expires.
+            // Errors are ignored, because the staging key will expire anyway.
             let _ = self.attempt(split_database(&draft.key).0, &[command("DEL", staging)]);
         }
     }
@@ -243,7 +246,8 @@ impl<'a> Loader<'a> {
         self.write_batch(&keys)
     }
 
-    /// Writes keys of one database. If the transaction is rejected, each half is tried separately.
+    /// Writes `keys`, which must all be in the same database, in one transaction. If it is rejected, the batch is
+    /// split in half and each half is retried separately.
     fn write_batch(&mut self, keys: &[SmallKey]) -> Result<()> {
         let Some(first) = keys.first() else { return Ok(()) };
         let (database, mut commands, mut ends) = (split_database(&first.key).0, Vec::new(), Vec::new());
@@ -252,7 +256,8 @@ impl<'a> Loader<'a> {
             ends.push(commands.len());
         }
         let replies = match self.attempt(database, &commands) {
-            // A smaller transaction also helps if this one took too long.
+            // Retry only a single key as is. A larger batch may have timed out because of its size, so it is split
+            // below.
             Err(Failure::Transient(_)) if keys.len() == 1 => self.execute(database, &commands)?,
             Err(Failure::Transient(reason) | Failure::Rejected(reason)) => Err(reason),
             Err(Failure::Fatal(error)) => return Err(error),
@@ -338,7 +343,8 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Whether the staging key holds exactly the elements that were sent. `None` if repeating a page is harmless.
+    /// Returns whether the length of the staging key equals the number of elements sent, or `None` if writes to
+    /// this type are idempotent and need no check.
     fn has_length(&mut self, draft: &Draft, staging: &[u8]) -> Result<Option<bool>> {
         let Some(length) = draft.length_command(staging) else { return Ok(None) };
         // Including a write ensures that the read is ordered after any earlier attempt that is still in the log.
@@ -347,7 +353,7 @@ impl<'a> Loader<'a> {
         Ok(Some(replies.is_ok_and(|replies| replies.last() == Some(&Value::Int(draft.length as i64)))))
     }
 
-    /// Renames the staging key of `draft`. The inner error is the reason for a rejection.
+    /// Renames the staging key of `draft` to its final name. The inner error is the reason for a rejection.
     fn publish(&mut self, draft: &Draft, expires_at_ms: Option<u64>) -> Result<Result<(), String>> {
         let ((database, name), staging) =
             (split_database(&draft.key), draft.staging.as_deref().unwrap_or_default());
@@ -362,7 +368,7 @@ impl<'a> Loader<'a> {
         let (deadline, mut is_retry) = (Instant::now() + RETRY_TIMEOUT, false);
         loop {
             match self.attempt(database, &commands) {
-                // An earlier attempt has renamed the key.
+                // An earlier attempt already renamed the key.
                 Ok(replies) if is_retry && replies.first() == Some(&Value::Int(0)) => return Ok(Ok(())),
                 Ok(replies) => return Ok(replies.iter().find_map(error_text).map_or(Ok(()), Err)),
                 Err(Failure::Rejected(reason)) => return Ok(Err(reason)),
@@ -453,7 +459,8 @@ fn pause(deadline: Instant, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// The time to live that corresponds to an expiry time. It is at least 1, so that the key is still replaced.
+/// Converts an expiry time to a TTL in milliseconds. The result is at least 1, so that the existing key is replaced
+/// even if the new one has already expired.
 fn remaining_ms(expires_at_ms: u64) -> u64 {
     expires_at_ms.saturating_sub(wall_clock_ms()).max(1)
 }
@@ -467,8 +474,8 @@ fn weight(item: &Item) -> usize {
     item.size() + elements * ELEMENT_WEIGHT
 }
 
-/// Returns an unused name in the slot and the database of `key`. It starts with the key's name, so a token that is
-/// limited to a prefix may write it.
+/// Returns an unused name in the same slot and database as `key`. It starts with the name of `key`, so that a token
+/// restricted to a key prefix is allowed to write it.
 fn staging_name(key: &[u8]) -> Vec<u8> {
     let (stem, target) = (&key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)], slot(key));
     let mut number = getrandom::u64().unwrap_or_else(|_| wall_clock_ms());
@@ -501,7 +508,7 @@ fn replace(key: &SmallKey, commands: &mut Vec<Cmd>) {
     }
 }
 
-/// Appends the commands that make `name` an empty collection. Only a stream exists while it is empty.
+/// Appends the commands that make `name` an empty collection. Streams are the only type that can exist while empty.
 fn reset(name: &[u8], key_type: KeyType, commands: &mut Vec<Cmd>) {
     commands.push(command("DEL", name));
     if key_type == KeyType::Stream {

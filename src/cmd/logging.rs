@@ -13,7 +13,7 @@ use time::format_description::well_known::Rfc3339;
 /// that error, and unauthenticated peers must not be able to flood the log.
 const NODE_FILTER: &str = "warn,catstore=info,actix_http::h1::dispatcher=off";
 
-/// The format of a node's standard error.
+/// The format of the log that a node writes to standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// Human-readable lines
@@ -67,7 +67,7 @@ pub fn init(node_format: Option<LogFormat>) {
     if node_format == Some(LogFormat::Json) {
         stderr::set_formatter(|level, message| json_line(level, "catstore", message, None));
     }
-    // Erases a status line that may be on the terminal.
+    // On a terminal, erase the current status line, if any, before each log message.
     let erase = if is_terminal { "\r\x1b[K" } else { "" };
     let mut builder = env_logger::Builder::from_env(env);
     builder.format(move |out, record| {

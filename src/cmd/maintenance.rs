@@ -75,8 +75,8 @@ impl ClearArgs {
     }
 }
 
-/// Returns true if no slot can have moved between the two views. This also detects a move and its reversal,
-/// because every step of a migration increments the epoch.
+/// Returns true if no slot can have moved between the two views. A slot that moved and then moved back is also
+/// detected, because every step of a migration increments the epoch.
 fn slots_are_stable(before: &ClusterView, after: &ClusterView) -> bool {
     before.version() == after.version() && before.migrations.is_empty()
 }

@@ -1,9 +1,9 @@
 //! The command-line interface. Each subcommand, or group of related subcommands, has a module that defines
 //! its arguments and its output.
 //!
-//! `main` parses a [`Cli`] and calls [`Cli::run`], which dispatches to the subcommand. Client commands build
-//! a client from [`options::ClientArgs`] and print through [`output`]. `master` and `worker` convert their
-//! arguments to server options and run a node. Exit codes are defined in `main`, and retries in
+//! `main` parses a [`Cli`] and calls [`Cli::run`], which dispatches to the subcommand. Client commands build a
+//! client from [`options::ClientArgs`] and print through [`output`]. `master` and `worker` convert their arguments
+//! to server options and run a node. Exit codes are defined in `main`, and retries are handled by
 //! [`crate::client`].
 //!
 //! All commands follow these rules:
@@ -155,7 +155,8 @@ impl Cli {
         let command = Cli::command().mut_subcommands(|command| command.mut_args(options::ignore_unset_env));
         match command.try_get_matches() {
             Ok(matches) => Cli::from_arg_matches(&matches),
-            // The help text must also name the variables that were ignored.
+            // Parse again with the unmodified command, so that the help text also lists the environment variables
+            // that were ignored above.
             Err(error) if error.kind() == ErrorKind::DisplayHelp => Cli::try_parse(),
             Err(error) => Err(error),
         }

@@ -1,4 +1,4 @@
-//! `catstore master [PORT]` and `catstore worker PORT`: run a node.
+//! `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
 
 use super::options::{NodeArgs, masters_or_default, parse_duration, parse_size};
 use super::{demo, output};

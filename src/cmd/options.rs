@@ -32,7 +32,7 @@ pub struct AuthArgs {
     pub ca: Option<PathBuf>,
 }
 
-/// Options of every client command.
+/// Options shared by all client commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ClientArgs {
     /// Comma-separated addresses of any nodes in the cluster
@@ -69,7 +69,7 @@ impl DatabaseArgs {
     }
 }
 
-/// Options of both masters and workers.
+/// Options shared by masters and workers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Node options")]
 pub struct NodeArgs {
@@ -114,7 +114,8 @@ pub struct NodeArgs {
     pub log_format: LogFormat,
 }
 
-/// Detaches `arg` from its environment variable if the variable is empty, or is false for a flag.
+/// Detaches `arg` from its environment variable if the variable is empty, or if `arg` is a flag and the variable is
+/// set to false.
 ///
 /// clap treats any variable that is set as an explicit argument. Without this, `CATSTORE_THREADS=` would be a
 /// parse error and `CATSTORE_INSECURE=false` would conflict with `--token-file`.
@@ -205,7 +206,8 @@ fn parse_advertised(text: &str) -> Result<String> {
     if is_address { parse_address(text) } else { Ok(text.to_owned()) }
 }
 
-/// Returns `None` if there is no home directory, or for port 0, which selects a different port on each start.
+/// Returns the default data directory. There is none without a home directory, or for port 0, which selects a
+/// different port on each start.
 fn default_data_dir(role: &str, port: u16) -> Option<PathBuf> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let share = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")))?;

@@ -87,7 +87,7 @@ pub fn confirm(command: &str, question: &str) -> Result<()> {
     }
     let _ = write!(output, "{question} [y/N] ");
     let mut answer = String::new();
-    // A read error leaves the answer empty, which declines.
+    // A read error leaves the answer empty, which is treated as "no".
     let _ = input.lock().read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),

@@ -24,7 +24,7 @@ pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
     bar.with_prefix(output::truncate_line(name))
 }
 
-/// Returns a progress bar that counts keys, of which there are about `total`.
+/// Returns a progress bar that counts keys. `total` is the estimated number of keys, if known.
 pub fn keys_bar(total: Option<u64>) -> ProgressBar {
     let Some(total) = total else { return styled_bar("{human_pos} keys in {elapsed} {wide_msg}") };
     let bar = styled_bar("[{bar:30}] {human_pos} of {human_len} keys, {eta} left {wide_msg}");

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a read or a write may make no progress.
+/// Timeout for a read or write that makes no progress.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 trait Socket: Read + Write {}
@@ -33,7 +33,7 @@ impl Pipeline {
         self.commands += 1;
     }
 
-    /// The number of commands.
+    /// Returns the number of commands.
     pub fn commands(&self) -> usize {
         self.commands
     }

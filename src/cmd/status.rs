@@ -213,7 +213,7 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
         // The worker is reachable but not serving, so it sent no report.
         None => "not open",
     };
-    // A failed leader may still appear live briefly after its successor is elected, based on its last heartbeat.
+    // A failed leader's last heartbeat may make it appear alive for a short time after its successor is elected.
     let leader = status.groups.iter().find(|other| other.group == *group).and_then(|group| group.leader);
     let is_deposed =
         |report: &WorkerReport| report.role == "leader" && leader.is_some_and(|leader| leader != *index);
@@ -239,7 +239,7 @@ fn role(report: &WorkerReport) -> String {
     }
 }
 
-/// Returns the number of the leader's log entries that a member has not applied, according to their last
+/// Returns the number of entries in the leader's log that a member has not applied, based on the latest
 /// heartbeats. Returns `None` for the leader and for members without a replica.
 fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
     let group = status.groups.iter().find(|group| group.group == report.group)?;

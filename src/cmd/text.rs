@@ -88,7 +88,7 @@ pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
-/// Formats a count with a regular noun, for example `1 key` or `2 keys`.
+/// Formats a count followed by a noun that has a regular plural, for example `1 key` or `2 keys`.
 pub fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }

@@ -154,7 +154,7 @@ fn ca_params(key: &KeyPair) -> CertificateParams {
     params
 }
 
-/// Sets the common name and a validity of `days`, starting yesterday to allow for clock skew.
+/// Sets the common name and a validity period of `days` days, starting yesterday to allow for clock skew.
 fn with_validity(mut params: CertificateParams, name: &str, days: i64) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = OffsetDateTime::now_utc() - Duration::DAY;

@@ -122,7 +122,7 @@ fn verify_worker(client: &Client, index: u32, bars: &MultiProgress) -> Result<Ve
     }
 }
 
-/// Returns the error of a verification that failed before it finished.
+/// Returns the error for a verification that failed before it finished.
 fn verification_error(verification: &Verification) -> Error {
     let code =
         verification.error_code.as_deref().and_then(ErrorCode::parse).unwrap_or(ErrorCode::StorageFailure);

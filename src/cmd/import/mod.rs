@@ -1,7 +1,7 @@
 //! `catstore import redis://HOST:PORT`: copies the keys of a running Redis server.
 //!
-//! The keys are read with ordinary commands rather than `DUMP` or `SYNC`, which works with every version from 6.2 and
-//! with hosted services. The copy is therefore not a snapshot.
+//! The keys are read with ordinary commands rather than `DUMP` or `SYNC`. This works with Redis 6.2 and later,
+//! including hosted services, but it means that the copy is not a point-in-time snapshot.
 
 mod source;
 
@@ -19,7 +19,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// The variable that `redis-cli` reads its password from.
+/// The environment variable that `redis-cli` reads its password from.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// Maximum number of attempts to read a key that keeps changing.
 const MAX_ATTEMPTS: usize = 3;
@@ -57,7 +57,7 @@ impl fmt::Debug for Args {
 }
 
 impl Args {
-    /// Imports the keys and prints their number.
+    /// Imports the keys and prints how many were imported.
     pub fn run(self) -> Result<()> {
         if self.url.ends_with(".rdb") && !self.url.contains("://") {
             return Err(rdb_error());
@@ -138,7 +138,7 @@ impl Import<'_> {
         }
     }
 
-    /// Returns whether catstore can store a key with this name, and reports it otherwise.
+    /// Returns whether catstore can store a key with this name. If it cannot, the key is reported as failed.
     fn check_name(&mut self, name: &[u8]) -> bool {
         let max_length = MAX_KEY_LEN - self.prefix.len();
         if !(1..=max_length).contains(&name.len()) {
@@ -188,7 +188,7 @@ impl Import<'_> {
         self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(draft, expires_at_ms))
     }
 
-    /// Copies a key that needs more than one request.
+    /// Copies a key that could not be read as part of a pipeline, retrying if it changes while it is being read.
     fn copy_large(&mut self, source: &mut Source, name: &[u8]) -> Result<()> {
         let mut attempts = 0;
         let reason = loop {

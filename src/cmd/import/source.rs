@@ -42,7 +42,8 @@ impl Location {
                 "" => 0,
                 number => number.parse().ok()?,
             };
-            // A `?` or `#` in a password would make its beginning look like the port.
+            // Reject queries and fragments: an unescaped `?` or `#` in a password would cause the start of the
+            // password to be parsed as the port.
             (url.query().is_none() && url.fragment().is_none()).then_some(Location {
                 address: format!("{}:{}", url.host_str()?, url.port().unwrap_or(DEFAULT_PORT)),
                 tls: matches!(url.scheme(), "rediss" | "valkeys"),
@@ -72,7 +73,7 @@ pub enum ReadError {
     Deleted,
     /// The key changed in a way that requires starting over.
     Changed,
-    /// The key cannot be read, for this reason.
+    /// The key cannot be read. Contains the reason.
     Unreadable(String),
     /// The import cannot continue.
     Fatal(Error),
@@ -106,7 +107,8 @@ impl Source {
         })?;
         let mut source = Source { connection, address };
         if let Some(password) = &location.password {
-            // The reply is not shown: a server that does not support `AUTH` quotes its arguments.
+            // Omit the reply from the error, because a server that does not support `AUTH` echoes the password in
+            // it.
             if let Value::ServerError(_) = source.call(cmd("AUTH").arg(&location.user).arg(password))? {
                 let detail = format!("Redis at {} rejected the password", source.address);
                 return Err(Error::new(ErrorCode::Unauthorized, detail));
@@ -121,7 +123,7 @@ impl Source {
         Ok(source)
     }
 
-    /// Describes the data on the server that an import of `database` does not cover.
+    /// Returns notes for the user about any data that an import of `database` will not include.
     pub fn notes(&mut self, database: u32) -> Result<Vec<String>> {
         let info: String = decode(self.call(&cmd("INFO"))?).unwrap_or_default();
         let mut notes = Vec::new();
@@ -136,12 +138,13 @@ impl Source {
         Ok(notes)
     }
 
-    /// The number of keys in the database, if the server reports it.
+    /// Returns the number of keys in the database, if the server reports it.
     pub fn key_count(&mut self) -> Result<Option<u64>> {
         Ok(decode(self.call(&cmd("DBSIZE"))?).ok())
     }
 
-    /// Returns the next cursor and some key names. The first and the last cursor are 0.
+    /// Returns the next cursor and a batch of key names. A scan starts at cursor 0 and ends when the returned
+    /// cursor is 0.
     pub fn scan(&mut self, cursor: u64, pattern: Option<&[u8]>) -> Result<(u64, Vec<Vec<u8>>)> {
         self.require(
             cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_KEYS).arg(pattern.map(|glob| ("MATCH", glob))),
@@ -149,7 +152,7 @@ impl Source {
     }
 
     /// Reads the small keys among `names` in two round trips, and passes each to `visit` with its expiry time.
-    /// Returns the names that must be read individually, which includes those that caused an error.
+    /// Returns the names of the keys that must be read individually, including those that caused an error.
     pub fn read_small(
         &mut self,
         names: Vec<Vec<u8>>,
@@ -227,7 +230,8 @@ impl Source {
     ) -> Result<(), ReadError> {
         match key_type {
             KeyType::Stream => self.read_stream(name, sink),
-            // A push or a pop shifts the indexes, so that pages would repeat or skip elements.
+            // A concurrent push or pop shifts the indexes, which could repeat or skip elements, so use `WATCH` to
+            // detect changes.
             KeyType::List => {
                 self.query::<Value>(cmd("WATCH").arg(name))?;
                 let read = self.read_pages(name, key_type, sink);
@@ -252,8 +256,8 @@ impl Source {
         }
     }
 
-    /// Reads the groups before the entries, so that concurrent consumers cause entries to be delivered again rather
-    /// than lost.
+    /// Reads a stream. Consumer groups are read before the entries, so that entries consumed during the import are
+    /// redelivered rather than lost.
     fn read_stream(&mut self, name: &[u8], sink: &mut Sink<'_>) -> Result<(), ReadError> {
         for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("GROUPS").arg(name))? {
             let group = JsonBytes(field(&mut info, "name")?);
@@ -361,7 +365,7 @@ fn decode<T: FromRedisValue>(reply: Value) -> Result<T, ReadError> {
             Err(ReadError::Changed)
         }
         Some(error) => Err(ReadError::Unreadable(format!("Redis replied {error}"))),
-        // The parser's error would quote the value.
+        // Discard the parser's error, because it would include the value.
         None => T::from_redis_value(reply)
             .map_err(|_| ReadError::Unreadable("Redis sent an unexpected reply".into())),
     }
@@ -371,7 +375,7 @@ fn field<T: FromRedisValue>(info: &mut Info, name: &str) -> Result<T, ReadError>
     decode(info.remove(name).unwrap_or_default())
 }
 
-/// Converts a reply to `PTTL` that was computed at `now`.
+/// Converts a `PTTL` reply, which is relative to `now`, into an absolute expiry time.
 fn decode_expiry(reply: Value, now: u64) -> Result<Option<u64>, ReadError> {
     match decode::<i64>(reply)? {
         -2 => Err(ReadError::Deleted),
@@ -379,7 +383,7 @@ fn decode_expiry(reply: Value, now: u64) -> Result<Option<u64>, ReadError> {
     }
 }
 
-/// The command that reads about `limit` elements of a hash, list, set or sorted set.
+/// Returns the command that reads about `limit` elements of a hash, list, set or sorted set.
 fn page_command(name: &[u8], key_type: KeyType, cursor: u64, limit: usize) -> Cmd {
     let scan = match key_type {
         KeyType::List => return cmd("LRANGE").arg(name).arg(cursor).arg(cursor + limit as u64 - 1).take(),
@@ -390,7 +394,7 @@ fn page_command(name: &[u8], key_type: KeyType, cursor: u64, limit: usize) -> Cm
     cmd(scan).arg(name).arg(cursor).arg("COUNT").arg(limit).take()
 }
 
-/// Converts the reply to a [`page_command`] into the next cursor, which is 0 at the end, and the elements.
+/// Decodes the reply to a [`page_command`]. Returns the next cursor (0 after the last page) and the elements.
 fn decode_page(
     reply: Value,
     key_type: KeyType,
@@ -422,7 +426,7 @@ fn pairs(strings: Vec<Vec<u8>>) -> impl Iterator<Item = (JsonBytes, JsonBytes)> 
     std::iter::from_fn(move || strings.next().zip(strings.next()))
 }
 
-/// Chooses the length of the next page from the size of the elements on the last one.
+/// Chooses the length of the next page based on the size of the elements in the previous page.
 fn next_page_len(items: &[Item]) -> usize {
     let bytes: usize = items.iter().map(Item::size).sum();
     (PAGE_BYTES * items.len().max(1) / bytes.max(1)).clamp(1, MAX_PAGE_LEN)
