@@ -1,8 +1,8 @@
 //! Backups of one group.
 //!
 //! The leader holds a snapshot, and `catstore backup` pulls its rows in the format of a Raft snapshot transfer. A
-//! backup is therefore consistent within a group. A slow or abandoned one only costs the disk space of the values
-//! that are replaced in the meantime.
+//! backup is therefore consistent within a group. The only cost of a slow or abandoned backup is the disk space
+//! used by values that are replaced in the meantime.
 //!
 //! The rows of collections depend on the storage format, so they are not copied. [`export`] reads the contents of
 //! collections from the same snapshot instead.
@@ -22,12 +22,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// The Raft ID that a backup client uses to read a snapshot. No member has it.
+/// The Raft ID that a backup client uses to read a snapshot. It is never assigned to a member.
 const BACKUP_CLIENT: u64 = 0;
-/// One [`export`] stops after examining this many keys or collecting this many bytes.
+/// A call to [`export`] stops after examining this many keys or collecting this many bytes.
 const EXPORT_KEYS: usize = 1024;
 const EXPORT_BYTES: usize = 256 << 10;
-/// The maximum size of a [`Part`] of a collection and of a string.
+/// The maximum size of a [`Part`], in items for a collection and in bytes for a string.
 const PART_ITEMS: usize = 10_000;
 const PART_BYTES: u64 = 1 << 20;
 
@@ -40,7 +40,7 @@ const PART_BYTES: u64 = 1 << 20;
 /// [`ErrorCode::Migrating`] if the ownership of some of the group's slots is undecided.
 pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Result<BackupView> {
     let published = &snapshot.published;
-    // Frozen slots may already have been written to at their new owner.
+    // The new owner of a frozen slot may already have accepted writes to it.
     if published.awaits_slots() || published.migrations.freezes_any() {
         let detail = "slots of this group are being migrated or reassigned";
         return Err(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment"));
@@ -50,12 +50,12 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
     Ok(BackupView { node: String::new(), id, slots, clock: replica.clock(), bytes })
 }
 
-/// Returns the encoded rows of backup `id` that follow the row `after`. If `after` is `None`, only keeps the backup
-/// from expiring. This is a blocking call.
+/// Returns the encoded rows of backup `id` that follow the row `after`. If `after` is `None`, the call only keeps
+/// the backup from expiring. This is a blocking call.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::NotFound`] if the backup has expired, and the errors of reading a value.
+/// [`ErrorCode::NotFound`] if the backup has expired, or any error that occurs while reading a value.
 pub fn read(replica: &Replica<Keyspace>, id: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
     replica.snapshot_chunk(id, BACKUP_CLIENT, after)
 }
@@ -70,31 +70,31 @@ pub struct ExportRange {
 }
 
 impl ExportRange {
-    /// The keys from `first` up to and including `last`.
+    /// Creates a range that covers the keys from `first` up to and including `last`.
     pub fn new(first: Vec<u8>, last: Vec<u8>) -> ExportRange {
         ExportRange { from: first, cursor: None, last }
     }
 }
 
-/// A piece of a key that consists of many rows.
+/// A piece of a value that is stored in multiple rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Part {
     /// The stored key.
     pub key: Vec<u8>,
-    /// Its metadata.
+    /// The key's metadata.
     pub meta: Meta,
     /// The next bytes of a string, or a [`crate::cluster::view::CollectionPage`] in JSON.
     pub data: Blob,
-    /// Whether this part completes the key.
+    /// Whether this is the last part of the value.
     pub is_last: bool,
 }
 
-/// The result of one [`export`].
+/// The result of a call to [`export`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Export {
     /// The parts, in order.
     pub parts: Vec<Part>,
-    /// The argument of the next call, if any.
+    /// The range to pass to the next call, or `None` if the export is complete.
     pub next: Option<ExportRange>,
 }
 
@@ -103,7 +103,7 @@ pub struct Export {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::NotFound`] if the backup has expired, and the errors of reading a value.
+/// [`ErrorCode::NotFound`] if the backup has expired, or any error that occurs while reading a value.
 pub fn export(replica: &Replica<Keyspace>, id: u64, range: &[u8]) -> Result<Vec<u8>> {
     let range =
         postcard::from_bytes(range).map_err(|_| Error::new(ErrorCode::BadRequest, "invalid export range"))?;
@@ -166,7 +166,7 @@ fn read_part(
     let run = |request: Request| {
         // A stale read uses the clock of the snapshot, so no key expires during the backup.
         let (request, mut response) = (Request { stale: true, ..request }, Response::default());
-        // A page has a bounded size, and must not fail because the machine is slow.
+        // The size of a page is bounded, so no time limit is applied. A slow machine must not make the read fail.
         super::read(snapshot, &request, &mut response, 0, 0, ReadBudget::Large, &|| 0)?;
         match response.into_reply()? {
             Reply::Bytes(data) => Ok(data),
@@ -191,12 +191,12 @@ fn read_part(
     Ok((data, end.cursor))
 }
 
-/// Releases backup `id`. Blocks while files that only the backup needed are deleted.
+/// Releases backup `id`. Blocks until any files that were retained only for the backup have been deleted.
 pub fn end(replica: &Replica<Keyspace>, id: u64) {
     replica.release_backup(id);
 }
 
-/// The decoded result of one [`read`].
+/// The decoded result of a call to [`read`].
 #[derive(Debug)]
 pub struct BackupChunk {
     /// The rows in storage order: all keys come before the chunks of any large value.
@@ -208,11 +208,11 @@ pub struct BackupChunk {
 /// A row of a backup.
 #[derive(Debug)]
 pub enum BackupRow {
-    /// A stored key and its record, which contains the value unless that is chunked or a collection.
+    /// A stored key and its record, which contains the value unless the value is chunked or is a collection.
     Key(Vec<u8>, Record),
     /// The next chunk of the large value with this slot and upload number.
     Chunk((u16, u64), Bytes),
-    /// A row of a collection, whose contents [`export`] returns.
+    /// A row of a collection. Its contents are obtained through [`export`] instead.
     Member,
 }
 

@@ -39,7 +39,7 @@ pub struct Batch<'a> {
     storage_failure: Option<Error>,
     /// The messages that the last transaction published.
     messages: Vec<Message>,
-    /// The number of waiters that were evaluated again and found nothing.
+    /// The number of waiters that were re-evaluated but still could not be served.
     misses: usize,
 }
 
@@ -169,7 +169,8 @@ fn admit_reply(txn: &Txn<'_>, request: &Request, outcome: Outcome) -> Result<Out
     Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
 }
 
-/// Runs a transaction with its bookkeeping: the request ID, and the outbox of a migration.
+/// Runs a transaction and does the associated bookkeeping: records its request ID, and adds its changes to the
+/// outbox of any migration in progress.
 fn run(
     txn: &mut Txn<'_>,
     transaction: &Transaction,
@@ -205,7 +206,7 @@ fn run(
 }
 
 impl Batch<'_> {
-    /// Implements [`Evaluator::evaluate`]. With `callers`, it serves waiters after each transaction.
+    /// Implements [`Evaluator::evaluate`]. If `callers` is given, also serves waiters after each transaction.
     fn evaluate_request(
         &mut self,
         request: &Request,

@@ -1,10 +1,10 @@
 //! Blocking commands.
 //!
-//! By itself, a blocking command replies nil if it finds nothing, as it does inside `MULTI`. With a [`Wait`], the
-//! leader parks it instead; see [`super::waiters`].
+//! By default, a blocking command returns nil if no data is available, as it does inside `MULTI`. If it has a
+//! [`Wait`], the leader parks it instead; see [`super::waiters`].
 //!
 //! Once a command has waited, it follows Redis' rules for a blocked client: it is served from one key at a time,
-//! and ignores a key of another type.
+//! and ignores keys of the wrong type.
 
 use super::types::list::ListCommand;
 use super::types::sorted_set::SortedSetCommand;
@@ -14,11 +14,11 @@ use crate::codec::Blob;
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
-/// Makes the leader park a blocking command that finds nothing. The command must be alone in its request.
+/// Tells the leader to park a blocking command if no data is available. It must be the only command in its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// How long it stays parked before the response is [`Stop::Blocked`](super::Stop::Blocked). With 0 it is not
-    /// parked, and replies [`Reply::NilArray`].
+    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::Stop::Blocked).
+    /// If this is 0, the command is not parked and returns [`Reply::NilArray`].
     pub timeout_ms: u32,
     /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
     pub rank: u64,
@@ -35,14 +35,15 @@ pub(super) enum Interest {
 }
 
 impl Interest {
-    /// Whether all waiters with this interest want the same elements, and each element serves only one.
+    /// Returns whether waiters with this interest compete for the same elements, so that each element is delivered
+    /// to only one waiter.
     pub(super) fn is_competitive(&self) -> bool {
         *self != Interest::Stream
     }
 }
 
 impl Command {
-    /// How long a blocking command may wait, where 0 means no limit. `None` for other commands.
+    /// Returns how long a blocking command may wait, where 0 means no limit. Returns `None` for other commands.
     pub fn block_timeout_ms(&self) -> Option<u64> {
         match self {
             Command::List(command) => command.block_timeout_ms(),
@@ -63,7 +64,7 @@ impl Command {
 }
 
 impl Request {
-    /// The command and its wait, if the request consists of a blocking command that has one.
+    /// Returns the command and its `Wait` if the request consists of a single blocking command with a `Wait`.
     pub fn as_blocking(&self) -> Option<(&Command, Wait)> {
         let [Transaction { commands, preconditions, wait: Some(wait), .. }] = &self.transactions[..] else {
             return None;
@@ -73,7 +74,7 @@ impl Request {
     }
 }
 
-/// What a blocking command waits for, and on which keys.
+/// Returns the event that a blocking command waits for and the keys that it waits on.
 pub(super) fn interest_of(command: &Command) -> Option<(Interest, Keys<'_>)> {
     let interest = match command {
         Command::List(_) => Interest::List,
@@ -87,14 +88,14 @@ pub(super) fn interest_of(command: &Command) -> Option<(Interest, Keys<'_>)> {
     Some((interest, command.blocking_keys()))
 }
 
-/// Whether a blocking command found nothing and continues to wait. It has no reply then, and its request ID is
-/// not used up.
+/// Returns whether a blocking command found no data and must keep waiting. In that case it has no reply, and its
+/// request ID is not recorded.
 pub(super) fn is_unserved(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Executed(replies) if replies.is_empty())
 }
 
 /// Evaluates a blocking command that has just arrived. If it has to wait for the entries after `$`, `resolved`
-/// is set to the command with actual IDs.
+/// is set to a copy of the command in which `$` is replaced with concrete IDs.
 pub(super) fn attempt(
     txn: &mut Txn<'_>,
     command: &Command,
@@ -118,7 +119,7 @@ pub(super) fn attempt(
     Ok(outcome)
 }
 
-/// Evaluates a command that has been waiting, on the key that has changed or else on each of its keys.
+/// Re-evaluates a waiting command against the key `changed`, or against each of its keys if `changed` is `None`.
 pub(super) fn resume(
     txn: &mut Txn<'_>,
     command: &Command,

@@ -5,8 +5,9 @@ use super::{Failure, Limits, Message};
 use crate::error::{Error, ErrorCode};
 use std::cell::Cell;
 
-/// The clock is read once per this many rows, for each value beyond [`UNTIMED_WORK_BYTES`], and before each scan.
-/// A small transaction that only looks up rows therefore never fails because of a slow disk.
+/// The number of rows between time checks. The time is also checked before each scan, and for each value once the
+/// work exceeds [`UNTIMED_WORK_BYTES`]. A small transaction that only looks up rows therefore never fails because
+/// of a slow disk.
 const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
@@ -67,14 +68,14 @@ impl<'a> Budget<'a> {
         self.limits.written_bytes
     }
 
-    /// The microseconds until the time limit.
+    /// Returns the number of microseconds left until the time limit.
     pub(super) fn remaining_us(&self) -> u64 {
         let spent = (self.elapsed_us)().saturating_sub(self.started_us);
         self.limits.time_us.saturating_sub(spent).min(self.max_remaining_us.get())
     }
 
-    /// Records how much time a script has left over. The scripts of a transaction thereby share one limit, even
-    /// though the budget's own clock runs slowly on a busy machine.
+    /// Records how much time was left when a script finished. This makes all scripts in a transaction share one
+    /// time limit, even though the budget's own clock runs slowly on a busy machine.
     pub(super) fn limit_remaining_us(&self, remaining_us: u64) {
         self.max_remaining_us.set(remaining_us);
     }
@@ -157,7 +158,7 @@ impl<'a> Budget<'a> {
         self.charge_work(message.size() as u64)
     }
 
-    /// The failure of a transaction that reads or writes too many bytes.
+    /// Returns the failure for a transaction that reads or writes too many bytes.
     pub(super) fn too_much_data(&self) -> Failure {
         let detail = format!(
             "a transaction may read and rewrite at most {} MiB of stored values, and write at most {} MiB",

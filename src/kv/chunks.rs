@@ -1,7 +1,7 @@
 //! The chunks of large values: how they are read, and how they are kept alive while that happens.
 //!
 //! When a chunked value is replaced or deleted, or an upload is abandoned, the same log entry marks its chunks
-//! as *garbage*. The cleanup deletes them later, a few thousand at a time, unless a reader on the leader has
+//! as *garbage*. Background cleanup deletes them later, a few thousand at a time, unless a reader on the leader has
 //! *pinned* them.
 
 use super::collection::DroppedMembers;
@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-/// How far the number of a chunk may be ahead of the first missing chunk of its upload.
+/// The maximum distance by which a chunk may be ahead of the first missing chunk of its upload.
 pub const MAX_CHUNKS_AHEAD: u32 = 16;
 
 /// Keeps the chunks of a value from being deleted until the last clone is dropped.
@@ -27,7 +27,7 @@ pub type ChunkPin = Arc<dyn Any + Send + Sync>;
 /// A reference to the chunks of a value.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChunkedValue {
-    /// The slot of its key.
+    /// The slot of the value's key.
     pub slot: u16,
     /// Identifies the chunks.
     pub layout: ChunkLayout,
@@ -50,7 +50,7 @@ pub struct ChunkLease {
 }
 
 impl ChunkedValue {
-    /// The number of chunks.
+    /// Returns the number of chunks.
     pub fn chunk_count(&self) -> u32 {
         u32::try_from(self.size.div_ceil(self.layout.chunk_size.max(1).into())).unwrap_or(u32::MAX)
     }
@@ -67,7 +67,7 @@ impl PartialEq for ChunkedValue {
 /// # Errors
 ///
 /// - [`ErrorCode::Repairing`] or [`ErrorCode::ValueUnrecoverable`] if the chunk is corrupt.
-/// - [`ErrorCode::Conflict`] if it has been deleted by another leader, a migration or a clear.
+/// - [`ErrorCode::Conflict`] if the chunk was deleted by another leader, a migration or a clear operation.
 /// - [`ErrorCode::Corrupt`] or [`ErrorCode::StorageFailure`] if the store has failed.
 pub fn read_chunk(
     snapshot: &Snapshot,
@@ -105,7 +105,7 @@ struct PinTable {
 }
 
 impl ChunkPins {
-    /// Pins the chunks of a record that was found in a state with the version counter `version`.
+    /// Pins the chunks of a record. `version` is the version counter of the state that the record was read from.
     pub(super) fn pin(&self, slot: u16, upload: u64, version: u64) -> Result<ChunkPin, Failure> {
         let PinTable { pins, collected } = &mut *self.0.lock();
         // The snapshot is so old that the chunks of its records may be gone already.
@@ -139,7 +139,7 @@ impl ChunkPins {
 pub(crate) struct Upload {
     /// The number under which its chunks are stored.
     pub(super) number: u64,
-    /// When it is discarded, on the group clock.
+    /// The time on the group clock at which the upload is discarded.
     pub(super) expires: u64,
     /// The first missing chunk.
     pub(super) next: u32,
@@ -201,7 +201,7 @@ impl Upload {
         }
     }
 
-    /// The total size of the chunks that have arrived.
+    /// Returns the total size of the chunks that have arrived.
     pub(super) fn bytes(&self) -> u64 {
         self.size + self.ahead.iter().map(|chunk| u64::from(chunk.size)).sum::<u64>()
     }
@@ -215,7 +215,7 @@ pub(super) struct Garbage {
     /// The remaining chunks are numbered `next..end`.
     pub(super) next: u32,
     pub(super) end: u32,
-    /// Their approximate size.
+    /// The approximate size of the remaining data in bytes.
     pub(super) bytes: u64,
     /// Set for a collection, whose ID takes the place of the upload number.
     pub(super) members: Option<DroppedMembers>,
@@ -230,7 +230,7 @@ impl Garbage {
         postcard::to_allocvec(self).map_err(encoding_error)
     }
 
-    /// Writes and counts a new garbage row.
+    /// Writes a new garbage row and updates the counters.
     pub(super) fn create(&self, txn: &mut Txn<'_>, slot: u16, upload: u64) -> Result<(), Failure> {
         let counters = txn.counters_mut();
         counters.unreferenced += 1;

@@ -1,9 +1,9 @@
-//! Removes expired keys, idle sessions and uploads, and unreferenced chunks and members, a bounded number
-//! per log entry.
+//! Removes expired keys, idle sessions and uploads, and unreferenced chunks and members. Each log entry removes a
+//! bounded number of them.
 //!
 //! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
 //! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
-//! the rows of a slot that was given away are removed by the migration's purge. Each scan resumes from a
+//! the rows of a slot that was migrated away are removed when the migration purges them. Each scan resumes from a
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
 use super::chunks::{Garbage, Upload};
@@ -13,8 +13,8 @@ use super::{Failure, Txn, UploadId, sessions};
 use crate::cluster::slots::slot;
 use crate::store::keys::{self, RowRange};
 
-/// The ratio of a step's limit for members to its limit for other rows. Members need only one scan rather than a
-/// lookup each, and a client can drop millions of them with one command.
+/// The factor by which the row limit of a cleanup step is raised for collection members. Members are found with a
+/// single scan rather than one lookup each, and a client can drop millions of them with one command.
 const MEMBERS_PER_STEP_ROW: u32 = 4;
 
 /// Executes [`super::InternalCommand::Cleanup`].
@@ -32,7 +32,7 @@ pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
 }
 
 impl Txn<'_> {
-    /// Removes a bounded number of expired keys. Returns whether more may be due.
+    /// Removes a bounded number of expired keys. Returns whether more expired keys may remain.
     pub fn expire_keys(&mut self) -> Result<bool, Failure> {
         let (first, end) = keys::expiries_until(self.now());
         let from = self.environment.expiry_cursor.clamp(&first[..], &end[..]);
@@ -118,7 +118,7 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             }
             continue;
         }
-        // Garbage of the current batch is still referenced in the latest snapshot.
+        // Chunks that became garbage in the current batch are still referenced in the latest snapshot.
         let is_unreferenced = garbage.unreferenced_since <= applied.counters.version;
         if !txn.serves(slot) || !is_unreferenced || !applied.pins.try_collect(slot, upload, &garbage) {
             continue;

@@ -4,8 +4,8 @@
 //! is the [`State`] of the data type. Members are rows under `space | slot | ID | subkey`. The ID is a version
 //! number, so it is never reused within a slot, even after a migration.
 //!
-//! Because rows are addressed by ID, removing the header deletes a collection atomically. The rows of a small one
-//! are deleted in the same log entry. Otherwise, a garbage row schedules them for background deletion.
+//! Because rows are addressed by ID, removing the header deletes a collection atomically. The rows of a small
+//! collection are deleted in the same log entry. Otherwise, a garbage row schedules them for background deletion.
 //!
 //! LevelDB iterators have no upper bound, so the step after the last live row can visit any number of tombstones.
 //! The header counts the rows exactly, which lets scans stop before that step. A scan that starts in the middle
@@ -30,26 +30,28 @@ pub use crate::store::keys::Space;
 
 /// Maximum length of a hash field, or of a member of a set or sorted set. These are part of a row's key.
 pub const MAX_MEMBER_LEN: usize = 256 << 10;
-/// Maximum length of a hash value, list element or stream entry. Any row fits into one step of a migration.
+/// Maximum length of a hash value, list element or stream entry. This ensures that any row fits into one step of a
+/// migration.
 pub const MAX_ELEMENT_LEN: usize = 4 << 20;
 /// Leaves space for the tags, hashes and scores that precede a member.
 const MAX_SUBKEY_LEN: usize = MAX_MEMBER_LEN + 1024;
 
-/// Inline deletions may grow a transaction to this many bytes. Beyond that, they are left to the cleanup.
+/// Inline deletions may grow a transaction to this many bytes. Beyond that, rows are deleted in the background.
 const MAX_INLINE_DELETE_BYTES: u64 = 256 << 10;
 /// One cleanup step deletes rows whose keys add up to about this many bytes.
 const MAX_CLEANUP_BYTES: u64 = 2 << 20;
 /// Deleting a collection of this size triggers compaction and value-log GC.
 const MIN_COMPACTION_BYTES: u64 = 64 << 20;
-/// Deleting a collection that has had this many rows also triggers them.
+/// Deleting a collection after this many row insertions also triggers compaction and value-log GC.
 const MIN_COMPACTION_ROWS: u64 = 1 << 20;
-/// A collection has guards once it has had this many rows. Fewer tombstones take a few milliseconds to skip.
+/// Guards are added to a collection after this many row insertions. Below this threshold, skipping its tombstones
+/// takes only a few milliseconds.
 pub(super) const MIN_GUARDED_ROWS: u64 = 1 << 14;
-/// Once this many rows of a collection were deleted, a scan that may cross them needs the full budget.
+/// Once this many rows of a collection have been deleted, a scan that may cross them needs the full budget.
 pub(super) const MAX_CHEAP_TOMBSTONES: u64 = 1 << 12;
 /// How long the guards remain after the last other row is deleted, in milliseconds.
 pub(super) const GUARD_RETENTION_MS: u64 = 300_000;
-/// The smallest subkey other than that of a guard.
+/// The smallest subkey that does not belong to a guard.
 const FIRST_SUBKEY: &[u8] = &[0];
 /// A cleanup cursor is truncated to this length. Resuming from an earlier key only rescans some tombstones.
 const MAX_CURSOR_LEN: usize = 64;
@@ -99,7 +101,7 @@ impl Row {
         Ok(Row { subkey: Blob(key.slice(keys::MEMBER_PREFIX_LEN..)), space, size, key, contents: bytes })
     }
 
-    /// The size of the value in bytes.
+    /// Returns the size of the value in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -287,7 +289,7 @@ impl<'k, S: State> Collection<'k, S> {
         txn.lookup(key).map(Self::replacing)
     }
 
-    /// [`Collection::open_or_new`] for a key that has been looked up.
+    /// Like [`Collection::open_or_new`], but for a key that has already been looked up.
     pub(crate) fn from_entry(entry: Entry<'k>) -> Result<Self, Failure> {
         let Some(meta) = entry.meta() else { return Ok(Self::replacing(entry)) };
         if meta.value_type != S::TYPE {
@@ -298,23 +300,23 @@ impl<'k, S: State> Collection<'k, S> {
         Ok(Collection { len: rows.meta.length, state, expires: meta.expires, entry, exists: true, rows })
     }
 
-    /// [`Collection::replace`] for a key that has been looked up.
+    /// Like [`Collection::replace`], but for a key that has already been looked up.
     pub(crate) fn replacing(entry: Entry<'k>) -> Self {
         let rows = Rows { slot: entry.slot(), meta: CollectionMeta::default() };
         Collection { len: 0, state: S::default(), expires: None, entry, exists: false, rows }
     }
 
-    /// Whether the collection was found rather than created.
+    /// Returns whether the collection already existed when it was opened.
     pub fn exists(&self) -> bool {
         self.exists
     }
 
-    /// The total size of the subkeys and values of all rows, in bytes.
+    /// Returns the total size of the subkeys and values of all rows, in bytes.
     pub fn size(&self) -> u64 {
         self.rows.meta.bytes
     }
 
-    /// The number of rows in `space`.
+    /// Returns the number of rows in `space`.
     pub fn rows(&self, space: Space) -> u64 {
         self.rows.count(space)
     }
@@ -414,7 +416,7 @@ impl<'k, S: State> Collection<'k, S> {
         }
     }
 
-    /// Removes a row if it exists, and returns whether it did.
+    /// Removes a row if it exists. Returns whether a row was removed.
     pub(crate) fn delete(&mut self, txn: &mut Txn<'_>, space: Space, subkey: &[u8]) -> Result<bool, Failure> {
         let Some(row) = self.get(txn, space, subkey)? else { return Ok(false) };
         self.remove_row(txn, &row).map(|()| true)
@@ -476,7 +478,7 @@ fn member_too_long() -> Failure {
         .into()
 }
 
-/// The failure for a header or row that contradicts the invariants of its data type.
+/// Returns the failure for a header or row that violates the invariants of its data type.
 pub(crate) fn malformed() -> Failure {
     let error = Error::new(ErrorCode::Internal, "a collection is inconsistent; nothing was written");
     Failure::Abort(error.hint("this is a bug in catstore; please report it, and delete the key"))
@@ -499,7 +501,7 @@ pub(super) struct DroppedMembers {
 enum Guards {
     Absent,
     Present,
-    /// They have been the only rows since this time on the group clock.
+    /// The guards have been the only remaining rows since this time on the group clock.
     AloneSince(u64),
 }
 
@@ -514,7 +516,7 @@ impl Txn<'_> {
         self.budget.charge_rows(count)
     }
 
-    /// Deletes the rows of a collection that no header refers to any more, now or in the background.
+    /// Deletes the rows of a collection that no header refers to any more, either immediately or in the background.
     pub(super) fn release_members(&mut self, slot: u16, meta: CollectionMeta) -> Result<(), Failure> {
         let guards = if meta.inserted >= MIN_GUARDED_ROWS { Guards::Present } else { Guards::Absent };
         if meta.rows == [0, 0] && guards == Guards::Absent {
@@ -566,7 +568,8 @@ impl DroppedMembers {
         self.rows == [0, 0] && self.guards == Guards::Absent
     }
 
-    /// Deletes at most `allowance` rows, and subtracts them from it. Returns the size of the deleted rows.
+    /// Deletes at most `allowance` rows, and decreases `allowance` accordingly. Returns the size of the deleted
+    /// rows.
     pub(super) fn delete_some(
         &mut self,
         txn: &mut Txn<'_>,
@@ -606,7 +609,7 @@ impl DroppedMembers {
         Ok(freed)
     }
 
-    /// Requests the compaction, and deletes the guards once they are due.
+    /// Requests a compaction if one is needed, and deletes the guards once their retention period has passed.
     fn finish(&mut self, txn: &mut Txn<'_>, slot: u16, id: u64) -> Result<(), Failure> {
         if std::mem::take(&mut self.compact) {
             txn.request_compaction();

@@ -45,7 +45,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The keys that the command names, in order.
+    /// Returns the keys that the command refers to, in order.
     pub fn keys(&self) -> Keys<'_> {
         match self {
             Command::String(command) => command.keys(),
@@ -62,7 +62,8 @@ impl Command {
         }
     }
 
-    /// The slots that determine the command's group: those of its keys, and that of a script's database.
+    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script, the
+    /// slot of its database.
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let database = if let Command::Script(script) = self { script.database_slot() } else { None };
         self.keys().into_iter().map(Key::slot).chain(database)
@@ -86,7 +87,7 @@ impl Command {
         }
     }
 
-    /// Whether a second execution is harmless, even if other clients write in between.
+    /// Whether it is safe to execute the command twice, even if other clients write in between.
     pub fn is_idempotent(&self) -> bool {
         self.is_read()
             || matches!(self, Command::Upload(UploadCommand::PutChunk { .. } | UploadCommand::Abort { .. }))
@@ -119,7 +120,7 @@ impl Command {
         }
     }
 
-    /// A lower bound of the size of the largest value that the command stores, in bytes.
+    /// Returns a lower bound on the size of the largest value that the command stores, in bytes.
     pub(super) fn value_size(&self) -> u64 {
         match self {
             Command::String(command) => command.value_size(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 pub struct Limits {
     /// Rows that may be looked up or scanned.
     pub rows: u64,
-    /// Bytes of values that may be read or written, including those that are overwritten again.
+    /// Bytes of values that may be read or written, including values that are later overwritten.
     pub work_bytes: u64,
     /// Bytes that may be added to the log entry.
     pub written_bytes: u64,
@@ -23,8 +23,8 @@ pub struct Limits {
 pub struct Config {
     /// Maximum size of a value in bytes (`--max-value`).
     pub max_value: u64,
-    /// The incarnation that this replica was promoted to, or 0. The group serves no client until it has
-    /// adopted its slots for that incarnation.
+    /// The incarnation that this replica was promoted to, or 0. The group does not serve clients until it has
+    /// adopted the slot assignment for that incarnation.
     pub promoted_incarnation: u64,
     /// The budget for a whole request on its first attempt. It keeps cheap writes from waiting for expensive
     /// ones.
@@ -43,19 +43,20 @@ pub struct Config {
     pub batch_time_us: u64,
     /// The number of rows of one kind that a cleanup or migration step visits.
     pub step_rows: usize,
-    /// Maximum size of the fields that a hash or set keeps in its header. Every write puts all of them into the log.
+    /// Maximum size of the fields that a hash or set keeps in its header. Every write logs the entire header.
     pub max_packed_bytes: usize,
-    /// A collection is deleted inline if it has never had more rows than this, which also bounds its tombstones.
+    /// A collection is deleted inline if it has never had more rows than this. That also bounds the number of
+    /// tombstones that the deletion has to skip.
     pub max_inline_delete_rows: u64,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
-    /// The same for a blocking command, whose reply is the only copy of a popped element.
+    /// Like `max_remembered_bytes`, but for a blocking command, whose reply is the only copy of a popped element.
     pub max_remembered_pop_bytes: usize,
-    /// The same for a script, whose reply often contains a job taken from a queue.
+    /// Like `max_remembered_bytes`, but for a script, whose reply often contains a job taken from a queue.
     pub max_remembered_script_bytes: usize,
-    /// Maximum memory of the parked blocking commands, in bytes.
+    /// Maximum memory used by parked blocking commands, in bytes.
     pub waiter_bytes: usize,
-    /// The node's memory for unsent replies. A write whose reply does not fit is rolled back and retried.
+    /// The node's memory budget for unsent replies. A write whose reply does not fit is rolled back and retried.
     pub reply_memory: Arc<MemoryBudget>,
     /// How scripts are run.
     pub scripts: super::ScriptConfig,

@@ -1,4 +1,4 @@
-//! Counts that are updated in the same log entry as the rows that they count.
+//! Counters that are updated in the same log entry as the rows they track.
 
 use super::{Failure, Txn};
 use crate::access::Tenant;
@@ -17,21 +17,21 @@ pub struct Counters {
     pub index: u64,
     /// The term of the last applied entry.
     pub term: u64,
-    /// The last version that was assigned. Every write to a key raises it.
+    /// The last version that was assigned. Every write to a key increments it.
     pub version: u64,
     /// The group clock, in milliseconds.
     pub clock: u64,
     /// The number of records, including those of slots that are being imported or purged.
     pub keys: u64,
-    /// The bytes of their keys and values, as they are stored.
+    /// The total stored size of the records' keys and values, in bytes.
     pub bytes: u64,
     /// The number of records with a TTL.
     pub expiring: u64,
     /// The number of sessions.
     pub requests: u64,
-    /// The number of chunk sequences that belong to no key: unfinished uploads and garbage.
+    /// The number of chunk sequences that do not belong to any key: unfinished uploads and garbage.
     pub unreferenced: u64,
-    /// The approximate bytes of their chunks.
+    /// The approximate total size of the unreferenced chunks, in bytes.
     pub unreferenced_bytes: u64,
     /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it never jumps.
     pub session_clock: u64,
@@ -131,7 +131,7 @@ pub(super) type Bucket = (u16, u8);
 /// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.
 #[derive(Debug, Default)]
 pub(super) struct KeyCounts {
-    /// Empty buckets have neither an entry nor a row.
+    /// Empty buckets are omitted, both from this map and from the store.
     buckets: HashMap<Bucket, KeyCount>,
 }
 
@@ -162,7 +162,7 @@ impl KeyCounts {
         Ok(KeyCount { keys: new.keys - old.keys, expiring: new.expiring - old.expiring })
     }
 
-    /// The totals over the slots in `slots`.
+    /// Returns the per-database totals for the slots in `slots`.
     pub(super) fn totals(&self, slots: &SlotTable) -> DatabaseCounts {
         let mut totals = DatabaseCounts::default();
         add_owned(&mut totals, self.buckets.iter().map(|(bucket, count)| (*bucket, *count)), slots);
@@ -170,7 +170,7 @@ impl KeyCounts {
     }
 }
 
-/// Adds to `totals` those `counts` whose slot is in `slots`.
+/// Adds `counts` to `totals`, skipping buckets whose slot is not in `slots`.
 pub(super) fn add_owned(
     totals: &mut DatabaseCounts,
     counts: impl IntoIterator<Item = (Bucket, KeyCount)>,

@@ -26,13 +26,13 @@ pub(super) enum Change {
     RenamedFrom,
     RenamedTo,
     CopiedTo,
-    /// How the log records a removal, which has no header that could describe it.
+    /// The logged form of a removal. It carries the metadata, because a deleted record has no header.
     Removed {
         expired: bool,
         value_type: ValueType,
         version: u64,
     },
-    /// How the log records a [`Mutation::LinkValue`], whose header does not include the size.
+    /// The logged form of a [`Mutation::LinkValue`]. It carries the size, because the header does not.
     Linked {
         size: u64,
     },
@@ -41,19 +41,19 @@ pub(super) enum Change {
 /// An effect other than a row change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Instruction {
-    /// Removes every row that is neither kept on clear nor written by this entry.
+    /// Removes all rows except those that are preserved across a clear and those that this entry writes.
     Clear,
     /// Makes these members compute a digest of their rows.
     Digest { id: u64, members: Vec<u64> },
     /// Many rows were deleted, so their space should be reclaimed soon.
     Compact,
-    /// No row of the expiry index before this one belongs to a served slot.
+    /// Advances the expiry cursor to this row. Earlier rows of the expiry index do not belong to any served slot.
     AdvanceExpiryCursor(Blob),
-    /// The cleanup stopped at its limit and should run again immediately.
+    /// Cleanup reached its work limit and should run again immediately.
     ContinueCleanup,
     /// Notifies watchers that the group has taken over slots.
     Acquired { migration: u64, source: Source },
-    /// Notifies watchers that the group has given slots away, and whether they were its last.
+    /// Notifies watchers that the group has handed over slots, and tells them whether it has any left.
     Released { migration: u64, to: u32, is_empty: bool },
     /// Notifies watchers that the group has been promoted.
     Adopted,
@@ -97,7 +97,7 @@ pub(super) enum Mutation<'a> {
 }
 
 impl Mutation<'_> {
-    /// An upper bound of the encoded size of an [`Item::Write`] of this mutation to `row`.
+    /// Returns an upper bound on the encoded size of an [`Item::Write`] that applies this mutation to `row`.
     pub(super) fn encoded_size(&self, row: &[u8]) -> u64 {
         const OVERHEAD: usize = 12;
         // `Change::Removed` also has a type and a version, which takes up to ten bytes.

@@ -22,7 +22,7 @@ pub(super) fn is_internal(transaction: &Transaction) -> bool {
     matches!(transaction.commands[..], [Command::Internal(_)])
 }
 
-/// The checks that precede any access to a row.
+/// Runs the checks that must pass before the transaction accesses any row.
 pub(super) fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
     transaction.check_limits(txn.config().max_value)?;
     if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
@@ -41,7 +41,7 @@ pub(super) fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcom
             Expected::Absent => !entry.exists(),
             Expected::AbsentSince(version) => {
                 let deletions = txn.deletions.as_ref().ok_or(Failure::NeedsLog)?;
-                // A record that had already expired when it was watched does not count as a change.
+                // A record that had already expired when the watch began does not count as a change.
                 !entry.exists()
                     && entry.stored_meta().is_none_or(|meta| meta.version <= version)
                     && !deletions.may_have_existed_since(key, version)
@@ -72,7 +72,8 @@ impl Response {
         match result {
             Ok(outcome) => self.results.push(Ok(outcome)),
             Err(Failure::Abort(error) | Failure::AbortAfterCleanup(error)) => {
-                // The client may retry it, so later transactions must not overtake it. The router rejects them.
+                // The client may retry this transaction, so later ones must not overtake it. The router rejects
+                // them.
                 if error.code() == ErrorCode::Overloaded {
                     self.stop = Some(Stop::Yield);
                 }

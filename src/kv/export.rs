@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde::{Deserialize, Serialize};
 
-/// A page ends with the item that reaches this size.
+/// A page ends once its items reach this total size.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// This many list elements fit into the budget of a read, whatever their size.
 const SAFE_LIST_STEP: u64 = 8;
@@ -23,7 +23,7 @@ const SMALL_LIST_BYTES: u64 = 4 << 20;
 pub struct PageQuery {
     /// The key.
     pub key: Key,
-    /// The cursor of the previous page.
+    /// The cursor returned with the previous page.
     pub cursor: Option<String>,
     /// The maximum number of items. A small hash or set is returned whole.
     pub limit: usize,
@@ -41,8 +41,8 @@ pub(super) enum Cursor {
     Position(Vec<u8>, u64, Option<[u8; blake3::OUT_LEN]>),
     /// The ID of a stream entry.
     Entry(StreamId),
-    /// The state of a consumer group: its rank, a lower bound of its name, and the next item. Only backups use it,
-    /// so it need not fit into a URL.
+    /// A position in the state of a consumer group: the group's rank, a lower bound on its name, and the next item.
+    /// Only backups use this cursor, so it does not need to fit into a URL.
     Group(u64, Vec<u8>, GroupItem),
 }
 
@@ -73,7 +73,7 @@ impl PageBuilder {
     }
 }
 
-/// The type that clients see.
+/// Returns the type that is reported to clients for `value_type`.
 pub fn key_type(value_type: ValueType) -> KeyType {
     match value_type {
         ValueType::String | ValueType::BlockString => KeyType::String,

@@ -10,12 +10,12 @@ pub enum Failure {
     Command(CommandError),
     /// Rolls back the transaction, which fails with this error.
     Abort(Error),
-    /// Fails the transaction but commits its writes, which must not be visible as keys. A bad upload is
-    /// discarded this way.
+    /// Fails the transaction but commits its writes, which must not affect any visible key. This is used to discard
+    /// an invalid upload.
     AbortAfterCleanup(Error),
     /// The group does not own this slot.
     NotOwner(u16),
-    /// The transaction may succeed after a backoff, and the later ones of its request must wait for it.
+    /// The transaction may succeed after a backoff. Later transactions in the same request must wait for it.
     Retry(Error),
     /// The transaction exceeds a reduced budget, and has to run again with the full one.
     NeedsFullBudget,

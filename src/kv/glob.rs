@@ -2,8 +2,8 @@
 
 use crate::error::{Error, ErrorCode, Result};
 
-/// Matches strings against patterns. One match can take time proportional to the product of their lengths, so
-/// all matches of a `Matcher` share a budget.
+/// Matches strings against patterns. A single match can take time proportional to the pattern length times the
+/// string length, so all matches performed by a `Matcher` share one budget.
 #[derive(Debug)]
 pub struct Matcher {
     /// The number of pattern bytes that may still be examined.
@@ -11,12 +11,12 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    /// A matcher that examines at most `max_steps` pattern bytes in total.
+    /// Creates a matcher that examines at most `max_steps` pattern bytes in total.
     pub fn new(max_steps: usize) -> Matcher {
         Matcher { steps_left: max_steps }
     }
 
-    /// The unused part of the budget.
+    /// Returns the remaining budget.
     pub fn steps_left(&self) -> usize {
         self.steps_left
     }
@@ -49,7 +49,7 @@ impl Matcher {
     }
 }
 
-/// Whether `byte` matches the first element of `pattern`, and the length of that element (at least 1).
+/// Returns whether `byte` matches the first element of `pattern`, and the length of that element (at least 1).
 fn first_element(pattern: &[u8], byte: u8) -> (bool, usize) {
     match pattern {
         [] => (false, 1),
@@ -77,7 +77,7 @@ fn first_element(pattern: &[u8], byte: u8) -> (bool, usize) {
     }
 }
 
-/// The literal prefix of `pattern`, which every matching string starts with.
+/// Returns the literal prefix of `pattern`, which every matching string starts with.
 pub fn fixed_prefix(pattern: &[u8]) -> &[u8] {
     let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
     &pattern[..end.unwrap_or(pattern.len())]

@@ -1,8 +1,9 @@
-//! Rows that are ordered by a hash of their member: those of hashes and sets, and the scores of sorted sets.
+//! Rows that are ordered by a hash of the member. They store hashes, sets, and the scores of sorted sets.
 //!
 //! The subkey is `tag | position | member`, where the *position* is a 48-bit hash of the member. A `*SCAN` cursor
-//! is simply a position, so it needs no state, stays valid on every node, and is exact as a JavaScript number. A
-//! scan returns each member at most once. Seeking to a random position finds random members.
+//! is simply a position, so it needs no state, stays valid on every node, and can be represented exactly as a
+//! JavaScript number. A scan returns each member at most once. Random members are found by seeking to a random
+//! position.
 
 use super::collection::{Collection, Order, Row, Space, State};
 use super::glob::Matcher;
@@ -18,7 +19,7 @@ const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
-/// The matching budget for one page.
+/// The budget for pattern matching on one page.
 const MAX_MATCH_STEPS: usize = 8 << 20;
 /// Bounds on the number of extra rows, beyond the requested count, from which random members are picked. Always
 /// taking the first row after a random position would favor members that follow a large gap.
@@ -61,18 +62,18 @@ impl ScanOptions {
 pub struct Hashed {
     /// Where the rows are stored.
     pub space: Space,
-    /// Precedes each subkey, to keep the table apart from others in the same space.
+    /// A prefix for each subkey, which separates this table from others in the same space.
     pub tag: &'static [u8],
 }
 
 impl Hashed {
-    /// The subkey of `member`.
+    /// Returns the subkey of `member`.
     pub fn subkey(&self, member: &[u8]) -> Vec<u8> {
         // A cryptographic hash keeps clients from giving many members the same position.
         [self.tag, &blake3::hash(member).as_bytes()[..POSITION_LEN], member].concat()
     }
 
-    /// The member that `row` belongs to.
+    /// Returns the member that `row` belongs to.
     pub fn member(&self, row: &Row) -> Blob {
         Blob(row.subkey.0.slice((self.tag.len() + POSITION_LEN).min(row.subkey.len())..))
     }
@@ -154,7 +155,7 @@ impl Hashed {
         self.collect(txn, collection, 0, collection.len)
     }
 
-    /// Returns the cursor of the next page, which is zero after the last one, and the matching rows of this page.
+    /// Returns the cursor of the next page (zero if this is the last page) and the matching rows of this page.
     pub(crate) fn scan<S: State>(
         &self,
         txn: &Txn<'_>,
@@ -165,7 +166,7 @@ impl Hashed {
         let count = if is_small { collection.len } else { options.count.clamp(1, MAX_PAGE_LEN) };
         let (mut rows, mut bytes, mut next) = (Vec::new(), 0, 0);
         self.visit(txn, collection, options.cursor, collection.len, |row| {
-            // A cursor cannot separate rows with the same position.
+            // Rows with the same position must be on the same page, because a cursor cannot point between them.
             let is_full = rows.len() as u64 >= count || bytes >= MAX_PAGE_BYTES;
             if is_full && rows.last().is_some_and(|last| self.position(last) != self.position(&row)) {
                 next = self.position(&row);
@@ -221,7 +222,7 @@ pub(crate) fn pick<T: Clone>(txn: &Txn<'_>, mut candidates: Vec<T>, count: i64) 
     Ok(candidates)
 }
 
-/// The reply to a `*SCAN` command.
+/// Builds the reply to a `*SCAN` command.
 pub(crate) fn scan_reply(cursor: u64, elements: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::Bytes(cursor.to_string().into()), Reply::Array(elements)])
 }

@@ -27,9 +27,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-/// The interval of cleanups, and thus of the logged clock, while keys or uploads can expire. In milliseconds.
+/// How often cleanup runs while there are keys or uploads that can expire, in milliseconds. Each run also logs the
+/// group clock.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
-/// The interval of cleanups while only sessions can expire. A longer one would stop the session clock.
+/// How often cleanup runs while only sessions can expire. With a much longer interval, each step would be treated
+/// as a clock jump, and the session clock would not advance.
 const SESSION_CLEANUP_INTERVAL_MS: u64 = super::sessions::MAX_CLOCK_STEP_MS / 2;
 
 /// Returns the rows of a new group that owns `slots`.
@@ -55,7 +57,7 @@ fn decode_slots(row: &[u8]) -> Result<SlotTable> {
     slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
 }
 
-/// The error of a request for a frozen slot.
+/// Returns the error for a request that accesses a frozen slot.
 pub(super) fn migrating(slot: u16) -> Error {
     Error::new(
         ErrorCode::Migrating,
@@ -69,7 +71,7 @@ pub(super) fn migrating(slot: u16) -> Error {
 pub struct Published {
     /// The group's totals.
     pub counters: Counters,
-    /// The keys in the slots that the group owns, per Redis database.
+    /// The number of keys in the slots that the group owns, per Redis database.
     pub databases: DatabaseCounts,
     /// The slots that the group owns.
     pub slots: Arc<SlotTable>,
@@ -78,12 +80,12 @@ pub struct Published {
     /// The replica's settings.
     pub config: Arc<Config>,
     pub(super) pins: Arc<ChunkPins>,
-    /// The number of calls of [`super::Txn::random`] on this replica.
+    /// The number of calls to [`super::Txn::random`] on this replica.
     pub(super) random_draws: Arc<AtomicU64>,
 }
 
 impl Published {
-    /// Whether the group was promoted and has not adopted its slots yet. It serves no client until then.
+    /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
     pub fn awaits_slots(&self) -> bool {
         self.migrations.awaits(self.config.promoted_incarnation)
     }
@@ -116,7 +118,7 @@ impl Published {
     }
 }
 
-/// State that is not replicated. Losing it, or an entry that it was derived from, is harmless.
+/// State that is not replicated. It is safe to lose this state, or a log entry that it was derived from.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     /// The term in which this replica last evaluated a batch.
@@ -258,7 +260,7 @@ impl StateMachine for Keyspace {
         if cleared || slots_changed || !was_frozen && self.applied.migrations.freezes_any() {
             self.hints.waiters.signal_all();
         }
-        // The cursor may have skipped rows that are served now, or be ahead of the clock.
+        // Reset the cursor if it may have skipped rows of slots that are now served, or may be ahead of the clock.
         let unfrozen = was_frozen && !self.applied.migrations.freezes_any();
         if slots_changed || unfrozen || self.clock() < before.clock {
             self.expiry_cursor = Blob::default();
@@ -284,7 +286,7 @@ impl StateMachine for Keyspace {
                 return None;
             };
         let is_due = self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= interval;
-        // A promoted group may hold rows of slots that are no longer its own.
+        // A promoted group may hold rows of slots that it no longer owns.
         (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
     }
 

@@ -33,7 +33,7 @@ pub(super) enum Contents {
 }
 
 impl Contents {
-    /// The row as the store would return it.
+    /// Returns the row in the form in which the store would return it.
     pub(super) fn encoded(&self) -> Option<Cow<'_, [u8]>> {
         match self {
             Contents::Deleted => None,
@@ -59,7 +59,7 @@ struct Write {
     change: Option<Change>,
     /// The position of the previous write to the same row.
     previous: Option<usize>,
-    /// Whether a later write of the same transaction replaces this one, so that it stays out of the log.
+    /// Whether a later write in the same transaction replaces this one, in which case this one is not logged.
     superseded: bool,
 }
 
@@ -100,7 +100,7 @@ impl Overlay {
         self.latest.get(row).map(|position| &self.writes[*position].contents)
     }
 
-    /// The written rows with `from <= row < to`, where `from < to`.
+    /// Returns the written rows with `from <= row < to`. Requires `from < to`.
     pub(super) fn range(
         &self,
         from: &[u8],
@@ -110,7 +110,7 @@ impl Overlay {
         rows.map(|(row, position)| (&row[..], &self.writes[*position].contents))
     }
 
-    /// Returns whether the write supersedes an earlier write in the same transaction.
+    /// Records a write, and returns whether it supersedes an earlier write in the same transaction.
     pub(super) fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) -> bool {
         let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
         let superseded = previous.filter(|position| *position >= self.committed.writes);
@@ -124,7 +124,7 @@ impl Overlay {
         superseded.is_some()
     }
 
-    /// The bytes that the current transaction adds to the log entry.
+    /// Returns the number of bytes that the current transaction adds to the log entry.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }
@@ -134,7 +134,7 @@ impl Overlay {
         self.writes.len() > self.committed.writes || self.instructions.len() > self.committed.instructions
     }
 
-    /// The rows that were written after `savepoint`, without duplicates.
+    /// Returns the rows that were written after `savepoint`, without duplicates.
     pub(super) fn rows_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &[u8]> {
         self.writes
             .iter()
@@ -143,7 +143,7 @@ impl Overlay {
             .map(|write| &write.row[..])
     }
 
-    /// The rows that the current transaction has written, without duplicates.
+    /// Returns the rows that the current transaction has written, without duplicates.
     pub(super) fn pending_rows(&self) -> impl Iterator<Item = &[u8]> {
         self.rows_since(self.committed)
     }

@@ -17,7 +17,7 @@ pub const MAX_PAYLOAD_LEN: usize = 4 << 20;
 /// Maximum total length of the channel names that one transaction publishes to. Delivery takes one round trip per
 /// 2 KiB of names, and must finish before the request times out.
 pub(super) const MAX_CHANNEL_BYTES: u64 = 128 << 10;
-/// A shorter name counts as this many bytes, which limits the number of messages.
+/// The minimum number of bytes charged for a channel name. This bounds the number of messages in a transaction.
 pub(super) const MIN_CHANNEL_COST: u64 = 16;
 
 /// A pub/sub message. Channels are shared by all databases.
@@ -57,7 +57,7 @@ impl Message {
         size_of::<Message>() + self.channel.len() + self.payload.len()
     }
 
-    /// The bytes that the message counts against [`MAX_CHANNEL_BYTES`].
+    /// Returns the number of bytes that the message counts toward [`MAX_CHANNEL_BYTES`].
     pub(super) fn channel_cost(&self) -> u64 {
         MIN_CHANNEL_COST.max(self.channel.len() as u64)
     }

@@ -16,13 +16,13 @@ pub enum ReadBudget {
     Small,
     /// The budget on the blocking pool. A transaction that exceeds it fails.
     Large,
-    /// Like `Large`, but also runs a script, after which the call returns. Virtual machines are cached per thread,
-    /// so use a small pool of long-lived threads.
+    /// Like `Large`, but can also run one script, after which the call returns. Lua virtual machines are cached per
+    /// thread, so use a small pool of long-lived threads.
     Script,
 }
 
 impl ReadBudget {
-    /// The budget that the first transaction of `request` needs if `Small` is not enough.
+    /// Returns the budget that the first transaction of `request` needs if `Small` is not enough.
     pub fn escalated(request: &Request) -> ReadBudget {
         let has_script = request.transactions.first().is_some_and(Transaction::has_script);
         if has_script { ReadBudget::Script } else { ReadBudget::Large }
@@ -41,14 +41,13 @@ pub enum ReadProgress {
     NeedsLog,
 }
 
-/// Runs those transactions of `request` that have no result in `response` yet, and appends their results.
-/// `clock` is the current time on the group clock. A stale read ignores both
-/// `clock` and `wall_clock`. `elapsed_us` returns the
-/// microseconds since the call began, which the time limits apply to.
+/// Runs the transactions of `request` that do not have a result in `response` yet, and appends their results.
+/// `clock` is the current time on the group clock. A stale read ignores both `clock` and `wall_clock`. `elapsed_us`
+/// returns the number of microseconds since the call began, and is used to enforce the time limits.
 ///
 /// # Errors
 ///
-/// The store is corrupt or has failed, which the caller should report to the replica.
+/// Fails if the store is corrupt or has failed. The caller should report the error to the replica.
 pub fn read(
     snapshot: &Snapshot,
     request: &Request,

@@ -88,7 +88,7 @@ impl Entry<'_> {
         self.meta().is_some_and(|meta| !meta.value_type.is_string())
     }
 
-    /// Returns the verified value of a collection's header.
+    /// Returns the value stored in a collection's header, after verifying its checksum.
     pub(super) fn collection_state(&self) -> Result<Blob, Failure> {
         match self.live() {
             Some(Stored { meta, body: Body::Inline(state) }) if checksum(state) == meta.checksum => {
@@ -197,7 +197,7 @@ impl Txn<'_> {
         }
     }
 
-    /// Reads `range` of a value. It must lie within the value.
+    /// Reads `range` of a value. The range must lie within the value.
     pub(super) fn read_range(&self, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
         let Some(Stored { meta, body }) = entry.live().filter(|_| !range.is_empty()) else {
             return Ok(Blob::default());
@@ -239,7 +239,7 @@ impl Txn<'_> {
 
     /// Returns the value of a key as a reply, or nil. A chunked value is pinned instead of read.
     pub(super) fn value_reply(&mut self, entry: Entry<'_>) -> Result<Reply, Failure> {
-        /// A tiny chunk counts as one disk block, because each chunk takes a read.
+        /// Each chunk is charged at least one disk block, because it requires a separate read.
         const MIN_CHUNK_COST: u64 = 4096;
         if self.inlines_values && entry.meta().is_some_and(|meta| meta.chunks.is_some()) {
             self.charge_reply(entry.size())?;
@@ -308,7 +308,8 @@ impl Txn<'_> {
         self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
     }
 
-    /// Stores the header of a collection. Releases the rows of the previous value, unless the ID is the same.
+    /// Stores the header of a collection. Releases the rows of the previous value, unless the collection ID is
+    /// unchanged.
     pub(super) fn store_header(
         &mut self,
         entry: &Entry<'_>,
@@ -319,7 +320,7 @@ impl Txn<'_> {
         self.replace(entry, meta, Body::Inline(state), change).map(drop)
     }
 
-    /// Changes the expiry time of a key, if it exists. A time that has passed deletes it.
+    /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
     pub(super) fn set_expiry(&mut self, entry: &Entry<'_>, expires: Option<u64>) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = entry.live().cloned() else { return Ok(()) };
         if expires.is_some_and(|time| time <= self.now()) {
@@ -425,7 +426,7 @@ impl Txn<'_> {
         self.write(&keys::record(key), Contents::Deleted, change)
     }
 
-    /// Writes the record of `entry` with a new version, which it returns.
+    /// Writes the record of `entry` with a new version, and returns that version.
     fn replace(
         &mut self,
         entry: &Entry<'_>,
@@ -474,7 +475,7 @@ impl Txn<'_> {
         Ok(meta.version)
     }
 
-    /// Marks the chunks of a record as garbage. The caller has just allocated a version.
+    /// Marks the chunks of a record as garbage. The caller must have just allocated a version.
     fn release_chunks(&mut self, slot: u16, meta: &Meta) -> Result<(), Failure> {
         let Some(layout) = meta.chunks else { return Ok(()) };
         let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);

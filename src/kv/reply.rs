@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::borrow::Cow;
 
-/// The reply to one command. Its shape is the one that Redis uses for that command.
+/// The reply to one command. It has the same shape as the Redis reply to that command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// `OK`.
     Ok,
-    /// A short status text other than `OK`.
+    /// A short status message other than `OK`.
     Status(Cow<'static, str>),
     /// A missing value.
     Nil,
@@ -38,16 +38,16 @@ pub enum Reply {
     PairMap(Vec<(Reply, Reply)>),
     /// The command failed and changed nothing. The other commands of the transaction still execute.
     Error(CommandError),
-    /// A stored value with its metadata. A bulk string in Redis.
+    /// A stored value with its metadata. Sent to Redis clients as a bulk string.
     Value(Box<Value>),
-    /// A value was stored. `OK` in Redis.
+    /// A value was stored. Sent to Redis clients as `OK`.
     Stored {
         /// The key's new version.
         version: u64,
         /// Whether the key did not exist before.
         created: bool,
     },
-    /// The command's condition did not hold, so it changed nothing. Nil in Redis.
+    /// The command's condition did not hold, so nothing was changed. Sent to Redis clients as nil.
     ConditionFailed {
         /// The key's version, if it exists.
         current: Option<u64>,
@@ -56,13 +56,13 @@ pub enum Reply {
     Page(Box<Page>),
     /// One group's key counts.
     Counts(Box<GroupCounts>),
-    /// The flushed database has no keys in these slots. The caller must delete the keys of all other slots.
+    /// The slots in which the flushed database is now empty. The caller must delete the keys in all other slots.
     Flushed(SlotSet),
-    /// The state of a migration at its target.
+    /// The state of a migration on the target group.
     Migration(TargetState),
-    /// A boolean from a script. `1` or `0` in RESP2.
+    /// A boolean from a script. Encoded as `1` or `0` in RESP2.
     Boolean(bool),
-    /// The digits of a big number from a script. A bulk string in RESP2.
+    /// The digits of a big number from a script. Encoded as a bulk string in RESP2.
     BigNumber(String),
     /// The end of one group's log.
     Head(Box<super::changes::Head>),
@@ -74,7 +74,7 @@ impl Reply {
         Reply::Integer(value.into())
     }
 
-    /// The approximate memory usage in bytes. Chunked values are not in memory and do not count.
+    /// Returns the approximate memory usage in bytes. Chunked values are not in memory and do not count.
     pub fn size(&self) -> usize {
         size_of::<Reply>()
             + match self {
@@ -112,7 +112,7 @@ impl Reply {
         }
     }
 
-    /// The error for a reply whose shape does not match its command. The command may have been executed.
+    /// Returns the error for a reply whose shape does not match its command. The command may have been executed.
     pub fn unexpected(&self) -> Error {
         log::error!("unexpected reply from the replica: {:?}", std::mem::discriminant(self));
         Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
@@ -120,7 +120,8 @@ impl Reply {
     }
 }
 
-/// The error of a single command, with the same text as in Redis. The first word is the error class, such as `ERR`.
+/// An error from a single command, with the same message as in Redis. The first word is the error class, such as
+/// `ERR`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandError(pub Cow<'static, str>);
 
@@ -135,11 +136,11 @@ impl CommandError {
     pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
     /// A value or an argument is not a number.
     pub const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
-    /// A key has a type that the command does not apply to.
+    /// The command does not support the key's type.
     pub const WRONG_TYPE: CommandError =
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
 
-    /// Creates an error with a fixed text.
+    /// Creates an error with a static message.
     pub const fn new(text: &'static str) -> CommandError {
         CommandError(Cow::Borrowed(text))
     }
@@ -148,10 +149,10 @@ impl CommandError {
 /// A stored value with its metadata.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Value {
-    /// The metadata. Its expiry time is on the group clock; clients need `ttl_ms` instead.
+    /// The metadata. Its expiry time is measured on the group clock, so clients should use `ttl_ms` instead.
     pub meta: Meta,
-    /// Milliseconds until the key expires. `None` if it does not, and for stale reads, because only the
-    /// leader knows the group's current time.
+    /// Milliseconds until the key expires. `None` if the key has no expiry. Also `None` for stale reads, because
+    /// only the leader knows the group's current time.
     pub ttl_ms: Option<u64>,
     /// The contents.
     pub data: ValueData,
@@ -160,7 +161,7 @@ pub struct Value {
 /// The contents of a [`Value`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ValueData {
-    /// The bytes. Only a string that is stored as blocks can have more than [`super::CHUNK_SIZE`] of them.
+    /// The value itself. It can exceed [`super::CHUNK_SIZE`] bytes only if it is a string stored as blocks.
     Inline(Blob),
     /// A reference to chunks that have yet to be read.
     Chunked(ChunkedValue),
@@ -177,13 +178,13 @@ pub enum Outcome {
     PreconditionFailed {
         /// The position of the first precondition that did not hold.
         index: usize,
-        /// The version of its key, if that exists.
+        /// The current version of the precondition's key, if the key exists.
         current: Option<u64>,
     },
 }
 
 impl Outcome {
-    /// The approximate memory usage in bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn size(&self) -> usize {
         match self {
             Outcome::Executed(replies) => replies.iter().map(Reply::size).sum(),
@@ -211,14 +212,14 @@ impl Outcome {
 /// A group's response to a [`super::Request`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Response {
-    /// The results of a prefix of the transactions. An error is final, and its transaction wrote nothing. An
-    /// `Overloaded` error is always the last result.
+    /// The results of the transactions that were executed, which are a prefix of the request. An error is final and
+    /// means that the transaction wrote nothing. An `Overloaded` error is always the last result.
     pub results: Vec<Result<Outcome>>,
-    /// Why the remaining transactions were not executed. `None` if there are none.
+    /// Why the remaining transactions were not executed. `None` if all transactions were executed.
     pub stop: Option<Stop>,
     /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
     pub lag_ms: Option<u64>,
-    /// The messages that the transactions published. The router of the leader sends them.
+    /// The messages that the transactions published. They are delivered by the router on the leader's node.
     #[serde(skip)]
     pub publications: super::Publications,
 }
@@ -228,7 +229,7 @@ impl Response {
     ///
     /// # Errors
     ///
-    /// The transaction's error, or [`Stop::into_error`] if it was not executed.
+    /// Returns the transaction's error, or the result of [`Stop::into_error`] if the transaction was not executed.
     pub fn into_reply(self) -> Result<Reply> {
         match self.results.into_iter().next() {
             Some(result) => result.map(Outcome::into_reply),
@@ -246,22 +247,22 @@ pub enum Stop {
     NotOwner {
         /// The slot.
         slot: u16,
-        /// The group that the slot was recently migrated to, which the routes may not show yet.
+        /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
         new_owner: Option<u32>,
     },
     /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),
     /// A blocking command found nothing during its [`super::Wait`]. Submit it again to continue waiting.
     Blocked {
-        /// Its rank among the waiters, for the next attempt.
+        /// The command's rank among the waiters, to be passed to the next attempt.
         rank: u64,
-        /// The command for the next attempt, if it differs.
+        /// The command to use for the next attempt, if it differs from the original.
         resolved: Option<Box<super::Command>>,
     },
 }
 
 impl Stop {
-    /// The error to report if the rest of the request is not submitted again.
+    /// Returns the error to report if the rest of the request is not submitted again.
     pub fn into_error(self) -> Error {
         match self {
             Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),

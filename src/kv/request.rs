@@ -16,19 +16,20 @@ pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
 /// Replies of up to this many bytes are never rejected for lack of memory.
 pub const SMALL_REPLY_BYTES: usize = 64 << 10;
 
-/// Transactions for one group, which take effect in order.
+/// A list of transactions that one group executes in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Request {
     /// The client's permissions.
     pub caller: Caller,
     /// The transactions. The group may execute only a prefix; see [`super::Response`].
     pub transactions: Vec<Transaction>,
-    /// Execution stops after the transaction whose reply brings the total above this many bytes.
+    /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
+    /// it.
     pub reply_target_bytes: usize,
     /// Whether the sender is out of memory for replies. A write whose reply would exceed [`SMALL_REPLY_BYTES`] is
     /// then rolled back, because its reply cannot be dropped after the commit.
     pub small_replies_only: bool,
-    /// Whether a replica may answer reads from its own state, however old that is.
+    /// Whether a replica may answer reads from its local state, no matter how stale that state is.
     pub stale: bool,
 }
 
@@ -38,7 +39,7 @@ impl Request {
         Request::new(caller, vec![transaction])
     }
 
-    /// Creates a linearizable request without a reply target.
+    /// Creates a linearizable request with no limit on the total size of the replies.
     pub fn new(caller: Caller, transactions: Vec<Transaction>) -> Request {
         Request {
             caller,
@@ -54,7 +55,7 @@ impl Request {
         Request::single(Caller::admin(), Transaction::single(command))
     }
 
-    /// Whether no transaction can write.
+    /// Returns whether all transactions are read-only.
     pub fn is_read_only(&self) -> bool {
         self.transactions.iter().all(Transaction::is_read_only)
     }
@@ -63,9 +64,9 @@ impl Request {
 /// Commands that execute atomically, provided that all preconditions hold.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The client's request ID. A repeat within ten minutes gets the first reply; see [`super::sessions`].
+    /// The client's request ID. A retry within ten minutes receives the original reply; see [`super::sessions`].
     pub id: Option<String>,
-    /// Checked before the first command.
+    /// The conditions that are checked before the first command runs.
     pub preconditions: Vec<Precondition>,
     /// The commands, in order.
     pub commands: SmallVec<[Command; 1]>,
@@ -81,7 +82,7 @@ pub enum Atomicity {
     /// All keys must belong to one group.
     #[default]
     Atomic,
-    /// Each group executes its share atomically.
+    /// Each group executes its part of the transaction atomically.
     PerGroup,
 }
 
@@ -90,7 +91,7 @@ pub enum Atomicity {
 pub struct Precondition {
     /// The key.
     pub key: Key,
-    /// Its required state.
+    /// The state that the key must be in.
     pub expected: Expected,
 }
 
@@ -103,8 +104,8 @@ pub enum Expected {
     Exists,
     /// The key does not exist.
     Absent,
-    /// The key has not existed since the group's version counter had this value. This may fail spuriously,
-    /// for example after a failover.
+    /// The key has not existed since the group's version counter had this value. The check may fail spuriously, for
+    /// example after a failover.
     AbsentSince(u64),
 }
 
@@ -121,7 +122,7 @@ impl Expected {
 }
 
 impl Transaction {
-    /// Creates a transaction with one command. It may be split across groups if the command can scatter.
+    /// Creates a transaction with one command. The transaction may be split across groups if the command allows it.
     pub fn single(command: impl Into<Command>) -> Transaction {
         let command = command.into();
         let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
@@ -138,34 +139,34 @@ impl Transaction {
         Transaction { id, ..self }
     }
 
-    /// The keys of the preconditions and of the commands, in that order and with duplicates.
+    /// Returns the keys of the preconditions, followed by the keys of the commands. Duplicates are not removed.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let guarded = self.preconditions.iter().map(|precondition| &precondition.key);
         guarded.chain(self.commands.iter().flat_map(Command::keys))
     }
 
-    /// The slots that determine the transaction's group, with duplicates.
+    /// Returns the slots that determine which group executes the transaction. Duplicates are not removed.
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let guarded = self.preconditions.iter().map(|precondition| precondition.key.slot());
         guarded.chain(self.commands.iter().flat_map(Command::slots))
     }
 
-    /// Whether no command can write.
+    /// Returns whether all commands are read-only.
     pub fn is_read_only(&self) -> bool {
         self.commands.iter().all(Command::is_read)
     }
 
-    /// Whether a command runs a script.
+    /// Returns whether any command runs a script.
     pub fn has_script(&self) -> bool {
         self.commands.iter().any(|command| matches!(command, Command::Script(_)))
     }
 
-    /// Whether it is safe to send the transaction again after an unknown outcome.
+    /// Returns whether it is safe to send the transaction again after an unknown outcome.
     pub fn is_repeatable(&self) -> bool {
         self.id.is_some() || self.commands.iter().all(Command::is_idempotent)
     }
 
-    /// The encoded size in bytes.
+    /// Returns the encoded size in bytes.
     pub fn size(&self) -> usize {
         postcard::experimental::serialized_size(self).unwrap_or_default()
     }
@@ -175,7 +176,7 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`], naming the limit;
+    /// Returns [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`] if a limit is exceeded, and
     /// [`ErrorCode::BadRequest`] if a command that must run alone is combined with others.
     pub fn check_limits(&self, max_value: u64) -> Result<()> {
         if self.commands.len() > 1 && self.commands.iter().any(Command::is_exclusive) {
@@ -200,7 +201,7 @@ impl Transaction {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::ValueTooLarge`].
+/// Returns [`ErrorCode::ValueTooLarge`] if `size` exceeds `limit`.
 pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
     if size <= limit {
         return Ok(());
@@ -209,7 +210,8 @@ pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
         .hint("raise the limit with the worker's --max-value option"))
 }
 
-/// The error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or a command with twice as many arguments.
+/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or a command with twice as many
+/// arguments.
 pub fn too_many_keys() -> Error {
     let (keys, arguments) = (MAX_TRANSACTION_KEYS, 2 * MAX_TRANSACTION_KEYS);
     let detail =
@@ -217,7 +219,7 @@ pub fn too_many_keys() -> Error {
     Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
 }
 
-/// The error for a transaction that exceeds [`MAX_TRANSACTION_BYTES`].
+/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_BYTES`].
 pub fn too_many_bytes() -> Error {
     let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
     Error::new(ErrorCode::RequestTooLarge, detail)

@@ -1,5 +1,5 @@
-//! Importing and purging the rows of migrating slots. Derived rows and counts do not migrate, and are
-//! maintained here instead.
+//! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
+//! updated as each row is imported or purged.
 
 use super::chunks::{Garbage, Upload};
 use super::counters::{Quota, adjust_quota};
@@ -10,8 +10,8 @@ use crate::codec::Blob;
 use crate::error::Result;
 use crate::store::{keys, record};
 
-/// Whether a row from another group can be imported: it is well formed, and holds an intact value rather than
-/// a pointer.
+/// Returns whether a row from another group can be imported. The row must be well formed and must hold an intact
+/// value rather than a pointer.
 pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
     if keys::holds_value(row) {
         return record::decode_meta(value).is_ok_and(|(meta, offset)| {
@@ -25,7 +25,7 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// The size of the chunks that an upload or garbage row refers to. `None` for other rows.
+/// Returns the size of the chunks that an upload or garbage row refers to, or `None` for any other row.
 fn unreferenced_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
     if keys::is_upload(row) {
         return Ok(Some(Upload::decode(value)?.bytes()));
@@ -34,8 +34,8 @@ fn unreferenced_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
 }
 
 impl Txn<'_> {
-    /// Sets a row to the value that it has in another group, which must be [valid](is_valid). `to_local_time`
-    /// converts from that group's clock.
+    /// Imports a row from another group. The row must be [valid](is_valid). `to_local_time` converts a timestamp
+    /// from that group's clock to this group's clock.
     pub fn import_row(
         &mut self,
         row: &[u8],

@@ -1,10 +1,10 @@
 //! Request IDs, which make it safe to repeat a write whose outcome is unknown.
 //!
-//! A request ID consists of a session and a number. A session has one request in flight at a time and numbers
-//! its requests, so only the last one can still be repeated. Each session has one row with that request's
-//! reply, and one row that orders it by age and moves at most once per [`RETENTION_MS`]. The client library
-//! sends `SESSION:NUMBER`; any other ID is a session with a single request. See Ongaro, "Consensus: Bridging
-//! Theory and Practice", section 6.3.
+//! A request ID consists of a session and a number. A session has one request in flight at a time and numbers its
+//! requests, so only the last one can still be repeated. Each session has two rows: one holds that request's reply,
+//! and the other indexes the session by age and is rewritten at most once per [`RETENTION_MS`]. The client library
+//! sends `SESSION:NUMBER`; any other ID is treated as a session with a single request. See Ongaro, "Consensus:
+//! Bridging Theory and Practice", section 6.3.
 
 use super::counters::{Quota, adjust_quota};
 use super::entry::encoding_error;
@@ -20,29 +20,31 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-/// A session is remembered for this many milliseconds of the session clock after its last request.
+/// How long a session is retained after its last request, in milliseconds on the session clock.
 pub const RETENTION_MS: u64 = 10 * 60 * 1000;
 
-/// A longer gap between two log entries does not age sessions. It is either downtime, during which no retry could
-/// succeed, or a wrong wall clock, which must not make a retry execute twice.
+/// A gap between two log entries that is longer than this does not advance the session clock. Such a gap is caused
+/// either by downtime, during which no retry could succeed, or by an incorrect wall clock, which must not cause a
+/// request to execute twice.
 pub(super) const MAX_CLOCK_STEP_MS: u64 = 2 * 60 * 1000;
 
 /// An expiry step ends once it has read this many bytes of remembered replies.
 const MAX_EXPIRY_BYTES: usize = 8 << 20;
 
-/// A clear copies every session, but at most this many bytes of rows larger than [`SMALL_ROW_BYTES`]. Both limits
-/// take effect when an entry is applied, so all replicas must agree on them.
+/// Clearing the keyspace preserves every session, but rows larger than [`SMALL_ROW_BYTES`] are copied in full only
+/// up to this many bytes in total. Both limits take effect when an entry is applied, so all replicas must agree on
+/// them.
 const MAX_BYTES_KEPT_ON_CLEAR: usize = 4 << 20;
 const SMALL_ROW_BYTES: usize = 512;
 
 type SessionId = [u8; 16];
 
-/// The row of a session.
+/// The stored state of a session.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Session {
     /// The number of the last request.
     pub number: u64,
-    /// When it was executed, on the session clock.
+    /// When the last request was executed, on the session clock.
     pub time: u64,
     /// The tenant whose quota the session counts against.
     pub tenant: Tenant,
@@ -54,8 +56,8 @@ pub struct Session {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Remembered {
     Outcome(Outcome),
-    /// The outcome of an HTTP batch, whose commands took consecutive versions after this one. Which keys it
-    /// created is not remembered.
+    /// The outcome of an HTTP batch, whose commands were assigned consecutive versions following `version_before`.
+    /// It does not record which keys were newly created.
     Batch {
         version_before: u64,
     },
@@ -67,7 +69,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Corrupt`] if it is malformed.
+    /// Returns [`ErrorCode::Corrupt`] if the row is malformed.
     pub fn decode(row: &[u8]) -> Result<Session> {
         postcard::from_bytes(row)
             .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a session record").cause(error))
@@ -91,14 +93,14 @@ pub(super) struct NewRequest {
     opens_session: bool,
 }
 
-/// What is known about a request ID.
+/// The result of looking up a request ID.
 pub(super) enum Lookup {
     New(NewRequest),
     Repeat(Outcome),
 }
 
 /// Looks up the request ID of `transaction`. This does not depend on the ownership of any slot: a group that
-/// executed a request can repeat its reply after the slot has migrated.
+/// executed a request can return the same reply even after the slot has migrated.
 pub(super) fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Lookup, Failure> {
     let slot = transaction.keys().next().map_or(SLOT_COUNT, |key| key.slot());
     let (session, number) = parse_id(txn.caller().tenant(), id, slot);
@@ -133,7 +135,7 @@ pub(super) fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Res
 }
 
 impl NewRequest {
-    /// Stores the outcome for a repeat of the request.
+    /// Stores the outcome so that it can be returned if the request is retried.
     pub(super) fn remember(
         self,
         txn: &mut Txn<'_>,
@@ -171,7 +173,8 @@ impl NewRequest {
     }
 }
 
-/// The reply to each command of an HTTP batch, or `None` for a command that cannot occur in one.
+/// Reconstructs the reply to each command of an HTTP batch. Yields `None` for a command that cannot occur in a
+/// batch.
 fn batch_replies(transaction: &Transaction, version_before: u64) -> impl Iterator<Item = Option<Reply>> {
     transaction.commands.iter().zip(version_before + 1..).map(|(command, version)| match command {
         Command::String(StringCommand::Set(Set { get: false, .. })) => {
@@ -196,14 +199,15 @@ fn now(txn: &Txn<'_>) -> u64 {
     txn.counters().session_clock
 }
 
-/// Counts a new session and schedules its expiry. Returns the number of sessions of `tenant`.
+/// Counts a new session and schedules its expiry. Returns the number of sessions that `tenant` now has.
 fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
     txn.counters_mut().requests += 1;
     txn.put(&keys::session_age(now(txn), id), Vec::new())?;
     adjust_quota(txn, Quota::Sessions, tenant, 1)
 }
 
-/// Merges a session row from another group. The one with the higher request number wins.
+/// Merges a session row from another group. If the session already exists here, the row with the higher request
+/// number wins.
 pub(super) fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failure> {
     let imported = Session::decode(row)?;
     match Session::load(txn, id)? {
@@ -211,11 +215,12 @@ pub(super) fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<()
         Some(_) => {}
         None => drop(open(txn, id, imported.tenant)?),
     }
-    // The clocks of the two groups may differ. Restarting the retention period never forgets a session early.
+    // The clocks of the two groups may differ. Restart the retention period so that the session cannot expire
+    // early.
     Session { time: now(txn), ..imported }.save(txn, id)
 }
 
-/// Forgets a bounded number of idle sessions. Returns whether more may be due.
+/// Removes a bounded number of expired sessions. Returns whether more may remain.
 pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let Some(cutoff) = now(txn).checked_sub(RETENTION_MS).filter(|_| txn.counters().requests > 0) else {
         return Ok(false);
@@ -248,7 +253,7 @@ pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     Ok(rows.len() >= txn.config().step_rows)
 }
 
-/// Counts the large session rows that a clear has to copy.
+/// Tracks the total size of the large session rows that are copied when the keyspace is cleared.
 #[derive(Default)]
 pub(super) struct ClearAllowance {
     bytes: usize,
@@ -274,14 +279,15 @@ impl ClearAllowance {
     }
 }
 
-/// Whether a clear would keep every remembered reply. The caller limits the number of sessions.
+/// Returns whether clearing the keyspace would preserve every remembered reply. The caller is responsible for
+/// limiting the number of sessions.
 pub(super) fn survive_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
     if txn.counters().requests == 0 {
         return Ok(true);
     }
     txn.require_full_budget()?;
     let (mut allowance, mut fits) = (ClearAllowance::default(), true);
-    // A clear has a batch to itself, so the view is current.
+    // A command that clears the keyspace runs in its own batch, so the view is up to date.
     txn.view().scan(keys::SESSIONS.0, keys::SESSIONS.1, &mut |_, row| {
         fits = allowance.admits(row);
         if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -289,8 +295,8 @@ pub(super) fn survive_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
     Ok(fits)
 }
 
-/// Splits a request ID into its session and number. The same ID names different sessions for different
-/// tenants and, unless it is numbered, for different slots.
+/// Splits a request ID into its session and number. The same ID maps to different sessions for different tenants
+/// and, unless it is numbered, for different slots.
 fn parse_id(tenant: Tenant, id: &str, slot: u16) -> (SessionId, u64) {
     let (mut session, number) = parse_numbered(id).unwrap_or_else(|| {
         let mut session = [0; 16];
@@ -308,8 +314,8 @@ fn parse_id(tenant: Tenant, id: &str, slot: u16) -> (SessionId, u64) {
     (session, number)
 }
 
-/// Parses 32 lowercase hexadecimal digits, a colon, and a positive number without leading zeros. Any other
-/// spelling is a different ID.
+/// Parses 32 lowercase hexadecimal digits, a colon, and a positive number without leading zeros. Only this
+/// canonical form is accepted, so that distinct IDs never parse to the same value.
 fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
     let (session, number) = id.split_once(':')?;
     let is_canonical = session.len() == 32
@@ -319,7 +325,7 @@ fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
     Some((session.to_be_bytes(), number.parse().ok()?))
 }
 
-/// A checksum that distinguishes a retry from a different transaction with the same request ID.
+/// Computes a checksum that distinguishes a retry from a different transaction with the same request ID.
 fn fingerprint(transaction: &Transaction) -> Result<u32> {
     struct Crc(crc32fast::Hasher);
     impl std::io::Write for Crc {
@@ -335,7 +341,7 @@ fn fingerprint(transaction: &Transaction) -> Result<u32> {
 
     let crc = Crc(crc32fast::Hasher::new());
     let crc = match &transaction.commands[..] {
-        // A repeated request body is streamed into a new upload, but has the same checksum.
+        // A retry streams the same body into a new upload, so ignore the upload ID and rely on the body's checksum.
         [Command::Upload(UploadCommand::Finish(finish @ FinishUpload { checksum: Some(_), .. }))] => {
             postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, crc)
         }

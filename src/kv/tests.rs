@@ -38,7 +38,7 @@ struct Group {
     clock: u64,
     term: u64,
     space: DiskAdmission,
-    /// The size of the last batch's log entry, or 0 if it needed none.
+    /// The size of the last batch's log entry, or 0 if the batch was not logged.
     entry_bytes: usize,
 }
 
@@ -136,7 +136,7 @@ impl Group {
         }
     }
 
-    /// Advances the clock, and runs cleanups until none is due. Returns their number.
+    /// Advances the clock, and runs cleanup steps until no more are due. Returns the number of steps run.
     fn clean_up_after(&mut self, milliseconds: u64) -> usize {
         self.clock += milliseconds;
         std::iter::from_fn(|| self.machine.due(self.clock).map(|request| self.submit(&request))).count()
@@ -155,7 +155,7 @@ impl Group {
         matches!(self.transact(watch.clone()).unwrap(), Outcome::Executed(_))
     }
 
-    /// All rows but the counters, with their values resolved.
+    /// Returns all rows except the counters row, with their values resolved.
     fn rows(&self) -> Rows {
         let (state, mut rows) = (self.generations.live(), Rows::new());
         let mut visit = |row: &[u8], value: &[u8]| {
@@ -246,7 +246,7 @@ fn command_error_does_not_abort_the_transaction() {
 }
 
 #[test]
-fn exceeded_budget_fails_only_its_transaction() {
+fn exceeding_the_budget_fails_only_that_transaction() {
     let mut group = Group::new();
     group.run(set("large", vec![1; MIB]));
     let expand =
@@ -323,7 +323,7 @@ fn full_disk_rejects_only_transactions_that_add_data() {
 }
 
 #[test]
-fn every_key_access_checks_the_caller() {
+fn every_key_access_checks_permissions() {
     let mut group = Group::new();
     for (role, command) in [
         (Role::Read, set("app/a", "1")),
@@ -405,7 +405,7 @@ fn watch_detects_a_key_that_was_created_and_deleted() {
 }
 
 #[test]
-fn repeated_request_gets_the_first_reply_for_ten_minutes() {
+fn repeated_request_gets_the_original_reply_for_ten_minutes() {
     let mut group = Group::new();
     let numbered = |number| with_id(&format!("{:032x}:{number}", 7), [increment("n")]);
     let reply = |group: &mut Group, transaction| {
@@ -417,7 +417,7 @@ fn repeated_request_gets_the_first_reply_for_ten_minutes() {
     assert_eq!(reply(&mut group, numbered(1)), Err(ErrorCode::UnknownOutcome));
     assert_eq!(reply(&mut group, with_id(&numbered(2).id.unwrap(), [delete("n")])), Err(ErrorCode::Conflict));
     group.run(KeyspaceCommand::Clear);
-    // A jump of the clock does not count.
+    // A clock jump does not count toward the retention period.
     group.clean_up_after(20 * 24 * 3600 * 1000);
     for _ in 1..sessions::RETENTION_MS / 60_000 {
         group.clean_up_after(60_000);
@@ -540,7 +540,7 @@ fn listing_pages_through_database_zero() {
 }
 
 #[test]
-fn overloaded_transaction_ends_its_request() {
+fn overloaded_error_stops_the_rest_of_the_request() {
     let (mut group, elapsed) = (Group::new(), std::cell::Cell::new(0));
     let (snapshot, config) = (group.snapshot(), Config { batch_time_us: u64::MAX, ..Config::default() });
     group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
@@ -590,7 +590,7 @@ proptest! {
     }
 
     #[test]
-    fn scans_merge_own_writes(
+    fn scans_see_uncommitted_writes(
         stored in prop::collection::btree_set(0..12u8, 0..8),
         written in prop::collection::vec((0..12u8, any::<bool>()), 0..8),
         (from, to, limit) in (0..12u8, 0..13u8, 1..10usize),
@@ -641,7 +641,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_entries_never_panic(body in prop::collection::vec(0..6u8, 0..40)) {
+    fn applying_arbitrary_entries_never_panics(body in prop::collection::vec(0..6u8, 0..40)) {
         let mut group = Group::new();
         let payload = [crate::replica::begin_payload(entry::FORMAT, 0, 0), body].concat();
         let _ = group.machine.apply(&*group.generations.live(), Position::default(), &payload.into());

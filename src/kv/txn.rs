@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 /// absolute expiry time reads back exactly as it was set.
 const CLOCK_TOLERANCE_MS: i64 = 5;
 
-/// The inputs that all transactions of a batch, or of a read, share.
+/// The inputs shared by all transactions in a batch or a read request.
 pub(super) struct Environment<'a> {
     pub(super) view: &'a dyn View,
     /// The in-memory state that corresponds to `view`.
@@ -30,7 +30,7 @@ pub(super) struct Environment<'a> {
     /// The current time on the group clock.
     pub(super) now: u64,
     pub(super) wall_clock: u64,
-    /// Whether this is a stale read, for which `now` is only the time of the last applied entry.
+    /// Whether this is a stale read, in which case `now` is only the time of the last applied entry.
     pub(super) stale: bool,
     /// See [`Instruction::AdvanceExpiryCursor`].
     pub(super) expiry_cursor: &'a [u8],
@@ -54,7 +54,7 @@ impl<'a> GroupState<'a> {
     }
 }
 
-/// What a transaction changed besides its rows.
+/// The changes that a transaction made to state other than rows.
 pub(super) struct StateChanges {
     pub(super) counters: Counters,
     pub(super) slots: Option<SlotTable>,
@@ -72,19 +72,19 @@ pub struct Txn<'a> {
     caller: &'a Caller,
     pub(super) budget: &'a Budget<'a>,
     pub(super) overlay: &'a mut Overlay,
-    /// A copy, so that dropping the transaction rolls it back.
+    /// A copy of the group's state, so that dropping the transaction discards its changes.
     state: GroupState<'a>,
     /// `None` for a read from a snapshot.
     pub(super) deletions: Option<&'a mut DeletionHistory>,
     /// The limit on the bytes that the transaction adds to the log entry.
     pub(super) max_written_bytes: u64,
-    /// Whether the transaction is a client's write that has yet to pass [`migration::throttle`].
+    /// Whether the transaction is a client write that has not yet been checked by [`migration::throttle`].
     pub(super) may_throttle: bool,
     touched_migrating_slot: bool,
     /// See [`Txn::take_written_rows`].
     rows_taken: Savepoint,
     pub(super) has_chunked_reply: bool,
-    /// Whether replies hold the bytes of chunked values, which a script needs, instead of a reference.
+    /// Whether replies contain the bytes of chunked values instead of references to them. Scripts require this.
     pub(super) inlines_values: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
@@ -142,38 +142,39 @@ impl<'a> Txn<'a> {
         result
     }
 
-    /// The replica's settings.
+    /// Returns the replica's settings.
     pub fn config(&self) -> &'a Config {
         &self.environment.applied.config
     }
 
-    /// The client that sent the transaction.
+    /// Returns the client that sent the transaction.
     pub fn caller(&self) -> &'a Caller {
         self.caller
     }
 
-    /// The rows as they were before the batch.
+    /// Returns a view of the rows as they were before the batch.
     pub fn view(&self) -> &'a dyn View {
         self.environment.view
     }
 
-    /// The current time on the group clock, in milliseconds.
+    /// Returns the current time on the group clock, in milliseconds.
     pub fn now(&self) -> u64 {
         self.environment.now
     }
 
-    /// The group clock of the last applied entry.
+    /// Returns the group clock time of the last applied entry.
     pub fn logged_clock(&self) -> u64 {
         self.environment.applied.counters.clock
     }
 
-    /// The milliseconds by which the wall clock is ahead of the group clock.
+    /// Returns how far the wall clock is ahead of the group clock, in milliseconds.
     pub fn wall_clock_offset(&self) -> i64 {
         let offset = self.environment.wall_clock as i64 - self.now() as i64;
         if offset.abs() <= CLOCK_TOLERANCE_MS { 0 } else { offset }
     }
 
-    /// A pseudo-random number (SplitMix64), which is reproducible in the simulator and unsuitable for secrets.
+    /// Returns a pseudo-random number (SplitMix64). It is reproducible in the simulator and is not
+    /// cryptographically secure.
     pub fn random(&self) -> u64 {
         let draw = self.environment.applied.random_draws.fetch_add(1, Ordering::Relaxed);
         let mut bits = draw.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.now());
@@ -182,12 +183,12 @@ impl<'a> Txn<'a> {
         bits ^ (bits >> 31)
     }
 
-    /// The group's counters, including the changes of this transaction.
+    /// Returns the group's counters, including this transaction's changes.
     pub fn counters(&self) -> &Counters {
         &self.state.counters
     }
 
-    /// Mutable access to [`Txn::counters`].
+    /// Returns a mutable reference to [`Txn::counters`].
     pub fn counters_mut(&mut self) -> &mut Counters {
         &mut self.state.counters
     }
@@ -199,39 +200,39 @@ impl<'a> Txn<'a> {
         counters.version
     }
 
-    /// The slots that the group owns.
+    /// Returns the slots that the group owns.
     pub fn slots(&self) -> &SlotTable {
         &self.state.slots
     }
 
-    /// Mutable access to [`Txn::slots`]. The row is written when the batch is closed.
+    /// Returns a mutable reference to [`Txn::slots`]. Changes are persisted when the batch is closed.
     pub fn slots_mut(&mut self) -> &mut SlotTable {
         self.state.slots.to_mut()
     }
 
-    /// The group's migrations.
+    /// Returns the group's migrations.
     pub fn migrations(&self) -> &Migrations {
         &self.state.migrations
     }
 
-    /// Mutable access to [`Txn::migrations`]. The row is written when the batch is closed.
+    /// Returns a mutable reference to [`Txn::migrations`]. Changes are persisted when the batch is closed.
     pub fn migrations_mut(&mut self) -> &mut Migrations {
         self.state.migrations.to_mut()
     }
 
-    /// The number of keys in the slots that the group owns.
+    /// Returns the number of keys in the slots that the group owns.
     pub fn database_counts(&self) -> DatabaseCounts {
         let mut totals = self.environment.applied.databases;
         add_owned(&mut totals, self.overlay.count_deltas.iter().copied(), self.slots());
         totals
     }
 
-    /// Whether the group owns `slot` and has not frozen it.
+    /// Returns whether the group owns `slot` and has not frozen it.
     pub fn serves(&self, slot: u16) -> bool {
         self.slots().owner(slot).is_some() && !self.migrations().freezes(slot)
     }
 
-    /// Checks that the caller may use `key` and that the group serves it, and returns its slot.
+    /// Checks that the caller may use `key` and that the group serves it, and returns the key's slot.
     pub(super) fn check_access(&mut self, key: &Key) -> Result<u16, Failure> {
         self.caller.check_key(key)?;
         let slot = key.slot();
@@ -250,7 +251,7 @@ impl<'a> Txn<'a> {
         Ok(slot)
     }
 
-    /// Whether the transaction accessed a key in a slot whose changes are being recorded for a migration.
+    /// Returns whether the transaction accessed a key in a slot whose changes are being recorded for a migration.
     pub fn touched_migrating_slot(&self) -> bool {
         self.touched_migrating_slot
     }
@@ -310,14 +311,15 @@ impl<'a> Txn<'a> {
         if from >= to {
             return Ok(());
         }
-        // The store does not report the tombstones that a scan skips, so only the clock limits that work.
+        // The store does not report the tombstones that a scan skips, so that work is bounded only by the time
+        // limit.
         self.budget.check_time()?;
         let mut written = self.overlay.range(from, to);
         let mut written =
             std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
         let mut emit = |row: &[u8], value: &[u8]| self.budget.charge_row().and_then(|()| visit(row, value));
-        // Emits the written rows up to a stored row, and then that row unless it is shadowed. `None` stands for
-        // the end of the stored rows.
+        // Emits the overlay's rows up to `stored`, followed by `stored` itself unless the overlay shadows it.
+        // `None` marks the end of the stored rows.
         let mut advance = |stored: Option<(&[u8], &[u8])>| {
             let is_due =
                 |row: &[u8]| stored.is_none_or(|(next, _)| if reverse { row >= next } else { row <= next });
@@ -357,7 +359,7 @@ impl<'a> Txn<'a> {
         self.write(row, Contents::Deleted, None)
     }
 
-    /// Writes a row in the record format, without updating any count.
+    /// Writes a row in the record format, without updating any counters.
     pub(super) fn put_value(&mut self, row: &[u8], meta: &Meta, value: Blob) -> Result<(), Failure> {
         self.budget.charge_work(value.len() as u64)?;
         self.write(row, Contents::Value { header: record::encode(meta, &[]), value }, None)
@@ -411,7 +413,7 @@ impl<'a> Txn<'a> {
         self.instruct(Instruction::Clear);
     }
 
-    /// Whether half of the budget has been spent, in which case a resumable step should stop.
+    /// Returns whether half of the budget has been spent, in which case a resumable step should stop.
     pub fn is_half_spent(&self) -> bool {
         self.budget.is_half_spent(self.overlay.pending_bytes())
     }

@@ -1,4 +1,4 @@
-//! Online verification: reads every value of one replica and compares it with its checksum.
+//! Online verification: reads every value of one replica and checks it against its checksum.
 
 use super::Keyspace;
 use crate::cluster::verification::VerificationStats;

@@ -1,7 +1,7 @@
 //! The blocking commands that are parked at the leader. They are not replicated.
 //!
-//! A waiter is queued in one *line* for each of its keys. A write to a key *signals* its lines, and the batch then
-//! evaluates their waiters again, by rank.
+//! A waiter joins one wait queue for each of its keys. A write to a key signals the key's queues, and their waiters
+//! are then re-evaluated in rank order.
 
 use super::blocking::{Interest, interest_of};
 use super::entry::encoding_error;
@@ -14,46 +14,46 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The memory of a waiter, and of each of its keys, beyond their encoded size.
+/// The memory overhead of each waiter and of each of its keys, in addition to their encoded size.
 const OVERHEAD_BYTES: usize = 512;
-/// Ranks are derived from the group clock, so that those of different leaders are comparable.
+/// Ranks are derived from the group clock, so that ranks assigned by different leaders are comparable.
 const RANKS_PER_MS: u64 = 1024;
 
 /// A waiter's rank and ticket. Lower positions are served first.
 pub(super) type QueuePosition = (u64, Ticket);
 
-/// The record row of a key, and what the waiters in the line wait for.
-pub(super) type LineId = (Blob, Interest);
+/// Identifies a wait queue by the key's record row and the event that its waiters are waiting for.
+pub(super) type QueueId = (Blob, Interest);
 
 #[derive(Debug)]
 struct Waiter {
     request: Arc<Request>,
     rank: u64,
-    /// On the member's monotonic clock.
+    /// When the request times out, on the member's monotonic clock.
     deadline: u64,
-    lines: Vec<LineId>,
+    queues: Vec<QueueId>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Line {
+struct WaitQueue {
     key: Key,
     /// Never empty.
     positions: BTreeSet<QueuePosition>,
-    /// The progress of the current pass over the waiters. Set from when the line is signaled until the pass
-    /// completes.
+    /// The progress of the current pass over the waiters. This is `Some` from the time the queue is signaled until
+    /// the pass completes.
     pass: Option<Pass>,
 }
 
 #[derive(Debug, Default)]
 struct Pass {
-    /// The last waiter that found nothing.
+    /// The position of the last waiter that was evaluated and remained blocked.
     after: Option<QueuePosition>,
     /// Whether the key has changed since that waiter was evaluated.
     is_outdated: bool,
 }
 
-/// The next waiter of a line.
+/// The next waiter to evaluate in a queue.
 pub(super) struct Candidate {
     pub(super) position: QueuePosition,
     pub(super) request: Arc<Request>,
@@ -64,12 +64,12 @@ pub(super) struct Candidate {
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     waiters: BTreeMap<Ticket, Waiter>,
-    lines: BTreeMap<Blob, BTreeMap<Interest, Line>>,
+    queues: BTreeMap<Blob, BTreeMap<Interest, WaitQueue>>,
     deadlines: BTreeSet<(u64, Ticket)>,
-    /// The lines that the current transaction, or the waiters that it has woken, have signaled.
-    pub(super) signaled: VecDeque<LineId>,
-    /// The signaled lines that are left for the end of a batch.
-    pub(super) deferred: VecDeque<LineId>,
+    /// The queues signaled by the current transaction or by the waiters that it woke.
+    pub(super) signaled: VecDeque<QueueId>,
+    /// The signaled queues whose evaluation is deferred until the end of a batch.
+    pub(super) deferred: VecDeque<QueueId>,
     bytes: usize,
     bytes_by_token: BTreeMap<u64, usize>,
     last_rank: u64,
@@ -80,20 +80,20 @@ impl Waiters {
         self.waiters.is_empty()
     }
 
-    /// The time at which the waiters next need a batch. `None` if there are none.
+    /// Returns the time at which a batch must next run to process the waiters, or `None` if there are no waiters.
     pub(super) fn due(&self) -> Option<u64> {
         let (deadline, _) = self.deadlines.first()?;
         Some(if self.deferred.is_empty() { *deadline } else { 0 })
     }
 
-    /// Returns a rank after all earlier ones. It is never 0.
+    /// Returns a nonzero rank that is greater than all previously returned ranks.
     pub(super) fn next_rank(&mut self, clock: u64) -> u64 {
         self.last_rank = (self.last_rank + 1).max(clock.saturating_mul(RANKS_PER_MS));
         self.last_rank
     }
 
-    /// Parks a request with one blocking command. All waiters together may take `max_bytes`, and those of one token
-    /// at most half of the memory that the other waiters leave free.
+    /// Parks a request that consists of one blocking command. The total memory of all waiters is limited to
+    /// `max_bytes`, and a single token may use at most half of the memory that other tokens leave free.
     pub(super) fn park(
         &mut self,
         (rank, ticket): QueuePosition,
@@ -101,7 +101,7 @@ impl Waiters {
         deadline: u64,
         max_bytes: usize,
     ) -> Result<()> {
-        // The original consists of slices of a connection's buffer, and would keep all of it alive.
+        // Copy the request, because it references the connection's buffer and would keep the whole buffer alive.
         let encoded = bytes::Bytes::from(codec::encode(request).map_err(encoding_error)?);
         let request: Request = codec::decode(&encoded).map_err(encoding_error)?;
         let Some((interest, keys)) = request.as_blocking().and_then(|(command, _)| interest_of(command))
@@ -116,25 +116,26 @@ impl Waiters {
         }
         self.bytes += bytes;
         self.bytes_by_token.extend(request.caller.token_id.map(|id| (id, own)));
-        let mut lines = Vec::with_capacity(keys.len());
+        let mut queues = Vec::with_capacity(keys.len());
         for key in keys {
             let row = Blob::from(keys::record(key));
-            let line = self.lines.entry(row.clone()).or_default().entry(interest.clone());
-            // The line may outlive this waiter, so it must not share the memory of its request.
+            let queue = self.queues.entry(row.clone()).or_default().entry(interest.clone());
+            // The queue may outlive this waiter, so its key must not share memory with the request.
             let key = Key::from_stored(key.to_vec().into()).unwrap_or_else(|_| key.clone());
-            line.or_insert(Line { key, positions: BTreeSet::new(), pass: None })
+            queue
+                .or_insert(WaitQueue { key, positions: BTreeSet::new(), pass: None })
                 .positions
                 .insert((rank, ticket));
-            lines.push((row, interest.clone()));
+            queues.push((row, interest.clone()));
         }
         self.deadlines.insert((deadline, ticket));
-        self.waiters.insert(ticket, Waiter { request: Arc::new(request), rank, deadline, lines, bytes });
+        self.waiters.insert(ticket, Waiter { request: Arc::new(request), rank, deadline, queues, bytes });
         Ok(())
     }
 
     /// Removes a waiter, and returns its rank.
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<u64> {
-        let Waiter { request, rank, deadline, lines, bytes } = self.waiters.remove(&ticket)?;
+        let Waiter { request, rank, deadline, queues, bytes } = self.waiters.remove(&ticket)?;
         self.deadlines.remove(&(deadline, ticket));
         self.bytes -= bytes;
         if let Some(id) = request.caller.token_id
@@ -142,15 +143,15 @@ impl Waiters {
         {
             self.bytes_by_token.insert(id, own - bytes);
         }
-        for (row, interest) in lines {
-            let Some(lines) = self.lines.get_mut(&row) else { continue };
-            let Some(line) = lines.get_mut(&interest) else { continue };
-            line.positions.remove(&(rank, ticket));
-            if line.positions.is_empty() {
-                lines.remove(&interest);
+        for (row, interest) in queues {
+            let Some(queues) = self.queues.get_mut(&row) else { continue };
+            let Some(queue) = queues.get_mut(&interest) else { continue };
+            queue.positions.remove(&(rank, ticket));
+            if queue.positions.is_empty() {
+                queues.remove(&interest);
             }
-            if lines.is_empty() {
-                self.lines.remove(&row);
+            if queues.is_empty() {
+                self.queues.remove(&row);
             }
         }
         if self.waiters.is_empty() {
@@ -173,61 +174,61 @@ impl Waiters {
 
     /// Records that `row` has changed.
     pub(super) fn signal(&mut self, row: &[u8]) {
-        if let Some((row, lines)) =
-            self.lines.range_mut::<[u8], _>((Bound::Included(row), Bound::Included(row))).next()
+        if let Some((row, queues)) =
+            self.queues.range_mut::<[u8], _>((Bound::Included(row), Bound::Included(row))).next()
         {
-            signal_lines(row, lines, &mut self.signaled);
+            signal_queues(row, queues, &mut self.signaled);
         }
     }
 
-    /// Makes the next batches evaluate every waiter again.
+    /// Schedules all waiters for re-evaluation in subsequent batches.
     pub(super) fn signal_all(&mut self) {
-        self.lines.iter_mut().for_each(|(row, lines)| signal_lines(row, lines, &mut self.deferred));
+        self.queues.iter_mut().for_each(|(row, queues)| signal_queues(row, queues, &mut self.deferred));
     }
 
-    /// Returns the waiter of a signaled line to evaluate next, or `None` if the pass is complete.
-    pub(super) fn next(&mut self, (row, interest): &LineId) -> Option<Candidate> {
-        let line = self.lines.get_mut(row)?.get_mut(interest)?;
-        let pass = line.pass.as_mut()?;
+    /// Returns the next waiter to evaluate in a signaled queue, or `None` if the pass is complete.
+    pub(super) fn next(&mut self, (row, interest): &QueueId) -> Option<Candidate> {
+        let queue = self.queues.get_mut(row)?.get_mut(interest)?;
+        let pass = queue.pass.as_mut()?;
         let next = match pass.after {
-            None => line.positions.first(),
-            // If the first waiter found nothing, neither will its competitors.
+            None => queue.positions.first(),
+            // These waiters compete for the same data, so if the first one is still blocked, so are the rest.
             Some(_) if interest.is_competitive() => None,
-            Some(after) => line.positions.range((Bound::Excluded(after), Bound::Unbounded)).next(),
+            Some(after) => queue.positions.range((Bound::Excluded(after), Bound::Unbounded)).next(),
         };
         let position = match next {
             Some(position) => *position,
-            None if std::mem::take(pass).is_outdated => *line.positions.first()?,
+            None if std::mem::take(pass).is_outdated => *queue.positions.first()?,
             None => {
-                line.pass = None;
+                queue.pass = None;
                 return None;
             }
         };
         Some(Candidate {
             position,
             request: self.waiters.get(&position.1)?.request.clone(),
-            key: line.key.clone(),
+            key: queue.key.clone(),
         })
     }
 
-    /// Records that the waiter at `position` found nothing.
-    pub(super) fn skip(&mut self, (row, interest): &LineId, position: QueuePosition) {
-        let line = self.lines.get_mut(row).and_then(|lines| lines.get_mut(interest));
-        if let Some(pass) = line.and_then(|line| line.pass.as_mut()) {
+    /// Records that the waiter at `position` was evaluated and remains blocked.
+    pub(super) fn skip(&mut self, (row, interest): &QueueId, position: QueuePosition) {
+        let queue = self.queues.get_mut(row).and_then(|queues| queues.get_mut(interest));
+        if let Some(pass) = queue.and_then(|queue| queue.pass.as_mut()) {
             pass.after = Some(position);
         }
     }
 }
 
-/// Starts a pass over each of the `lines` of `row`. A pass that has begun is finished first and then repeated, so
-/// that frequent writes cannot starve the end of a line.
-fn signal_lines(row: &Blob, lines: &mut BTreeMap<Interest, Line>, queue: &mut VecDeque<LineId>) {
-    for (interest, line) in lines {
-        match &mut line.pass {
+/// Starts a pass over each wait queue of `row`. A pass that is already in progress is finished and then repeated,
+/// so that frequent writes cannot starve the waiters at the back of a queue.
+fn signal_queues(row: &Blob, queues: &mut BTreeMap<Interest, WaitQueue>, pending: &mut VecDeque<QueueId>) {
+    for (interest, queue) in queues {
+        match &mut queue.pass {
             Some(pass) => pass.is_outdated |= pass.after.is_some(),
             None => {
-                line.pass = Some(Pass::default());
-                queue.push_back((row.clone(), interest.clone()));
+                queue.pass = Some(Pass::default());
+                pending.push_back((row.clone(), interest.clone()));
             }
         }
     }

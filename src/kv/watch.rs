@@ -1,13 +1,14 @@
-//! Detects that a key was created and deleted again, which `WATCH` must notice although no row shows it.
+//! Detects keys that were created and then deleted. `WATCH` must report such a change even though it leaves no row
+//! behind.
 
 use std::hash::BuildHasher as _;
 
 const BUCKETS: usize = 1 << 16;
 
-/// The versions of recently deleted records. Only the leader keeps it.
+/// The versions of recently deleted records. Only the leader maintains this history.
 ///
-/// Keys share buckets, and deletions that this replica did not evaluate are summarized in a floor, so the
-/// history can err on the side of reporting a change.
+/// Keys share buckets, and deletions that this replica did not evaluate are covered only by `floor`, so the history
+/// can report false positives, but never misses a change.
 #[derive(Debug, Default)]
 pub(super) struct DeletionHistory {
     /// The highest version among the deleted records of each bucket. Allocated on first use.
@@ -18,7 +19,7 @@ pub(super) struct DeletionHistory {
 
 impl DeletionHistory {
     pub(super) fn record(&mut self, key: &[u8], version: u64) {
-        // Such a record is covered by the floor already.
+        // Versions up to `floor` are already treated as possibly deleted.
         if version <= self.floor {
             return;
         }
@@ -33,7 +34,7 @@ impl DeletionHistory {
         self.floor = self.floor.max(version);
     }
 
-    /// Whether a record of `key` that was written after `version` may have been deleted.
+    /// Returns whether a record of `key` that was written after `version` may have been deleted.
     pub(super) fn may_have_existed_since(&self, key: &[u8], version: u64) -> bool {
         self.floor > version || self.buckets.get(bucket_of(key)).is_some_and(|deleted| *deleted > version)
     }

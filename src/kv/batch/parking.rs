@@ -1,4 +1,4 @@
-//! Parks the blocking commands that find nothing, and evaluates them again when their keys change.
+//! Parks blocking commands that cannot be served yet, and re-evaluates them when their keys change.
 //!
 //! Waiters are served right after the transaction that signals them, so a push and the pop that it serves commit
 //! together. Waiters that are too expensive to serve there are deferred to the end of the batch, and then to later
@@ -7,17 +7,17 @@
 use super::Batch;
 use crate::kv::blocking::{self, Wait};
 use crate::kv::budget::Budget;
-use crate::kv::waiters::{Candidate, LineId};
+use crate::kv::waiters::{Candidate, QueueId};
 use crate::kv::{Command, Failure, Outcome, Request, Response, Stop};
 use crate::replica::{Callers, Effort, Evaluator, Ticket};
 
-/// Maximum number of waiter evaluations per batch that find nothing. The limit applies separately to those that
-/// follow a transaction and to those at the end of the batch.
+/// Maximum number of unsuccessful waiter evaluations per batch. The limit applies separately to the evaluations
+/// that follow a transaction and to those at the end of the batch.
 const MAX_MISSES: usize = 256;
 /// Maximum number of waiters that time out in one batch.
 const MAX_EXPIRIES: usize = 4096;
 
-/// The result of evaluating a waiter again.
+/// The result of re-evaluating a waiter.
 enum Wake {
     Completed,
     StillWaiting,
@@ -62,11 +62,12 @@ impl Batch<'_> {
         true
     }
 
-    /// Serves the waiters of the keys that the last transaction changed, and of those that they change in turn.
+    /// Serves the waiters on the keys that the last transaction changed. If serving a waiter changes other keys,
+    /// the waiters on those keys are served too.
     pub(super) fn wake_signaled(&mut self, callers: &mut Callers<'_, Response>) {
         let mut is_first = true;
-        while let Some(line) = self.hints.waiters.signaled.pop_front() {
-            self.serve_line(line, Effort::Light, &mut is_first, callers);
+        while let Some(queue) = self.hints.waiters.signaled.pop_front() {
+            self.serve_queue(queue, Effort::Light, &mut is_first, callers);
         }
     }
 
@@ -77,22 +78,22 @@ impl Batch<'_> {
         loop {
             let (may_wake, waiters) = (self.may_wake(is_first), &mut self.hints.waiters);
             waiters.deferred.extend(waiters.signaled.drain(..));
-            let Some(line) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
-            self.serve_line(line, Effort::Full, &mut is_first, callers);
+            let Some(queue) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
+            self.serve_queue(queue, Effort::Full, &mut is_first, callers);
         }
         let expired = std::iter::from_fn(|| self.hints.waiters.pop_expired(callers.now)).take(MAX_EXPIRIES);
         callers.responses.extend(expired.map(|(rank, ticket)| (ticket, blocked(rank, None))));
         !is_first || callers.responses.len() > answered
     }
 
-    fn serve_line(
+    fn serve_queue(
         &mut self,
-        line: LineId,
+        queue: QueueId,
         effort: Effort,
         is_first: &mut bool,
         callers: &mut Callers<'_, Response>,
     ) {
-        while let Some(candidate) = self.hints.waiters.next(&line) {
+        while let Some(candidate) = self.hints.waiters.next(&queue) {
             let position @ (_, ticket) = candidate.position;
             let wake = if (callers.is_cancelled)(ticket) {
                 callers.responses.push((ticket, blocked(position.0, None)));
@@ -100,15 +101,15 @@ impl Batch<'_> {
             } else if self.may_wake(std::mem::take(is_first)) {
                 self.wake(&candidate, effort, callers)
             } else {
-                return self.hints.waiters.deferred.push_back(line);
+                return self.hints.waiters.deferred.push_back(queue);
             };
             match wake {
                 Wake::Completed => drop(self.hints.waiters.remove(ticket)),
                 Wake::StillWaiting => {
                     self.misses += 1;
-                    self.hints.waiters.skip(&line, position);
+                    self.hints.waiters.skip(&queue, position);
                 }
-                Wake::NeedsFullBudget => return self.hints.waiters.deferred.push_back(line),
+                Wake::NeedsFullBudget => return self.hints.waiters.deferred.push_back(queue),
             }
         }
     }
@@ -129,7 +130,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Whether another waiter may be evaluated. The first one of a series may exceed the batch's time limit.
+    /// Returns whether another waiter may be evaluated. The first waiter in each pass is exempt from the batch's
+    /// time limit.
     fn may_wake(&self, is_first: bool) -> bool {
         self.has_capacity() && self.misses < MAX_MISSES && (is_first || !self.is_full())
     }

@@ -19,14 +19,14 @@ const FORMAT: u8 = 1;
 /// Maximum length of the text form, which is enough for hundreds of groups.
 const MAX_TEXT_LEN: usize = 16 << 10;
 
-/// Where a feed continues. It is valid on every node of its cluster.
+/// The position from which a feed resumes. A cursor is valid on every node of the cluster that issued it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// A hash of the cluster ID.
     pub(super) cluster: u32,
-    /// Why the feed cannot be resumed from here.
+    /// The reason why the feed cannot be resumed from this cursor, if any.
     pub(super) obstacle: Option<ResetReason>,
-    /// Sorted by group.
+    /// The progress in each group, sorted by group.
     pub(super) lanes: SmallVec<[Lane; 1]>,
 }
 
@@ -34,9 +34,9 @@ pub struct Cursor {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lane {
     pub group: u32,
-    /// 0 until the group's head has been received.
+    /// The group's incarnation, or 0 until the group's head has been received.
     pub incarnation: u64,
-    /// The next record.
+    /// The position of the next record.
     pub position: Position,
     /// The first migration whose changes the lane covers. Until the group's head has been received, this is the
     /// earliest migration that the lane must cover.
@@ -52,7 +52,7 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    /// Whether the rest of the group's log is known to hold no changes.
+    /// Returns whether the rest of the group's log is known to contain no changes.
     pub(super) fn is_exhausted(&self) -> bool {
         self.is_empty && self.acquired >= self.promised
     }

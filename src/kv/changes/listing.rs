@@ -1,9 +1,9 @@
 //! The starting point of a feed, and the listing of the keys that exist at that point.
 //!
 //! The listing holds no snapshot, so a slow watcher pins nothing. It reads the current keys page by page, and
-//! leaves out those whose version is above the counter that their group had at the [`Cut`]. These have changed
-//! since, so the feed reports them. This works across migrations, because the target raises its version counter to
-//! the source's.
+//! omits any key whose version is greater than its group's version counter at the [`Cut`]. Such keys have changed
+//! since the cut, so the feed reports them instead. This works across migrations, because the target raises its
+//! version counter to match the source's.
 
 use super::{ChangeKind, Filter, KeyChange, Tenure};
 use crate::cluster::slot_migration::SlotSet;
@@ -28,9 +28,9 @@ pub struct Head {
     pub version: u64,
     /// The slots that the group owns.
     pub slots: SlotSet,
-    /// Whether some of them are frozen, so that another group may already serve them.
+    /// Whether any of these slots are frozen, in which case another group may already be serving them.
     pub is_frozen: bool,
-    /// The target of the group's last migration, which the routes may not show yet.
+    /// The target of the group's last migration, which may not be in the routing table yet.
     pub migrated_to: Option<u32>,
     /// The IDs of the group's latest outgoing and incoming migrations.
     pub migrations: (u64, u64),
@@ -38,7 +38,7 @@ pub struct Head {
     pub tenure: Tenure,
 }
 
-/// Describes the applied state of a member.
+/// Returns the head that corresponds to a member's applied state.
 pub fn head(applied: &Published) -> Head {
     let migrations = &*applied.migrations;
     let outgoing = migrations.outgoing.as_ref().map_or(0, |outgoing| outgoing.id);
@@ -72,8 +72,8 @@ impl Cut {
         (covered.count() == SLOT_COUNT).then_some(Cut(heads))
     }
 
-    /// Whether no slot has moved since `earlier` was taken. Heads are read at different moments, so a single cut
-    /// cannot rule out that a slot left a group and returned in between.
+    /// Returns true if no slot has moved since `earlier` was taken. Heads are read at different moments, so a
+    /// single cut cannot rule out that a slot left a group and returned in between.
     pub fn confirms(&self, earlier: &Cut) -> bool {
         let is_unchanged = |(now, before): (&Head, &Head)| {
             (now.incarnation, now.migrations, &now.slots)
@@ -82,7 +82,7 @@ impl Cut {
         self.0.keys().eq(earlier.0.keys()) && self.0.values().zip(earlier.0.values()).all(is_unchanged)
     }
 
-    /// Whether one group owns all slots, so that the cut needs no confirmation.
+    /// Returns true if one group owns all slots, in which case the cut needs no confirmation.
     pub fn is_atomic(&self) -> bool {
         self.0.len() == 1
     }
@@ -104,7 +104,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Starts to list the keys that `filter` selects, with or without their values.
+    /// Creates a listing of the keys that match `filter`. Their values are included if `values` is true.
     pub fn new(cut: Cut, filter: Filter, values: bool) -> Listing {
         Listing { cut, filter, values, after: None, is_done: false }
     }
@@ -120,10 +120,10 @@ impl Listing {
         })
     }
 
-    /// Accepts the reply to [`Listing::query`], and returns the keys to report.
+    /// Handles the reply to [`Listing::query`], and returns the keys to report.
     pub fn on_page(&mut self, page: Page) -> Vec<Arc<KeyChange>> {
         self.is_done = self.filter.exact || page.after.is_none();
-        // Copied, because a slice would keep the whole page in memory.
+        // Copy the key, because a slice would keep the whole page in memory.
         self.after = page.after.map(|after| after.to_vec().into());
         let entries = page.entries.into_iter();
         entries

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A batch ends once the weight of its records has reached this.
+/// A batch ends once its records use approximately this many bytes of memory.
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
 /// A request to a member for the records of its group.
@@ -25,18 +25,18 @@ pub struct Query {
     pub incarnation: u64,
     /// The first position to read.
     pub from: Position,
-    /// The keys whose changes are wanted; `None` for those of all databases.
+    /// Selects the keys to report changes for. `None` selects all keys in all databases.
     pub filter: Option<Filter>,
-    /// Strings of up to this many bytes are included; none if it is 0.
+    /// The maximum size in bytes of a string value to include. If this is 0, no values are included.
     pub max_value: usize,
 }
 
 /// A member's reply to a [`Query`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadOutcome {
-    /// The next records, as far as the member has applied them.
+    /// The next records, up to the last entry that the member has applied.
     Batch(Batch),
-    /// This member no longer has the entry. Another one may.
+    /// This member no longer has the entry. Another member may still have it.
     Truncated,
     /// The group has a later incarnation.
     Promoted,
@@ -78,21 +78,21 @@ pub enum Record {
         /// The last entry in the previous owner's log that may have changed these slots.
         source: Source,
     },
-    /// The group has given slots away.
+    /// The group has transferred slots to another group.
     Released {
         /// The migration ID.
         migration: u64,
-        /// Their new owner.
+        /// The new owner of the slots.
         to: u32,
         /// Whether the group has no slots left.
         is_empty: bool,
     },
-    /// Keys have changed without records.
+    /// Keys have changed in a way that is not described by individual records.
     Reset(ResetReason),
 }
 
 impl Record {
-    /// The approximate memory usage in bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn weight(&self) -> usize {
         match self {
             Record::Change(change) => change.weight(),
@@ -101,8 +101,9 @@ impl Record {
     }
 }
 
-/// Serves `query` from the indexes and payloads of consecutive applied entries, starting with the one that it
-/// names. `entries` is `None` if the log no longer has that entry. `snapshot` must include all of them.
+/// Serves `query` from `entries`, which holds the indexes and payloads of consecutive applied entries starting at
+/// `query.from`, or is `None` if the log no longer has the first entry. `snapshot` must reflect all of these
+/// entries.
 ///
 /// # Errors
 ///
@@ -154,7 +155,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     Ok(ReadOutcome::Batch(batch))
 }
 
-/// An item that counts as a record. A write is decoded only if it is wanted.
+/// A log item that corresponds to a record. A write is decoded only if it matches the query.
 enum Found<'a> {
     Write { key: &'a [u8], mutation: Mutation<'a>, change: Change },
     Other(Record),
@@ -185,7 +186,7 @@ fn decode_change(
     max_value: usize,
 ) -> Result<KeyChange> {
     let visible = |value_type: ValueType| if value_type.is_string() { ValueType::String } else { value_type };
-    // Copied, because a slice would keep the whole entry in memory.
+    // Copy the key, because a slice would keep the whole entry in memory.
     let key = Blob::from(key.to_vec());
     if let Change::Removed { expired, value_type, version } = change {
         let kind = if expired { ChangeKind::Expire } else { ChangeKind::Delete };
@@ -209,8 +210,8 @@ fn decode_change(
     Ok(change)
 }
 
-/// Reads a value that is not in the entry, provided that the key still has the version of `change`. A failure
-/// only omits the value; it is reported when a client reads the key.
+/// Reads a value that is not in the entry, provided that the key still has the version of `change`. If the read
+/// fails, the value is omitted. The error is reported when a client reads the key.
 fn stored_value(snapshot: &Snapshot, change: &KeyChange) -> Option<Blob> {
     let record = snapshot.view.record_at(&keys::record(&change.key)).ok()??;
     if record.meta.version != change.version || record.meta.chunks.is_some() {

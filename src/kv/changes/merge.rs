@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 /// What a [`Merge`] needs from a group to continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// Its [`Head`], read linearizably, because it is new to this watcher.
+    /// The group's [`Head`], which must be read linearizably. It is needed when the group is new to this watcher.
     Head,
-    /// Its records.
+    /// The group's records.
     Changes {
         /// The incarnation that `from` belongs to.
         incarnation: u64,
@@ -27,12 +27,13 @@ pub struct Merge {
     cursor: Cursor,
     /// The groups that have stopped at [`Record::Acquired`], and the entry that each waits for.
     waiting: BTreeMap<u32, Source>,
-    /// The entries after which [`EventKind::Synced`] is due.
+    /// The entries that must be passed before [`EventKind::Synced`] is emitted.
     sync_at: Option<Vec<Source>>,
 }
 
 impl Merge {
-    /// Starts after a confirmed `cut`. With `initial`, cursors cannot be resumed until [`EventKind::Synced`].
+    /// Starts a merge after a confirmed `cut`. If `initial` is true, the feed cannot be resumed from any cursor
+    /// issued before [`EventKind::Synced`].
     pub fn start(cluster: &str, cut: &Cut, initial: bool) -> Merge {
         let lanes = cut.0.iter().map(|(group, head)| Lane {
             group: *group,
@@ -44,11 +45,11 @@ impl Merge {
         Merge::at(Cursor { cluster, obstacle, lanes: lanes.collect() })
     }
 
-    /// Continues after the event that `cursor` belongs to.
+    /// Resumes a merge after the event that `cursor` belongs to.
     ///
     /// # Errors
     ///
-    /// `CursorExpired` if it is from another cluster, from an initial listing, or from a reset.
+    /// `CursorExpired` if the cursor is from another cluster, from an initial listing, or from a reset.
     pub fn resume(cluster: &str, cursor: Cursor) -> Result<Merge> {
         match cursor.obstacle {
             _ if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
@@ -68,7 +69,7 @@ impl Merge {
 
     /// Returns the groups that can advance, and what is needed from each.
     pub fn needs(&self) -> Vec<(u32, Need)> {
-        // A lane that waits for a removed group must continue, to find out that the feed has ended.
+        // A lane that is waiting for a removed group must still be read, so that the end of the feed is detected.
         let is_pending = |entry: &Source| !self.has_passed(entry) && !self.has_dropped(entry.group);
         let is_waiting = |lane: &Lane| self.waiting.get(&lane.group).is_some_and(is_pending);
         let lanes = self.cursor.lanes.iter().filter(|_| self.ended().is_none());
@@ -92,13 +93,13 @@ impl Merge {
     }
 
     /// Returns the index of the next entry of `group` that another group or [`EventKind::Synced`] waits for. The
-    /// merge must be given the batch that passes it, even if that has no records.
+    /// batch that advances past this index must be given to the merge, even if it contains no records.
     pub fn awaited_index(&self, group: u32) -> Option<u64> {
         let entries = self.waiting.values().chain(self.sync_at.iter().flatten());
         entries.filter(|entry| entry.group == group && !self.has_passed(entry)).map(|entry| entry.index).min()
     }
 
-    /// The approximate memory usage in bytes of the cursor in each event, including its text form.
+    /// Returns the approximate memory usage in bytes of the cursor in each event, including its text form.
     pub fn cursor_weight(&self) -> usize {
         const TEXT_BYTES_PER_LANE: usize = 32;
         self.cursor.lanes.len() * (size_of::<Lane>() + TEXT_BYTES_PER_LANE)
@@ -109,7 +110,7 @@ impl Merge {
         Event { kind, cursor: self.cursor.clone() }
     }
 
-    /// Accepts the reply to a current or earlier [`Need::Changes`].
+    /// Handles the reply to a current or earlier [`Need::Changes`].
     pub fn on_batch(&mut self, group: u32, batch: Batch, events: &mut Vec<Event>) {
         let is_started = |lane: &&Lane| lane.incarnation != 0 && self.ended().is_none();
         let Some(from) = self.lane(group).filter(is_started).map(|lane| lane.position) else { return };
@@ -129,11 +130,11 @@ impl Merge {
         self.check_synced(events);
     }
 
-    /// Accepts the reply to [`Need::Head`].
+    /// Handles the reply to [`Need::Head`].
     pub fn on_head(&mut self, group: u32, head: &Head, events: &mut Vec<Event>) {
         let Some(lane) = self.lane(group).filter(|lane| lane.incarnation == 0) else { return };
         if head.tenure.migration > lane.first_migration {
-            // The group has since given all its slots away and received others.
+            // The group has since released all of its slots and acquired new ones.
             return self.reset(ResetReason::TooOld, events);
         }
         let lane = self.lane_mut(group);
@@ -213,7 +214,7 @@ impl Merge {
         if migration < lane.first_migration { Err(ResetReason::TooOld) } else { Ok(lane) }
     }
 
-    /// Whether the lane of the entry's group is past its index.
+    /// Returns whether the lane for `entry.group` has advanced past `entry.index`.
     fn has_passed(&self, entry: &Source) -> bool {
         self.lane(entry.group).is_some_and(|lane| lane.incarnation != 0 && lane.position.index > entry.index)
     }
@@ -234,7 +235,7 @@ impl Merge {
         lanes.get(lanes.binary_search_by_key(&group, |lane| lane.group).ok()?)
     }
 
-    /// Returns the lane of `group`, which is added if necessary.
+    /// Returns the lane for `group`, creating it if necessary.
     fn lane_mut(&mut self, group: u32) -> &mut Lane {
         let lanes = &mut self.cursor.lanes;
         let at = lanes.binary_search_by_key(&group, |lane| lane.group).unwrap_or_else(|at| {

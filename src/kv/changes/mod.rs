@@ -6,15 +6,17 @@
 //!
 //! # Migrations
 //!
-//! A key's changes are in the log of whichever group owned its slot. Importing and purging rows are not changes.
+//! Each change is in the log of the group that owned the key's slot at the time. Importing or purging rows does not
+//! count as a change.
+//!
 //! Two records connect the logs:
 //!
-//! - [`Record::Acquired`], in the target's log, names a position in the source's log after which the slots did
-//!   not change there. The merge waits at this record until it has passed that position.
+//! - [`Record::Acquired`], in the target's log, identifies the last entry in the source's log that may have
+//!   changed the slots. The merge waits at this record until it has passed that entry.
 //! - [`Record::Released`], in the source's log, names the target. This is how a merge learns of new groups, so it
 //!   does not depend on the routing table being up to date.
 //!
-//! The waits cannot form a cycle, because each names an entry that was committed earlier.
+//! These dependencies cannot form a cycle, because each refers to an entry that was committed earlier.
 
 mod cursor;
 mod listing;
@@ -43,12 +45,12 @@ pub const MAX_VALUE_BYTES: usize = CHUNK_SIZE;
 pub struct Position {
     /// The index of the entry.
     pub index: u64,
-    /// The number of records before it in that entry, regardless of any filter.
+    /// The number of preceding records in the same entry, regardless of any filter.
     pub offset: u32,
 }
 
 impl Position {
-    /// The first position after the entry at `index`.
+    /// Returns the first position after the entry at `index`.
     pub fn after_entry(index: u64) -> Position {
         Position { index: index.saturating_add(1), offset: 0 }
     }
@@ -58,12 +60,12 @@ impl Position {
     }
 }
 
-/// An entry in the log of the group that gave slots away.
+/// An entry in the log of a migration's source group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     /// The group.
     pub group: u32,
-    /// Its incarnation.
+    /// The group's incarnation.
     pub incarnation: u64,
     /// The index of the entry.
     pub index: u64,
@@ -72,9 +74,9 @@ pub struct Source {
 /// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
-    /// The ID of the migration that began it.
+    /// The ID of the migration that started the period.
     pub migration: u64,
-    /// The index of the entry that began it.
+    /// The index of the entry that started the period.
     pub index: u64,
 }
 
@@ -101,16 +103,16 @@ impl Filter {
 /// What happened to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
-    /// It was created, or its value or TTL changed.
+    /// The key was created, or its value or TTL changed.
     Put,
-    /// It was deleted or renamed.
+    /// The key was deleted or renamed.
     Delete,
-    /// It was removed because its TTL had passed.
+    /// The key was removed because its TTL expired.
     Expire,
 }
 
 impl ChangeKind {
-    /// The name of the event.
+    /// Returns the name of the event.
     pub fn as_str(self) -> &'static str {
         match self {
             ChangeKind::Put => "put",
@@ -138,13 +140,13 @@ pub struct KeyChange {
 }
 
 impl KeyChange {
-    /// The approximate memory usage in bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn weight(&self) -> usize {
         const OVERHEAD: usize = 160;
         OVERHEAD + self.key.len() + self.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// Whether the change stores a string of at most `max_value` bytes. Always `false` if `max_value` is 0.
+    /// Returns whether the change stores a string of at most `max_value` bytes. Always `false` if `max_value` is 0.
     pub fn has_value_within(&self, max_value: usize) -> bool {
         let is_string = self.kind == ChangeKind::Put && self.value_type.is_string();
         is_string && max_value > 0 && self.size <= max_value as u64
@@ -164,7 +166,7 @@ impl KeyChange {
 pub enum ResetReason {
     /// No replica retains the next changes.
     TooOld,
-    /// All keys of a group were removed by a clear.
+    /// A group was cleared, which removed all of its keys.
     Cleared,
     /// A group was promoted, which can lose writes.
     Promoted,
@@ -177,7 +179,7 @@ pub enum ResetReason {
 }
 
 impl ResetReason {
-    /// A stable identifier, such as `too_old`.
+    /// Returns a stable identifier, such as `too_old`.
     pub fn as_str(self) -> &'static str {
         match self {
             ResetReason::TooOld => "too_old",
@@ -218,7 +220,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The name of the event, such as `put` or `synced`.
+    /// Returns the name of the event, such as `put` or `synced`.
     pub fn name(&self) -> &'static str {
         match self {
             EventKind::Change(change) => change.kind.as_str(),
@@ -234,6 +236,6 @@ impl EventKind {
 pub struct Event {
     /// What happened.
     pub kind: EventKind,
-    /// Resumes the feed after this event.
+    /// The cursor for resuming the feed after this event.
     pub cursor: Cursor,
 }

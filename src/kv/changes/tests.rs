@@ -15,7 +15,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// A single replica without Raft, which keeps its entries.
+/// A single replica that runs without Raft and retains all of its log entries.
 struct Group {
     id: u32,
     machine: Keyspace,
@@ -25,7 +25,7 @@ struct Group {
 }
 
 impl Group {
-    /// Group 0 starts with all slots.
+    /// Creates a group. Group 0 initially owns all slots.
     fn new(id: u32) -> Group {
         let slots = if id == 0 { SlotTable::with_single_owner(0) } else { SlotTable::default() };
         let stores = SimDisk::new(1, Default::default(), &initial_rows(&slots).unwrap()).open();
@@ -265,7 +265,7 @@ proptest! {
 
     /// The slots move from 0 to 1, back to 0 and on to 2. The watcher resumes from its last event at every step.
     #[test]
-    fn changes_arrive_once_and_in_order_however_the_groups_are_read(
+    fn changes_arrive_once_and_in_order_regardless_of_read_order(
         reads in prop::collection::vec((0..3usize, 1..4usize), 0..60),
     ) {
         let mut groups = [0, 1, 2].map(Group::new);

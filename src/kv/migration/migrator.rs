@@ -1,10 +1,10 @@
-//! Decides what a group's leader does next about migrations.
+//! Decides which migration step a group's leader takes next.
 //!
 //! The [`Migrator`] does no I/O: its driver carries out each [`Action`] and reports the result. It holds no durable
 //! state. A new leader starts with an empty one and learns the transfer position from the target.
 //!
-//! It never cancels before the target has reported an abort, and never finishes before the target has reported that
-//! it owns the slots.
+//! The migrator never cancels a migration before the target has reported an abort, and never finishes one before
+//! the target has reported that it owns the slots.
 
 use super::{
     Adopt, Import, Migrations, OutPhase, Outgoing, Step, TargetState, TransferChunk, TransferPosition,
@@ -31,9 +31,9 @@ const MAX_RATE_PAUSE_MS: u64 = 10_000;
 const RATE_WINDOW_MS: u64 = 3000;
 /// Writes are throttled if the backlog does not shrink by a tenth in this time.
 const BACKLOG_WINDOW_MS: u64 = 2000;
-/// The copy is not throttled until this many changes are waiting.
+/// During the initial copy, writes are not throttled until this many changes are waiting.
 pub(super) const MIN_BACKLOG_TO_THROTTLE_COPY: u64 = 1 << 20;
-/// Bounds on how long a throttle holds unless it is renewed.
+/// Bounds on how long a throttle stays in effect unless it is renewed.
 const MIN_THROTTLE_MS: u64 = 1000;
 const MAX_THROTTLE_MS: u64 = 5000;
 
@@ -44,7 +44,7 @@ pub struct Inputs<'a> {
     pub now: u64,
     /// This group.
     pub group: u32,
-    /// Its incarnation.
+    /// This group's incarnation.
     pub incarnation: u64,
     /// The incarnation that this member started by a forced promotion, or 0.
     pub promoted_incarnation: u64,
@@ -58,11 +58,11 @@ pub struct Inputs<'a> {
     pub outgoing_task: Option<&'a MigrationTask>,
     /// The unfinished migration that the masters list with this group as the target.
     pub incoming_task: Option<&'a MigrationTask>,
-    /// The masters know of all migrations with lower IDs.
+    /// The next migration ID that the masters will assign. They know of all migrations with lower IDs.
     pub next_migration_id: u64,
     /// The masters' slot assignment, provided that they know of this incarnation or a later one.
     pub slots: Option<&'a SlotTable>,
-    /// Maximum bandwidth of the copy in bytes per second. Without one, the copy pauses for half of the time.
+    /// Maximum bandwidth of the copy in bytes per second. If `None`, the copy is paused half of the time.
     pub rate: Option<u64>,
 }
 
@@ -101,7 +101,7 @@ pub struct Migrator {
     copy_bytes: u64,
     /// The pause that followed the last reply.
     pause: u64,
-    /// The size of the group when this leader took on the migration.
+    /// The size of the group's data when this leader started driving the migration.
     initial_bytes: u64,
     catch_up: CatchUp,
     sent_rows: u64,
@@ -114,10 +114,10 @@ pub struct Migrator {
 enum CatchUp {
     #[default]
     Unknown,
-    /// The backlog had this size at this time.
+    /// The size of the backlog is being monitored. It was `backlog` at the time `since`.
     Watching { since: u64, backlog: u64 },
-    /// Clients may add one change for every two that the target receives, counted from these positions. During
-    /// the copy, `received` counts its rows instead.
+    /// Clients may add one change for every two that the target receives, counted from these positions. During the
+    /// initial copy, `received` counts copied rows instead of changes.
     Throttling { outbox_end: u64, received: u64, needs_renewal: bool },
 }
 
@@ -272,7 +272,7 @@ impl Migrator {
             Some(TargetState::Receiving(at)) => self.send_copy(inputs, out, at),
             _ => Action::Send(out.clone(), TransferPosition::default()),
         };
-        // A throttle must not outlast a failure or the leader that set it.
+        // Lift the throttle after a failure or a leader change.
         let is_obsolete =
             inputs.migrations.throttle.is_some() && !matches!(self.catch_up, CatchUp::Throttling { .. });
         if is_obsolete && !matches!(action, Action::Propose(_)) {
@@ -283,9 +283,9 @@ impl Migrator {
 
     /// Sends the next chunk of the copy.
     ///
-    /// A long copy should not slow clients down, and its backlog takes only disk space. But it never ends if clients
-    /// keep inserting rows ahead of it, as they do at the tail of a busy queue. That case is detected when the copy
-    /// has sent more than twice the group's initial size.
+    /// A long copy should not slow clients down, and its backlog only costs disk space. However, the copy never
+    /// finishes if clients keep inserting rows ahead of its position, as they do at the tail of a busy queue. This
+    /// is assumed to be the case once the copy has sent more than twice the group's initial size.
     fn send_copy(&mut self, inputs: &Inputs<'_>, out: &Outgoing, at: TransferPosition) -> Action {
         let backlog = inputs.migrations.outbox_end.saturating_sub(out.first);
         if backlog >= MIN_BACKLOG_TO_THROTTLE_COPY
@@ -297,7 +297,7 @@ impl Migrator {
         Action::Send(out.clone(), at)
     }
 
-    /// Proposes a throttle that holds until the next reply is due.
+    /// Proposes a throttle that stays in effect until the next reply is due.
     fn throttle(&self, out: &Outgoing, limit: u64) -> Action {
         let duration_ms = self.latency.saturating_mul(3).saturating_add(self.pause);
         let duration_ms = duration_ms.clamp(MIN_THROTTLE_MS, MAX_THROTTLE_MS);
@@ -372,8 +372,9 @@ fn abort(out: &Outgoing) -> Action {
     Action::CallTarget(out.to, Step::Abort(out.id))
 }
 
-/// A promoted group adopts the masters' assignment once they know of every migration that it knows of. It also waits
-/// for the source to end an incoming migration, because the source may have the only copy of those slots.
+/// Returns the next action for a promoted group. The group adopts the masters' assignment once the masters know of
+/// every migration that the group has seen. It also waits for the source to end any incoming migration, because the
+/// source may have the only copy of those slots.
 fn adopt(inputs: &Inputs<'_>) -> Action {
     let is_decided = |task: &MigrationTask| {
         matches!(inputs.migrations.target_state(task.id), TargetState::Owned | TargetState::Aborted)

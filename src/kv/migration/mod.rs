@@ -2,7 +2,7 @@
 //!
 //! Each group stores its side of the protocol in one row, [`Migrations`], and changes it by evaluating [`Step`]s.
 //! The source's leader runs a [`Migrator`], which decides on the next step. A group takes part in at most one
-//! migration at a time. It remembers its last one in each direction, so a late or repeated step has no effect.
+//! migration at a time. It remembers the last one in each direction, so a late or repeated step has no effect.
 //!
 //! | Step | Group | Effect |
 //! |---|---|---|
@@ -14,22 +14,24 @@
 //! | `Finish` | source | Gives up the slots, after the target has reported that it owns them. |
 //! | `Abort` | target | Promises never to take the slots in this migration, unless it already has. |
 //! | `Cancel` | source | Serves the slots again, after the target has reported that it aborted. |
-//! | `Purge` | either | Deletes some obsolete outbox entries, and some rows of slots that the group does not own. A slot cannot return until all its rows are gone. |
+//! | `Purge` | either | Deletes some obsolete outbox entries, and some rows of slots that the group does not own. A slot cannot migrate back until all its rows are gone. |
 //! | `Adopt` | either | After a forced promotion, takes the slot assignment from the masters. |
 //!
 //! # The outbox holds names, not contents
 //!
-//! A row is read when it is sent, so it is at least as new as the change that named it. Any later change has a
-//! higher number, and sends the row again. The copy therefore needs no long-lived snapshot: rows that change after
-//! `Begin` are sent after it. A chunk from a deposed leader is ignored unless it starts at the current transfer
-//! position, in which case its rows are at least as new as the outbox entries that it covers.
+//! A row is read when it is sent, so it is at least as new as the change that added it to the outbox. Any later
+//! change gets a higher number and causes the row to be sent again. The copy therefore needs no long-lived
+//! snapshot: rows that change after `Begin` are sent after the copy. A chunk from a deposed leader is ignored
+//! unless it starts at the current transfer position, in which case its rows are at least as new as the outbox
+//! entries that it covers.
 //!
 //! # The target's log determines the outcome
 //!
-//! The outcome is whichever the target applies first: the last `Import`, or `Abort`. The source stays frozen until
-//! it has learned which, and never decides on a timeout. After five seconds, or if anything is inconsistent, it
-//! requests an `Abort`, and the masters start another migration. They learn of a switch from the heartbeats of
-//! either group. Until then, the source redirects requests to the new owner.
+//! The outcome depends on which step the target applies first: the last `Import`, or `Abort`. The source stays
+//! frozen until it has learned the outcome, and never decides based on a timeout. After five seconds, or if
+//! anything is inconsistent, it requests an `Abort`, and the masters start another migration. The masters learn of
+//! a change of ownership from the heartbeats of either group. Until then, the source redirects requests to the new
+//! owner.
 //!
 //! # Corrupt values
 //!
@@ -38,8 +40,8 @@
 //!
 //! # Forced promotion
 //!
-//! A group that restarts from an old replica, or from nothing, may have lost the end of a migration. It serves no
-//! slots until it has adopted the masters' assignment; see [`Migrations::awaits`].
+//! A group that restarts from an old replica, or with no data, may have lost the last steps of a migration. It does
+//! not serve any slots until it has adopted the masters' assignment; see [`Migrations::awaits`].
 
 mod migrator;
 mod outbox;

@@ -7,8 +7,8 @@ use crate::store::keys;
 
 /// Appends the migrating rows that `txn` has written since the last call to the outbox.
 ///
-/// A session row belongs to no slot. It is included if the transaction touched a migrating slot, so that the target
-/// recognizes a repeat of the request.
+/// A session row does not belong to any slot. It is included if the transaction touched a migrating slot, so that
+/// the target can recognize a retry of the request.
 ///
 /// # Errors
 ///

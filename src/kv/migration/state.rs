@@ -18,24 +18,25 @@ pub struct Migrations {
     pub incoming: Option<Incoming>,
     /// Slots that the group does not own, but may still have rows of.
     pub purge: SlotSet,
-    /// The last row that the purge has passed; empty before it starts.
+    /// The last row that the purge has examined, or empty if it has not started.
     #[serde(with = "serde_bytes")]
     pub purge_cursor: Vec<u8>,
-    /// The number that the next outbox entry gets.
+    /// The sequence number of the next outbox entry.
     pub outbox_end: u64,
-    /// The number of the first outbox entry that has not been deleted.
+    /// The sequence number of the first outbox entry that has not been deleted.
     pub outbox_start: u64,
     /// The latest incarnation that has adopted the masters' slot assignment, or 0.
     pub adopted: u64,
     /// The limit on writes to the outgoing slots.
     pub throttle: Option<Throttle>,
-    /// The start of the group's current period of slot ownership. A watcher that learns of the group starts there.
+    /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
+    /// from this point.
     pub tenure: Tenure,
     /// The index of the entry that last cleared the group, or 0.
     pub cleared_at: u64,
 }
 
-/// A migration at its source.
+/// The source's view of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outgoing {
     /// The migration ID.
@@ -46,7 +47,7 @@ pub struct Outgoing {
     pub to: u32,
     /// The current phase.
     pub phase: OutPhase,
-    /// The number of its first outbox entry.
+    /// The sequence number of this migration's first outbox entry.
     pub first: u64,
     /// Whether the source was promoted from an old replica. The target's rows may then come from a history that
     /// has been lost, so nothing may be added to them.
@@ -66,7 +67,7 @@ pub enum OutPhase {
     Cancelled,
 }
 
-/// A migration at its target.
+/// The target's view of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incoming {
     /// The migration ID.
@@ -75,9 +76,10 @@ pub struct Incoming {
     pub slots: SlotSet,
     /// The current phase.
     pub phase: InPhase,
-    /// Where the next rows must start.
+    /// The position at which the next chunk must start.
     pub at: TransferPosition,
-    /// This group's clock when the latest rows were imported, minus the source's when they were read, in milliseconds.
+    /// How far this group's clock is ahead of the source's, in milliseconds. It is the time here when the latest
+    /// rows were imported, minus the time at the source when they were read.
     pub ahead: i64,
 }
 
@@ -95,7 +97,7 @@ pub enum InPhase {
 /// A position in the stream that the source sends: all rows in key order, then those that have changed since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferPosition {
-    /// After this row of the copy; at its start if empty.
+    /// In the initial copy, just after this row. An empty row denotes the start of the copy.
     Copy(#[serde(with = "serde_bytes")] Vec<u8>),
     /// At the outbox entry with this number.
     Changes(u64),
@@ -125,7 +127,7 @@ pub enum TargetState {
 pub struct Throttle {
     /// Writes to the migrating slots wait while [`Migrations::outbox_end`] is at or above this.
     pub limit: u64,
-    /// The group clock at which the limit lapses, so that an unresponsive target cannot block writes.
+    /// The time on the group clock at which the limit expires, so that an unresponsive target cannot block writes.
     pub expires: u64,
 }
 
@@ -215,7 +217,8 @@ impl Migrations {
             (SlotSet::default(), Vec::new(), self.outbox_end);
     }
 
-    /// Outbox entries below this number belong to finished migrations.
+    /// Returns the number of the first outbox entry that is still needed. Earlier ones belong to finished
+    /// migrations.
     pub(super) fn first_needed_change(&self) -> u64 {
         self.active_outgoing().map_or(self.outbox_end, |out| out.first)
     }

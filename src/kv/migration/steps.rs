@@ -18,13 +18,14 @@ use crate::store::state::scan_kinds;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// Versions skipped by a forced promotion, so that the version of a lost write is never reused for another value.
-/// A group would need a hundred days to use this many at 100,000 writes a second.
+/// The number of versions that a forced promotion skips, so that the version of a lost write is never reused for
+/// another value. At 100,000 writes per second, a group would need over a hundred days to use this many.
 const SKIPPED_VERSIONS: u64 = 1 << 40;
 /// Maximum total length of the row keys that one purge examines. The keys of members can be long.
 const MAX_PURGE_BYTES: usize = 8 << 20;
 
-/// A change to a group's [`Migrations`]. A bare number is the migration ID. The [module](super) describes the protocol.
+/// A change to a group's [`Migrations`]. An unnamed `u64` field is the migration ID. The [module](super)
+/// documentation describes the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Source: starts to record changes to the slots.
@@ -61,7 +62,7 @@ pub enum Step {
     },
 }
 
-/// Rows for the target. They are ignored unless `at` is the position that it expects.
+/// A chunk of rows for the target. It is ignored unless `at` is the position that the target expects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Import {
     /// The migration ID.
@@ -72,13 +73,13 @@ pub struct Import {
     pub to: u32,
     /// Where these rows start.
     pub at: TransferPosition,
-    /// Where the next ones start.
+    /// Where the next chunk starts.
     pub next: TransferPosition,
     /// The rows.
     pub rows: Vec<MigratedRow>,
-    /// The source's clock when they were read.
+    /// The source's clock when the rows were read.
     pub clock: u64,
-    /// In the last import, which transfers ownership: the source's version counter.
+    /// The source's version counter. It is only set in the last import, which transfers ownership.
     pub last: Option<u64>,
     /// The source's last applied entry when the rows were read.
     pub source: Source,
@@ -117,7 +118,7 @@ impl Step {
 ///
 /// # Errors
 ///
-/// Storage failures, and a full disk for an import that is not the last.
+/// Fails on a storage error. An import other than the last one also fails if the disk is full.
 pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
     match step {
         Step::Begin { id, slots, to } => begin(txn, *id, slots, *to),
@@ -163,7 +164,8 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
     }
 }
 
-/// Freezes the slots, unless too many keys are waiting to expire. The migrator then proposes it again.
+/// Freezes the slots, unless too many expired keys remain to be deleted. In that case, the migrator proposes the
+/// step again.
 ///
 /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
 /// so its deletion must be in the outbox before the outbox becomes final.
@@ -171,7 +173,7 @@ fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     if !is_in_phase(txn, id, OutPhase::Following) || txn.expire_keys()? {
         return Ok(());
     }
-    // Changes to frozen slots are not recorded, so this cannot wait for the end of the transaction.
+    // Changes to frozen slots are not recorded, so record them now rather than at the end of the transaction.
     record_changes(txn)?;
     if let Some(out) = &mut txn.migrations_mut().outgoing {
         out.phase = OutPhase::Frozen;
@@ -193,7 +195,7 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A migration that has not begun is recorded as cancelled too, so that a late `Begin` is ignored.
+/// Marks migration `id` as cancelled. It is recorded even if it has not begun, so that a late `Begin` is ignored.
 fn cancel(migrations: &mut Migrations, id: u64) {
     match &mut migrations.outgoing {
         Some(out) if out.id == id && !out.is_over() => out.phase = OutPhase::Cancelled,
@@ -244,7 +246,7 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     update_slots(txn, |table| table.assign(slots, *to))
 }
 
-/// Returns `true` if a row may migrate with `slots` and is intact.
+/// Returns `true` if the row is intact and may be part of a migration of `slots`.
 fn is_valid(slots: &SlotSet, migrated: &MigratedRow) -> bool {
     let MigratedRow { row, value } = migrated;
     let belongs =
@@ -254,7 +256,7 @@ fn is_valid(slots: &SlotSet, migrated: &MigratedRow) -> bool {
         && value.as_ref().is_none_or(|value| rows::is_valid(row, value))
 }
 
-/// Starts to receive a migration that is newer than the last one, once no rows of its slots are left here.
+/// Starts receiving migration `id` if it is newer than the last one and this group has no rows left in `slots`.
 fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
     if txn.migrations().incoming.as_ref().is_some_and(|incoming| incoming.id >= id) {
         return;
@@ -278,7 +280,7 @@ fn abandon_import(migrations: &mut Migrations) {
     }
 }
 
-/// A migration that has not begun is recorded as aborted too, so that a late `Import` is ignored.
+/// Marks migration `id` as aborted. It is recorded even if it has not begun, so that a late `Import` is ignored.
 fn abort(migrations: &mut Migrations, id: u64) {
     let last_id = migrations.incoming.as_ref().map_or(0, |incoming| incoming.id);
     if id >= last_id {
@@ -290,9 +292,9 @@ fn abort(migrations: &mut Migrations, id: u64) {
     }
 }
 
-/// Takes the masters' slot assignment, except for an unfinished migration, which the target's log still decides.
-/// Outgoing slots are frozen until the target reports the outcome. Incoming slots are owned if this group's log
-/// contains the last import.
+/// Adopts the masters' slot assignment, except for the slots of an unfinished migration, whose outcome is still
+/// determined by the target's log. Outgoing slots are frozen until the target reports the outcome. Incoming slots
+/// are owned if this group's log contains the last import.
 fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
     let Adopt { group, incarnation, slots, task } = assignment;
     if !txn.migrations().awaits(*incarnation) || slots.validate().is_err() {

@@ -1,4 +1,4 @@
-//! A source and a target that are driven by a migrator, while messages are lost and repeated at random.
+//! Tests in which a migrator drives a source and a target while messages are randomly lost and duplicated.
 
 mod group;
 mod late;
@@ -106,7 +106,7 @@ impl Pair {
             match group.execute(transaction.clone().with_id(id.clone())) {
                 Err(ErrorCode::Moved) => {}
                 Err(ErrorCode::Migrating) => return,
-                Err(ErrorCode::NotFound) => return assert!(self.incarnation > 1, "an upload is lost"),
+                Err(ErrorCode::NotFound) => return assert!(self.incarnation > 1, "an upload was lost"),
                 Ok(Reply::Stored { version, .. }) => {
                     self.finished += u64::from(is_upload);
                     self.model.insert(key.clone(), value);
@@ -254,7 +254,7 @@ impl Pair {
                 let (meta, _) = record::decode_meta(&value).unwrap();
                 assert_eq!(self.versions[&key], meta.version);
                 let value = group.value_of(&key, &value);
-                assert!(all.insert(key, value).is_none(), "in both groups");
+                assert!(all.insert(key, value).is_none(), "a key is stored in both groups");
             }
         }
         assert!(all == self.model, "the stored values differ from the model");
@@ -266,7 +266,8 @@ impl Pair {
     }
 }
 
-/// Every incarnation but the first was started by the group's only member.
+/// Returns the member's promoted incarnation. Each group has a single member, so that member started every
+/// incarnation after the first.
 fn promoted_incarnation(incarnation: u64) -> u64 {
     if incarnation > 1 { incarnation } else { 0 }
 }
@@ -467,7 +468,7 @@ fn a_freeze_times_out() {
 }
 
 #[test]
-fn a_group_in_a_migration_is_not_cleared() {
+fn a_group_cannot_be_cleared_during_a_migration() {
     let mut pair = Pair::new(7);
     (0..50).for_each(|_| pair.write());
     pair.start_migration(1, half());
@@ -482,8 +483,8 @@ fn a_group_in_a_migration_is_not_cleared() {
     ));
 }
 
-/// Runs a migration under more writes than it can copy. The second argument of `is_done` is whether a write was
-/// just throttled.
+/// Runs a migration while writes arrive faster than it can copy them. The second argument of `is_done` indicates
+/// whether a write was just throttled.
 fn overload(pair: &mut Pair, mut is_done: impl FnMut(&Pair, bool) -> bool) {
     let moving: Vec<_> = keys_in(half()).take(40).collect();
     for round in 0..2000 {

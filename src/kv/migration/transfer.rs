@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// Target size of a [`TransferChunk`] in bytes. Its last row may exceed it.
+/// Target size of a [`TransferChunk`] in bytes. The last row may push a chunk over this size.
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum number of rows examined for one chunk, whether or not they migrate.
 const MAX_EXAMINED_ROWS: usize = 20_000;
-/// Approximate size of a row in addition to its key and value.
+/// Approximate overhead of a row in bytes, in addition to its key and value.
 const ROW_OVERHEAD: usize = 16;
 
 /// The state of one row at the source.
@@ -44,9 +44,9 @@ pub struct TransferChunk {
     pub next: TransferPosition,
     /// The approximate size of `rows`.
     pub bytes: usize,
-    /// The group clock in the view that they were read from.
+    /// The group clock in the view that the rows were read from.
     pub clock: u64,
-    /// The last entry that this view includes.
+    /// The index of the last log entry that the view includes.
     pub index: u64,
 }
 
@@ -106,7 +106,7 @@ impl TransferChunk {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Conflict`] if a change is missing from the outbox, and the errors of reading a corrupt value.
+/// Returns [`ErrorCode::Conflict`] if a change is missing from the outbox. Also fails if a value is corrupt.
 pub fn read_chunk(
     view: &dyn View,
     out: &Outgoing,

@@ -1,8 +1,9 @@
 //! Inserts checkpoints into Luau bytecode.
 //!
-//! Luau calls its interrupt handler only at calls, returns and backward jumps. Straight-line code that compares
-//! or concatenates long strings could therefore run for minutes. This module puts a backward jump of distance
-//! zero, which does nothing but call the handler, before each instruction that may be slow.
+//! Luau calls its interrupt handler only at calls, returns and backward jumps. Straight-line code that compares or
+//! concatenates long strings could therefore run for minutes. This module inserts a checkpoint before each
+//! instruction that may be slow. A checkpoint is a backward jump with an offset of zero, so its only effect is to
+//! call the handler.
 //!
 //! The format is defined by `Bytecode.h` and `lvmload.cpp` in Luau. The input always comes from Luau's compiler,
 //! without optimizations. Any other version, opcode or constant is rejected, so an upgrade that changes the
@@ -10,7 +11,8 @@
 
 /// The versions of the format and of its type information.
 const VERSIONS: [u8; 2] = [9, 3];
-/// Loading interns the strings without a checkpoint, which takes quadratic time if their hashes collide.
+/// Maximum number of strings in a script. The loader interns them without reaching a checkpoint, and takes
+/// quadratic time if their hashes collide.
 const MAX_STRINGS: usize = 8192;
 /// Longer concatenations are split, because each operand may invoke a metamethod.
 const MAX_CONCAT_OPERANDS: u8 = 8;
@@ -27,7 +29,8 @@ struct Opcode {
     has_aux: bool,
     /// Whether the upper 16 bits are a jump offset.
     jumps: bool,
-    /// Whether it may process a string, walk a hash chain or invoke a metamethod, without calling the handler.
+    /// Whether the instruction may process a string, walk a hash chain or invoke a metamethod, without calling the
+    /// handler.
     may_be_slow: bool,
 }
 
@@ -40,7 +43,7 @@ impl Opcode {
             0 | 2..=6 | 9..=11 | 19 | 21 | 22 | 45..=48 | 50 | 54 | 63..=65 | JUMPX | 70 => {
                 (false, false, false)
             }
-            // GETGLOBAL, SETGLOBAL, NAMECALL (which a CALL follows), SETLIST, LOADKX
+            // GETGLOBAL, SETGLOBAL, NAMECALL (always followed by a CALL), SETLIST, LOADKX
             7 | 8 | 20 | 55 | 66 => (true, false, false),
             // GETTABLE, SETTABLE, GETTABLEN, SETTABLEN, ADD to POWK, CONCAT, MINUS, LENGTH, SUBRK, DIVRK, IDIV,
             // IDIVK
@@ -95,12 +98,12 @@ fn rewrite_function(input: &mut Reader<'_>, output: &mut Vec<u8>) -> Option<()> 
 
     input.copy_to(output, |input| {
         (0..input.varint()?).try_for_each(|_| input.skip_constant())?;
-        // The nested functions, then the line and the name of this one.
+        // The nested functions, followed by this function's line number and name.
         (0..input.varint()? + 2).try_for_each(|_| input.varint().map(drop))
     })?;
 
-    // A word's line is the line of its interval plus an offset. Both are delta-encoded. The output has one
-    // interval per word.
+    // The line number of an instruction word is the base line of its interval plus an offset. Both are
+    // delta-encoded. The output has one interval per word.
     let lines = read_lines(input, code.len())?;
     output.extend([1, 0]);
     output.resize(output.len() + rewritten.len(), 0);
@@ -109,7 +112,7 @@ fn rewrite_function(input: &mut Reader<'_>, output: &mut Vec<u8>) -> Option<()> 
         let line = *lines.get(origin)?;
         output.extend(line.wrapping_sub(std::mem::replace(&mut previous, line)).to_le_bytes());
     }
-    // No names of local variables.
+    // There is no debug information for local variables.
     input.copy_to(output, |input| input.expect(0))
 }
 
@@ -127,7 +130,7 @@ fn read_lines(input: &mut Reader<'_>, words: usize) -> Option<Vec<u32>> {
     Some(lines)
 }
 
-/// Returns the new words, each with the position of the instruction that it stems from.
+/// Returns the rewritten instruction words, each paired with the position of the original instruction.
 fn rewrite_code(code: &[u32]) -> Option<Vec<(u32, usize)>> {
     let mut output = Vec::with_capacity(2 * code.len());
     // The new position of each instruction, including its checkpoint, and the new positions of the jumps.

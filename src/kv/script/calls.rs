@@ -13,7 +13,7 @@ use crate::kv::{
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
 
-/// The matching budget of one `KEYS` call.
+/// Maximum number of pattern matching steps in one `KEYS` call.
 const MAX_MATCH_STEPS: usize = 16 << 20;
 
 /// The connection between a running script and its transaction.
@@ -23,7 +23,7 @@ pub(super) struct Calls<'a, 't> {
     context: &'a Context,
     txn: &'a mut Txn<'t>,
     database: u8,
-    /// Why the transaction must be aborted, whatever the script does next.
+    /// If set, the transaction is aborted with this failure regardless of what the script does next.
     failure: Option<Failure>,
 }
 
@@ -41,7 +41,7 @@ impl<'a, 't> Calls<'a, 't> {
         self.failure
     }
 
-    /// Executes the arguments of `redis.call`. Returns the reply, and whether it is an error.
+    /// Executes the command passed to `redis.call`. Returns the reply, and whether it is an error.
     pub(super) fn call(&mut self, lua: &Lua, arguments: MultiValue) -> mlua::Result<(Value, bool)> {
         self.context.meter.check()?;
         let reply = match to_arguments(arguments).and_then(|arguments| self.execute(&arguments)) {
@@ -94,7 +94,7 @@ impl<'a, 't> Calls<'a, 't> {
         self.txn.with_savepoint(|txn| command.execute(txn))
     }
 
-    /// `KEYS`, which needs the whole database in this group.
+    /// Executes `KEYS`, which requires this group to own the whole database.
     fn keys(&mut self, pattern: &[u8]) -> Result<Reply, Failure> {
         let slots = self.txn.slots();
         let is_local = match database_slot(self.database) {
@@ -121,7 +121,7 @@ impl<'a, 't> Calls<'a, 't> {
                 }
             }
             query.after = page.after;
-            // A stopped script fails when the reply is converted.
+            // If the script has been stopped, the error is raised later, when the reply is converted.
             if query.after.is_none() || self.context.meter.check().is_err() {
                 break;
             }
@@ -129,8 +129,8 @@ impl<'a, 't> Calls<'a, 't> {
         Ok(Reply::Array(found))
     }
 
-    /// The failure for an undeclared key in another group. Sending the script there would not help, because its
-    /// declared keys and its database are here.
+    /// Returns the failure for an access to an undeclared key in another group. Redirecting the script would not
+    /// help, because its declared keys and its database belong to this group.
     fn foreign_slot(&self, slot: u16) -> Failure {
         // A script with no declared keys and no database slot runs in the group that owns slot 0, but the route for
         // that slot may be stale.
@@ -146,7 +146,7 @@ impl<'a, 't> Calls<'a, 't> {
     }
 }
 
-/// Copies the arguments of `redis.call`. They have the same limits as those of a client's request.
+/// Copies the arguments of `redis.call`. They are subject to the same limits as a client request.
 fn to_arguments(values: MultiValue) -> Result<Vec<Bytes>, Failure> {
     const NO_ARGUMENTS: &str = "ERR Please specify at least one argument for this redis lib call";
     const WRONG_TYPE: &str = "ERR Lua redis lib command arguments must be strings or integers";

@@ -13,17 +13,18 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_millis(500);
 /// The compiler is recursive. This stack size is ample for its limit of 1,000 nesting levels.
 const STACK_BYTES: usize = 32 << 20;
-/// Scripts that need compiling are rejected while this many abandoned threads are still running, for one token or
-/// in total.
+/// Limits on the number of abandoned compiler threads that are still running, per token and in total. While either
+/// limit is reached, scripts that need to be compiled are rejected.
 const MAX_ABANDONED_PER_TOKEN: usize = 2;
 const MAX_ABANDONED: usize = 16;
-/// Comments before the first statement can change the compiler's options, as in `--!optimize 2`.
+/// An empty statement that is prepended to every script, because comments before the first statement, such as
+/// `--!optimize 2`, can change the compiler's options.
 const FIRST_STATEMENT: &[u8] = b"do end ";
 
 /// The threads that have timed out, with the tokens that started them.
 static ABANDONED: Mutex<Vec<(Option<u64>, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
-/// Why a script was not compiled.
+/// The reason why a script could not be compiled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CompileError {
     /// The script is invalid. The message starts with a line number.
@@ -55,8 +56,8 @@ pub(super) fn compile(
     if timeout.is_some() {
         let mut abandoned = ABANDONED.lock();
         abandoned.retain(|(_, thread)| !thread.is_finished());
-        let of_token = abandoned.iter().filter(|(owner, _)| *owner == token_id).count();
-        if of_token >= MAX_ABANDONED_PER_TOKEN || abandoned.len() >= MAX_ABANDONED {
+        let for_token = abandoned.iter().filter(|(owner, _)| *owner == token_id).count();
+        if for_token >= MAX_ABANDONED_PER_TOKEN || abandoned.len() >= MAX_ABANDONED {
             return Err(CompileError::Busy);
         }
     }

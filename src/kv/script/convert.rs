@@ -1,4 +1,4 @@
-//! Conversions between replies and Lua values, by the rules of Redis.
+//! Conversions between replies and Lua values, following the same rules as Redis.
 //!
 //! Tables are accessed without their metamethods, so no Lua code runs during a conversion.
 
@@ -11,7 +11,7 @@ const MAX_REPLY_DEPTH: usize = 32;
 /// Longer status and error replies are truncated.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// Converts the reply to a command, for the protocol version that the script has selected.
+/// Converts a command's reply into a Lua value, using the protocol version that the script has selected.
 pub(super) fn to_lua(lua: &Lua, reply: Reply, context: &Context) -> mlua::Result<Value> {
     let resp3 = context.resp3.get();
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
@@ -72,11 +72,11 @@ fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
     Ok(Value::Table(table))
 }
 
-/// Accounts for bytes of a reply before they are allocated. A small table can stand for a huge reply, by
-/// referring to the same value many times.
+/// A callback that charges for a reply's memory before it is allocated. A small table can expand into a huge reply
+/// by referring to the same value many times.
 type Charge<'a> = dyn FnMut(usize) -> mlua::Result<()> + 'a;
 
-/// Converts the result of a script.
+/// Converts the result of a script into a reply.
 pub(super) fn to_reply(value: Value, context: &Context, charge: &mut Charge<'_>) -> mlua::Result<Reply> {
     ReplyBuilder { context, charge }.value(value, 0)
 }
@@ -159,7 +159,7 @@ pub(super) fn text(bytes: &[u8], limit: usize) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(limit)]).into_owned()
 }
 
-/// Returns `value` if it is a number. Lua has only doubles, but `mlua` presents whole ones as integers.
+/// Returns `value` if it is a number. Lua has only doubles, but `mlua` represents whole numbers as integers.
 pub(super) fn number(value: &Value) -> Option<f64> {
     match *value {
         Value::Integer(integer) => Some(integer as f64),

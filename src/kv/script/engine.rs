@@ -17,7 +17,7 @@ use std::rc::Rc;
 const MEMORY_BYTES: usize = 64 << 20;
 /// The memory limit under a reduced budget. It bounds the time that a single instruction can take.
 const LIGHT_MEMORY_BYTES: usize = 4 << 20;
-/// A longer script is compiled only with the full budget.
+/// Scripts longer than this are compiled only when the transaction has the full budget.
 const LIGHT_SOURCE_BYTES: usize = 8 << 10;
 /// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
 const MAX_LOADED_SCRIPTS: usize = 1024;
@@ -29,12 +29,12 @@ const MAX_TOTAL_IDLE_BYTES: usize = 32 << 20;
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
 thread_local! {
-    /// The idle virtual machines of this thread, least recently used first. One that is running is not
-    /// in the list, so a panic discards it.
+    /// The idle virtual machines of this thread, least recently used first. A virtual machine is removed from the
+    /// list while it runs, so a panic discards it.
     static IDLE: RefCell<Vec<Engine>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `command` in the virtual machine of the transaction's caller.
+/// Runs `command` in the virtual machine that belongs to the caller's token.
 pub(super) fn run(
     command: &ScriptCommand,
     parser: ScriptParser,
@@ -58,7 +58,7 @@ pub(super) fn run(
 }
 
 struct Engine {
-    /// See the end of `library/prelude.lua`.
+    /// The Lua function that runs a script, defined at the end of `library/prelude.lua`.
     runner: Function,
     globals: Table,
     loaded: HashMap<ScriptDigest, Function>,
@@ -160,7 +160,7 @@ impl Engine {
         Ok(Reply::Error(error.into()))
     }
 
-    /// Replaces `KEYS` and `ARGV`, the only tables in the globals that a script can modify.
+    /// Replaces `KEYS` and `ARGV`, the only global tables that a script can modify.
     fn set_arguments(&self, keys: &[Blob], arguments: &[Blob]) -> mlua::Result<()> {
         for (name, strings) in [("KEYS", keys), ("ARGV", arguments)] {
             let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
@@ -177,7 +177,7 @@ impl Engine {
     }
 }
 
-/// The failure of a script that has reached a limit.
+/// Returns the failure to report for a script that has exceeded a limit.
 fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
     let limit = match reason {
         Stopped::Size(limit) => limit.to_owned(),

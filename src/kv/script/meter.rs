@@ -1,9 +1,9 @@
-//! The time limit of a running script, and the reasons for stopping one.
+//! Enforces the time limit of a running script and records why it was stopped.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How many steps count as a microsecond if time is not measured with a clock.
+/// The number of steps that count as one microsecond when the real-time clock is not used.
 const STEPS_PER_US: u64 = 10;
 
 /// Why a script is being stopped.
@@ -21,7 +21,7 @@ pub(super) enum Stopped {
 /// nothing by catching the error.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// `None` if steps are counted instead.
+    /// The deadline, or `None` if the limit is enforced by counting steps.
     deadline: Cell<Option<Instant>>,
     steps_left: Cell<u64>,
     stopped: Cell<Option<Stopped>>,
@@ -36,7 +36,8 @@ impl Meter {
         self.stopped.set(None);
     }
 
-    /// A checkpoint. The work between two of them must be at most linear in the size of the heap.
+    /// Fails if the script has run out of time or has been stopped. This is called at each checkpoint. The work
+    /// between two calls must be at most linear in the size of the heap.
     pub(super) fn check(&self) -> mlua::Result<()> {
         let is_late = match self.deadline.get() {
             Some(deadline) => Instant::now() >= deadline,
@@ -45,7 +46,8 @@ impl Meter {
         if is_late || self.stopped.get().is_some() { Err(self.stop(Stopped::Time)) } else { Ok(()) }
     }
 
-    /// Stops the script, and returns the error that unwinds it. The first reason is kept.
+    /// Stops the script, and returns the error that unwinds it. If the script was already stopped, the original
+    /// reason is kept.
     pub(super) fn stop(&self, reason: Stopped) -> mlua::Error {
         self.stopped.set(self.stopped.get().or(Some(reason)));
         mlua::Error::runtime("the script was stopped")
@@ -55,13 +57,13 @@ impl Meter {
         self.stopped.get()
     }
 
-    /// The remaining time budget in microseconds.
+    /// Returns the remaining time budget in microseconds.
     pub(super) fn remaining_us(&self) -> u64 {
         self.remaining()
             .map_or(self.steps_left.get() / STEPS_PER_US, |remaining| remaining.as_micros() as u64)
     }
 
-    /// The time until the deadline, if a clock is used.
+    /// Returns the time until the deadline, or `None` if steps are counted instead.
     pub(super) fn remaining(&self) -> Option<Duration> {
         self.deadline.get().map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }

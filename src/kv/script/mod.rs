@@ -1,8 +1,8 @@
 //! Lua scripts (`EVAL`), which run on [Luau](https://luau.org).
 //!
-//! A script is a command like any other: the leader evaluates it on a [`Txn`], and only its effects are
-//! replicated. A read-only script runs on a snapshot. Any other runs on the replica's thread, so it must be
-//! possible to stop it at any time:
+//! A script is a command like any other: the leader evaluates it on a [`Txn`], and only its effects are replicated.
+//! A read-only script runs on a snapshot. Any other script runs on the replica's thread, so it must be possible to
+//! stop it at any time:
 //!
 //! - [`bytecode`] inserts a *checkpoint* before each instruction whose cost depends on its operands, and the
 //!   [`meter`] checks the deadline there. The memory limit bounds the cost of one instruction.
@@ -12,8 +12,8 @@
 //!
 //! Each token has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
 //!
-//! A script that raises an error keeps its earlier writes, as in Redis. One that exceeds a limit, or accesses a
-//! key that it may not use, aborts its transaction. `pcall` cannot catch that.
+//! A script that raises an error keeps its earlier writes, as in Redis. A script that exceeds a limit or accesses a
+//! forbidden key aborts its transaction, and `pcall` cannot catch the abort.
 
 mod bytecode;
 mod calls;
@@ -33,19 +33,19 @@ use sha1::{Digest as _, Sha1};
 /// Maximum length of a script in bytes.
 const MAX_SOURCE_BYTES: usize = 256 << 10;
 
-/// The reply of a node that was started with `--no-scripts`.
+/// The error returned by a node that was started with `--no-scripts`.
 pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts");
 
-/// Parses the arguments of `redis.call`, with keys in the given database. There is at least one argument.
+/// Parses the arguments of `redis.call`, resolving keys in the given database. The argument list is never empty.
 pub type ScriptParser = fn(u8, &[Bytes]) -> Result<ScriptCall, CommandError>;
 
 /// The SHA-1 digest of a script, as lowercase hexadecimal digits.
 pub type ScriptDigest = String;
 
-/// How a replica runs scripts.
+/// A replica's settings for running scripts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ScriptConfig {
-    /// The parser for the commands that scripts call. Without one, scripts are disabled.
+    /// The parser for the commands that scripts call. If `None`, scripts are disabled.
     pub parser: Option<ScriptParser>,
     /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
     /// executed steps, which is deterministic.
@@ -77,11 +77,11 @@ pub struct Script {
 }
 
 impl Script {
-    /// Copies `source`, without compiling it.
+    /// Creates a script from a copy of `source`, without compiling it.
     ///
     /// # Errors
     ///
-    /// The script is too long, or has an invalid shebang line.
+    /// Fails if the script is too long or has an invalid shebang line.
     pub fn new(source: &[u8]) -> Result<Script, CommandError> {
         if source.len() > MAX_SOURCE_BYTES {
             return Err(format!("ERR the script exceeds {MAX_SOURCE_BYTES} bytes").into());
@@ -90,12 +90,12 @@ impl Script {
         Ok(Script { digest: sha1_hex(source), source: source.to_vec().into(), no_writes })
     }
 
-    /// The name of the script in `EVALSHA`.
+    /// Returns the digest that identifies the script in `EVALSHA`.
     pub fn digest(&self) -> &ScriptDigest {
         &self.digest
     }
 
-    /// The length of the text in bytes.
+    /// Returns the length of the source in bytes.
     pub fn size(&self) -> usize {
         self.source.len()
     }
@@ -104,12 +104,12 @@ impl Script {
     ///
     /// # Errors
     ///
-    /// The script has a syntax error, or is too complex.
+    /// Fails if the script has a syntax error or is too complex.
     pub fn check_syntax(&self, token_id: Option<u64>) -> Result<(), CommandError> {
         compiler::compile(self.code(), token_id, Some(compiler::TIMEOUT)).map(drop).map_err(Into::into)
     }
 
-    /// The text without the shebang. Its line break remains, to preserve the line numbers.
+    /// Returns the source without the shebang. The newline after the shebang is kept to preserve line numbers.
     fn code(&self) -> &[u8] {
         &self.source[shebang(&self.source).map_or(0, <[u8]>::len)..]
     }
@@ -120,7 +120,7 @@ fn shebang(source: &[u8]) -> Option<&[u8]> {
 }
 
 /// Validates a line such as `#!lua flags=no-writes,allow-oom`, and returns whether it forbids writes. The other
-/// flags concern states that a group is never in.
+/// flags are ignored, because they apply to Redis server states that cannot occur here.
 fn parse_shebang(source: &[u8]) -> Result<bool, CommandError> {
     let Some(line) = shebang(source) else { return Ok(false) };
     if line.len() == source.len() {
@@ -159,7 +159,8 @@ pub struct ScriptCommand {
     database: u8,
     /// `KEYS`.
     key_names: Vec<Blob>,
-    /// Those of `key_names` that are valid keys. Clients pass empty strings for keys that a call does not use.
+    /// The entries of `key_names` that are valid keys. Clients pass empty strings for keys that a call does not
+    /// use.
     keys: Vec<Key>,
     /// `ARGV`.
     arguments: Vec<Blob>,
@@ -184,7 +185,7 @@ impl ScriptCommand {
         self.keys.iter().collect()
     }
 
-    /// The slot of the script's database, unless that is sharded.
+    /// Returns the slot of the script's database, or `None` if the database is sharded.
     pub(super) fn database_slot(&self) -> Option<u16> {
         database_slot(self.database)
     }
@@ -195,7 +196,7 @@ impl ScriptCommand {
 
     pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let parser = txn.config().scripts.parser.ok_or(SCRIPTS_DISABLED)?;
-        // After these checks, the script is known to have reached the right group.
+        // These checks ensure that the script was routed to the right group.
         for key in &self.keys {
             txn.check_access(key)?;
         }

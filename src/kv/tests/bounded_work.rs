@@ -1,4 +1,4 @@
-//! Requests whose cost is not apparent from their size or from their reply.
+//! Tests for requests whose cost is not apparent from the size of the request or the reply.
 
 use super::*;
 use crate::cluster::view::{CollectionPage, Item};
@@ -73,7 +73,7 @@ fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
 }
 
 #[test]
-fn pages_resume_at_long_names() {
+fn pagination_resumes_correctly_with_long_names() {
     let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
     group.run(command("XGROUP CREATE stream small 0 MKSTREAM"));
     group.run(command("XGROUP CREATECONSUMER stream small reader"));
@@ -106,7 +106,7 @@ fn pages_resume_at_long_names() {
 }
 
 #[test]
-fn clear_copies_a_bounded_amount_of_remembered_replies() {
+fn clear_limits_the_total_size_of_preserved_replies() {
     let mut group = Group::with_config(Config { max_remembered_bytes: MIB, ..Config::default() });
     group.run(set("large", vec![1; MIB / 2]));
     let request = |number: u32| with_id(&number.to_string(), [get("large"), increment("n")]);

@@ -1,4 +1,4 @@
-//! The life cycle of collections: their rows, counts and space.
+//! Tests for the life cycle of collections, covering their rows, counters and space usage.
 
 use super::*;
 use crate::kv::collection::{GUARD_RETENTION_MS, MIN_GUARDED_ROWS};
@@ -12,13 +12,14 @@ fn add(name: &str, count: usize) -> Command {
     SetCommand::Add { key: key(name), members: members(count) }.into()
 }
 
-/// A hash whose values are in the value log.
+/// Returns a command that fills a hash with values large enough to be stored in the value log.
 fn fill_hash(name: &str, count: usize) -> Command {
     let pairs = members(count).into_iter().map(|field| (field, vec![7; 600].into())).collect();
     HashCommand::Set { key: key(name), pairs, reply_ok: false }.into()
 }
 
-/// Checks that the headers count their rows exactly. Returns the number of rows that belong to no header.
+/// Checks that the row counts in each collection header are correct. Returns the number of member rows that do not
+/// belong to any collection.
 fn orphans(group: &Group) -> usize {
     group.check_counts();
     let rows = group.rows();
@@ -146,7 +147,7 @@ fn scan_returns_each_member_once() {
 }
 
 #[test]
-fn random_count_is_bounded() {
+fn srandmember_rejects_a_huge_count() {
     let mut group = Group::new();
     group.run(add("a", 3));
     let command = SetCommand::Random { key: key("a"), count: Some(-i64::MAX) };
@@ -184,9 +185,9 @@ fn collections_migrate_with_their_garbage() {
     for step in [begin, migration::Step::Freeze(3), migration::Step::Finish(3)] {
         source.run(migrate(step));
     }
-    let given_away = source.rows();
+    let after_migration = source.rows();
     source.clean_up_after(1000);
-    assert!(source.rows() == given_away, "the cleanup must skip slots that are not served");
+    assert!(source.rows() == after_migration, "cleanup must skip slots that are not served");
     source.run(migrate(migration::Step::Purge));
     assert_eq!((orphans(&source), source.machine.publish().counters.keys), (0, 0));
 }

@@ -1,4 +1,4 @@
-//! Scripts: their semantics, their libraries, and attacks on the sandbox.
+//! Tests for script semantics, the Lua libraries, and attacks on the sandbox.
 
 use super::*;
 use crate::server::resp::parse_script_call;
@@ -10,7 +10,7 @@ fn group_with(real_time: bool, time_us: u64) -> Group {
     Group::with_config(Config { scripts, full: Limits { time_us, ..defaults.full }, ..defaults })
 }
 
-/// A group whose time limit does not depend on the load of the machine.
+/// Creates a group whose script time limit does not depend on machine load.
 fn group() -> Group {
     group_with(false, 500_000)
 }
@@ -20,7 +20,7 @@ fn script(source: &str) -> Transaction {
     Transaction::single(Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], false))))
 }
 
-/// Returns the reply, or the error of the transaction, as text.
+/// Runs `source` as `caller`, and returns the reply or the transaction's error as text.
 fn eval_as(group: &mut Group, caller: Caller, source: &str) -> String {
     fn show(reply: &Reply) -> String {
         match reply {
@@ -116,7 +116,7 @@ fn libraries_match_redis() {
 }
 
 #[test]
-fn an_error_keeps_earlier_writes() {
+fn writes_made_before_an_error_are_kept() {
     let mut group = group();
     assert!(
         eval(&mut group, "redis.call('set', 'k', 'v') redis.call('incr', 'k')")
@@ -126,7 +126,7 @@ fn an_error_keeps_earlier_writes() {
 }
 
 #[test]
-fn an_expensive_script_is_deferred_to_the_full_budget() {
+fn an_expensive_script_is_deferred_until_it_has_the_full_budget() {
     let mut group = group();
     for (source, is_light) in [
         ("for i = 1, 100 do redis.call('incr', 'k') end", true),
@@ -142,8 +142,8 @@ fn an_expensive_script_is_deferred_to_the_full_budget() {
 }
 
 #[test]
-fn escapes_from_the_sandbox_fail() {
-    // CVE-2022-0543 used `package`, and CVE-2025-46818 the environments of functions.
+fn sandbox_escape_attempts_fail() {
+    // CVE-2022-0543 used `package`, and CVE-2025-46818 used function environments.
     let names =
         "os io package require debug buffer coroutine load loadfile dofile print getfenv setfenv newproxy";
     for name in names.split(' ') {
@@ -169,7 +169,7 @@ fn escapes_from_the_sandbox_fail() {
         ("return loadstring('return require')()", "~nonexistent global variable"),
         ("redis.call = nil", "~readonly table"),
         ("table.sort(string)", "~readonly table"),
-        // The errors of Rust functions are userdata with a metatable that all calls share.
+        // Errors raised by Rust functions are userdata with a metatable that all calls share.
         (
             "return {type(select(2, pcall(cjson.decode, ''))), select(2, xpcall(bit.bor, type))}",
             "[string string]",
@@ -187,7 +187,7 @@ fn escapes_from_the_sandbox_fail() {
 }
 
 #[test]
-fn known_crashes_are_errors() {
+fn known_crash_inputs_are_handled_safely() {
     let nested = |open: &str, close: &str| format!("return {}1{}", open.repeat(20_000), close.repeat(20_000));
     check(&[
         ("return ('x'):rep(9e5):byte(1, -1)", "~string slice too long"),
@@ -233,7 +233,7 @@ fn known_crashes_are_errors() {
     assert!(Script::new(&vec![b' '; 4 << 20]).is_err());
 }
 
-/// Asserts that each attack is aborted promptly with `limit` in its error, although it catches errors.
+/// Asserts that each attack is aborted promptly with `limit` in its error, even though the script catches errors.
 fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
     for (token_id, attack) in (0..).zip(attacks) {
         let source =

@@ -63,11 +63,11 @@ pub struct FieldOperation {
     pub width: u8,
     /// Whether the integer is in two's complement.
     pub signed: bool,
-    /// What to do.
+    /// The operation to perform.
     pub action: FieldAction,
 }
 
-/// What to do with an integer within a string.
+/// An operation on an integer within a string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FieldAction {
     /// Replies with the value.
@@ -139,7 +139,7 @@ impl FieldOperation {
         (self.offset as usize % 8 + usize::from(self.width)).div_ceil(8)
     }
 
-    /// Applies the operation to the bytes from [`FieldOperation::first_byte`] on, and returns its reply.
+    /// Applies the operation to `window`, which starts at [`FieldOperation::first_byte`], and returns the reply.
     fn apply(&self, window: &mut Window) -> Reply {
         let (shift, modulus) = (128 - self.offset % 8 - u32::from(self.width), 1_i128 << self.width);
         let min = if self.signed { -modulus / 2 } else { 0 };
@@ -191,7 +191,7 @@ fn access_fields(txn: &mut Txn<'_>, key: &Key, operations: &[FieldOperation]) ->
 }
 
 impl BitRange {
-    /// The positions of the selected bits in a string of `length` bytes.
+    /// Returns the positions of the selected bits in a string of `length` bytes.
     fn resolve(&self, length: u64) -> Range<u64> {
         let (count, scale) = if self.in_bits { (length * 8, 1) } else { (length, 8) };
         let absolute = |at: i64| u64::try_from(at).unwrap_or_else(|_| count.saturating_add_signed(at));
@@ -214,7 +214,7 @@ fn scan_bits(
     })
 }
 
-/// The bits of the byte at `offset` that lie within `bits`.
+/// Returns a mask that selects the bits of the byte at `offset` that lie within `bits`.
 fn mask(offset: u64, bits: &Range<u64>) -> u8 {
     let from = |bit: u64| (0xff_u16 >> bit.saturating_sub(offset * 8).min(8)) as u8;
     from(bits.start) & !from(bits.end)
@@ -266,12 +266,13 @@ fn position(
         next = next.max((offset + piece.len() as u64) * 8);
         if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    // Without an end, the string counts as padded with zeros.
+    // If the range has no end, the string is treated as if it were padded with zeros.
     let has_zero = next < bits.end || (range.end.is_none() && !bits.is_empty());
     Ok(found.or((!bit && has_zero).then_some(next)))
 }
 
-/// Combines only the blocks that the operands have, so that sparse bitmaps are cheap whatever their length.
+/// Executes `BITOP`. Only the stored blocks of the operands are read, so sparse bitmaps are cheap regardless of
+/// their length.
 fn combine(
     txn: &mut Txn<'_>,
     operator: BitOperator,

@@ -1,13 +1,14 @@
 //! Strings that are modified in place.
 //!
-//! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write costs
-//! only the blocks that it changes. It remains one until its value is replaced.
+//! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write touches
+//! only the blocks that it changes. The key remains a block string until its value is replaced.
 //!
 //! | Space | Subkey | Value |
 //! |---|---|---|
 //! | index | block number | up to `BLOCK_SIZE` bytes, without trailing zeros |
 //!
-//! A block of zeros has no row. The header holds the checksum and the number of set bits of the whole string.
+//! Blocks that contain only zeros are not stored. The header holds the checksum and the number of set bits of the
+//! whole string.
 
 use super::string::store_plain;
 use crate::codec::Blob;
@@ -26,7 +27,8 @@ pub const MAX_STRING_LEN: u64 = 512 << 20;
 pub(super) const BLOCK_SIZE: u64 = 1024;
 /// A string of up to this length is rewritten as a whole.
 const MAX_PLAIN_LEN: u64 = 4096;
-/// The number of bytes that one command may convert to blocks or compute. They must fit into a log entry.
+/// The maximum number of bytes that one command may convert to blocks or produce as its result. The limit exists
+/// because the writes must fit into one log entry.
 const MAX_REWRITTEN_BYTES: u64 = 8 << 20;
 /// Up to this many blocks are read individually, which is cheaper than a scan.
 const MAX_POINT_READS: u64 = 4;
@@ -58,7 +60,7 @@ pub(crate) fn visible_meta(entry: &Entry<'_>) -> Result<Option<Meta>, Failure> {
     Ok(meta)
 }
 
-/// Reads `range` of a block string. It must lie within the string.
+/// Reads the bytes in `range` from a block string. The range must lie within the string.
 pub(crate) fn read(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
     txn.check_work(range.end - range.start)?;
     let mut bytes = vec![0; (range.end - range.start) as usize];
@@ -66,7 +68,7 @@ pub(crate) fn read(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Resul
     Ok(bytes.into())
 }
 
-/// Replies with the metadata of a block string and `range` of its bytes.
+/// Replies with the metadata of a block string and the bytes in `range`.
 pub(crate) fn value_reply(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
     let meta = visible_meta(entry)?.ok_or_else(malformed)?;
     charge_reply(txn, range.end - range.start)?;
@@ -77,7 +79,7 @@ pub(crate) fn value_reply(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -
     Ok(txn.describe(meta, ValueData::Inline(bytes)))
 }
 
-/// Charges the reply budget for `length` bytes of a block string, which cannot be streamed.
+/// Charges `length` bytes to the reply budget. They count in full because a block string cannot be streamed.
 fn charge_reply(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
     let limit = txn.config().full.reply_bytes;
     if length <= limit {
@@ -89,7 +91,7 @@ fn charge_reply(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
         .into())
 }
 
-/// Fails if a command cannot write `bytes` of blocks.
+/// Returns an error if writing `bytes` bytes of blocks would exceed the limits for one command.
 pub(super) fn check_rewrite(txn: &Txn<'_>, bytes: u64, subject: &str, hint: &str) -> Result<(), Failure> {
     if bytes <= MAX_REWRITTEN_BYTES {
         return txn.check_work(bytes);
@@ -104,7 +106,7 @@ pub(super) fn count_ones(bytes: &[u8]) -> u64 {
     in_words.chain(rest.iter().map(|byte| byte.count_ones())).map(u64::from).sum()
 }
 
-/// The numbers of the blocks that hold a range of bytes.
+/// Returns the numbers of the blocks that overlap the byte range `bytes`.
 fn block_numbers(bytes: Range<u64>) -> Range<u64> {
     if bytes.is_empty() { 0..0 } else { bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE) }
 }
@@ -113,7 +115,8 @@ fn subkey(number: u64) -> [u8; 4] {
     (number as u32).to_be_bytes()
 }
 
-/// Copies the bytes that two pieces of a string have in common. Each piece comes with its offset.
+/// Copies the overlapping bytes from `source` to `target`. Both are slices of the same string, starting at the
+/// offsets `from` and `to` respectively.
 fn copy_overlap((from, source): (u64, &[u8]), (to, target): (u64, &mut [u8])) {
     let source = source.get(to.saturating_sub(from) as usize..).unwrap_or_default();
     let target = target.get_mut(from.saturating_sub(to) as usize..).unwrap_or_default();
@@ -136,7 +139,7 @@ pub(super) enum Reader<'k> {
 }
 
 impl<'k> Reader<'k> {
-    /// An absent key reads as an empty string.
+    /// Opens a string for reading. A missing key is treated as an empty string.
     pub(super) fn open(txn: &Txn<'_>, entry: &Entry<'k>) -> Result<Reader<'k>, Failure> {
         if is_block_string(entry) {
             Blocks::from_entry(entry.clone()).map(Reader::Blocks)
@@ -155,12 +158,13 @@ impl<'k> Reader<'k> {
         }
     }
 
-    /// The number of set bits, if it is known without reading the string.
+    /// Returns the number of set bits, if it is known without reading the string.
     pub(super) fn ones(&self) -> Option<u64> {
         if let Reader::Blocks(blocks) = self { Some(blocks.state.ones) } else { None }
     }
 
-    /// Visits the blocks that overlap `bytes` in order, each with its offset. Bytes that are left out are zeros.
+    /// Calls `visit` with the offset and contents of each block that overlaps `bytes`, in order. Any bytes that are
+    /// not visited are zero.
     pub(super) fn scan(
         &self,
         txn: &Txn<'_>,
@@ -194,7 +198,7 @@ impl<'k> Reader<'k> {
         Ok(())
     }
 
-    /// Fills `buffer`, which must hold zeros, with the bytes from `offset` on.
+    /// Fills `buffer` with the bytes starting at `offset`. The buffer must be zeroed beforehand.
     pub(super) fn read(&self, txn: &Txn<'_>, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
         self.scan(txn, offset..offset + buffer.len() as u64, |start, block| {
             copy_overlap((start, block), (offset, buffer));
@@ -260,7 +264,8 @@ impl<'k> Editor<'k> {
         Ok(editor)
     }
 
-    /// Starts a string of `length` zeros without a TTL, which replaces the key's value of any type.
+    /// Creates a string of `length` zero bytes with no TTL. When saved, it replaces the key's current value,
+    /// regardless of that value's type.
     pub(super) fn replacing(txn: &Txn<'_>, entry: Entry<'k>, length: u64) -> Result<Editor<'k>, Failure> {
         check_length(txn, length)?;
         let contents = if length <= MAX_PLAIN_LEN {
@@ -292,7 +297,7 @@ impl<'k> Editor<'k> {
         Ok(())
     }
 
-    /// Overwrites bytes, which must lie within the string.
+    /// Writes `bytes` at `offset`. The written range must lie within the string.
     pub(super) fn write(&mut self, txn: &mut Txn<'_>, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.contents {
             Contents::Plain(value) => {
@@ -342,7 +347,7 @@ fn write_blocks(
 ) -> Result<bool, Failure> {
     let end = offset + bytes.len() as u64;
     let (mut replaced, mut changed) = (Hasher::new(), false);
-    // A conversion writes many blocks, none of which has to be looked up.
+    // Skip the lookups if no blocks are stored yet. This speeds up converting a plain string to blocks.
     let was_empty = blocks.rows(Space::Index) == 0;
     for number in block_numbers(offset..end) {
         let (start, subkey, mut block) = (number * BLOCK_SIZE, subkey(number), [0; BLOCK_SIZE as usize]);

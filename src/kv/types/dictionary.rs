@@ -1,7 +1,8 @@
-//! The storage of hashes and sets: a map from names to values. The values of a set are empty.
+//! Storage for hashes and sets. Both are stored as a map from names to values; in a set, the values are empty.
 //!
 //! A small dictionary is *packed*: its fields are kept in the header, in insertion order, so that any command reads
-//! and writes a single row. Once it outgrows that, each field moves to a [`Hashed`] row, and stays there.
+//! and writes a single row. Once the dictionary grows too large, each field is moved to its own [`Hashed`] row. The
+//! fields are never moved back into the header.
 
 use crate::codec::Blob;
 use crate::kv::collection::{Collection, Row, Space, State, check_element, check_member};
@@ -11,7 +12,8 @@ use crate::kv::{Failure, Key, Reply, ScanOptions, Txn, ValueType};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// A packed dictionary is also limited by [`crate::kv::Config::max_packed_bytes`].
+/// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
+/// [`crate::kv::Config::max_packed_bytes`].
 const MAX_PACKED_FIELDS: usize = 128;
 
 /// The header state. It is empty if the fields are stored in rows.
@@ -22,7 +24,7 @@ impl<const IS_SET: bool> State for Packed<IS_SET> {
     const TYPE: ValueType = if IS_SET { ValueType::Set } else { ValueType::Hash };
 }
 
-/// A name and its value, which is read on demand.
+/// A field of a dictionary. The value is read on demand.
 #[derive(Debug, Clone)]
 pub(super) struct Field {
     pub(super) name: Blob,
@@ -40,7 +42,7 @@ impl Field {
         Field { name: name.clone(), location: Location::Packed(value.clone()) }
     }
 
-    /// The size of the value in bytes.
+    /// Returns the size of the value in bytes.
     pub(super) fn size(&self) -> u64 {
         match &self.location {
             Location::Packed(value) => value.len() as u64,
@@ -95,7 +97,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         self.0.rows(Self::TABLE.space) == 0
     }
 
-    /// The bytes that the decoded header occupies.
+    /// Returns the memory usage of the decoded header, in bytes.
     pub(super) fn packed_memory(&self) -> u64 {
         let bytes: usize = self.packed().iter().map(|(name, value)| name.len() + value.len()).sum();
         (size_of_val(self.packed()) + bytes) as u64
@@ -179,7 +181,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(existed)
     }
 
-    /// Removes fields, and saves the dictionary if any existed. Replies with their number.
+    /// Removes the given fields, and saves the dictionary if it changed. Replies with the number of fields removed.
     pub(super) fn remove_and_save(mut self, txn: &mut Txn<'_>, names: &[Blob]) -> Result<Reply, Failure> {
         let before = self.len();
         names.iter().try_for_each(|name| self.remove(txn, name).map(drop))?;

@@ -1,4 +1,4 @@
-//! Commands on hashes. See the `dictionary` module for their rows.
+//! Commands on hashes. See the `dictionary` module for the storage layout.
 
 use super::dictionary::{Dictionary, Field};
 use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
@@ -95,11 +95,12 @@ pub enum HashCommand {
     Fields(Key),
     /// `HVALS`. Replies with an array.
     Values(Key),
-    /// `HRANDFIELD`. Replies with an array or, without a count, with a field or nil.
+    /// `HRANDFIELD`. Replies with an array if a count is given, and with a field or nil otherwise.
     Random {
         /// The key.
         key: Key,
-        /// The maximum number of fields. If negative, the exact number, and fields may repeat.
+        /// The maximum number of fields. If it is negative, exactly `-count` fields are returned, and the same
+        /// field may appear more than once.
         count: Option<i64>,
         /// Whether to reply with pairs of fields and values.
         with_values: bool,
@@ -222,8 +223,8 @@ fn set(txn: &mut Txn<'_>, mut hash: Hash<'_>, pairs: &[(Blob, Blob)]) -> Result<
     hash.save(txn).map(|()| added)
 }
 
-/// Reads a value that should be a number. An absent field counts as 0, and one longer than `max_len` fails with
-/// `error` without being read.
+/// Reads a value that should be a number. A missing field is treated as 0. If the value is longer than `max_len`,
+/// returns `error` without reading it.
 fn read_number(
     txn: &Txn<'_>,
     field: Option<Field>,
@@ -247,7 +248,7 @@ fn increment(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: i64) -> Result
 
 fn increment_float(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
     let text = read_number(txn, hash.get(txn, field)?, MAX_FLOAT_LEN, NOT_A_FLOAT)?;
-    // The parser has validated the increment, so a malformed number is the stored one.
+    // The parser has already validated the increment, so a parse error must come from the stored value.
     let sum = add_decimals(&text, by)
         .map_err(|error| if error == CommandError::NOT_A_FLOAT { NOT_A_FLOAT } else { error })?;
     let sum = Blob::from(sum);

@@ -1,10 +1,10 @@
-//! Commands that nodes issue themselves. They require the admin role.
+//! Commands that nodes issue internally. They require the admin role.
 
 use crate::kv::entry::Instruction;
 use crate::kv::{Failure, Reply, Txn, cleanup, migration};
 use serde::{Deserialize, Serialize};
 
-/// Maintenance of a group.
+/// A command that performs maintenance on a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum InternalCommand {
     /// Removes a bounded number of expired keys, old sessions and unreferenced chunks. Replies `OK`.

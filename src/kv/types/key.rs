@@ -11,7 +11,7 @@ use crate::kv::{
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 
-/// The bytes that `MEMORY USAGE` adds to the size of a value.
+/// The per-key overhead, in bytes, that `MEMORY USAGE` adds to the size of a value.
 const KEY_OVERHEAD: i64 = 64;
 
 /// A command on keys of any type.
@@ -19,11 +19,11 @@ const KEY_OVERHEAD: i64 = 64;
 pub enum KeyCommand {
     /// `DEL` and `UNLINK`. Replies with the number of keys that existed.
     Delete(Vec<Key>),
-    /// HTTP `DELETE`. Replies 1, 0 if the key does not exist, or [`Reply::ConditionFailed`].
+    /// HTTP `DELETE`. Replies 1 if the key was deleted, 0 if it does not exist, or [`Reply::ConditionFailed`].
     DeleteIf {
         /// The key.
         key: Key,
-        /// Its required state.
+        /// The condition that the key must satisfy.
         condition: Condition,
     },
     /// A delete in an HTTP batch. Replies nil. It consumes a version even if the key does not exist, so that the
@@ -35,7 +35,7 @@ pub enum KeyCommand {
     Stat(Key),
     /// HTTP `GET` of a collection. Replies with a page in JSON, or nil if the key is absent or a string.
     Page(Box<PageQuery>),
-    /// `WATCH`. Replies with an array for [`crate::kv::Expected::from_watch_reply`].
+    /// `WATCH`. Replies with an array that is decoded by [`crate::kv::Expected::from_watch_reply`].
     Watch(Vec<Key>),
     /// `TYPE`. Replies with a status.
     Type(Key),
@@ -45,7 +45,8 @@ pub enum KeyCommand {
     Encoding(Key),
     /// `OBJECT REFCOUNT`. Replies 1 or nil.
     ReferenceCount(Key),
-    /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 if the key has no TTL, and -2 if it does not exist.
+    /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 if the key has no TTL, and -2 if it does not
+    /// exist.
     Ttl {
         /// The key.
         key: Key,
@@ -60,7 +61,7 @@ pub enum KeyCommand {
         key: Key,
         /// The new expiry time.
         expiry: Expiry,
-        /// Conditions on the current one.
+        /// Conditions on the current expiry time.
         flags: ExpireFlags,
     },
     /// `PERSIST`. Replies 1 or 0.
@@ -78,7 +79,7 @@ pub enum KeyCommand {
     Move {
         /// The source.
         from: Key,
-        /// The same name in another database.
+        /// The destination, which is the key with the same name in another database.
         to: Key,
     },
     /// `COPY`. Replies 1 or 0.
@@ -228,7 +229,7 @@ fn stat(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     Ok(visible_meta(&entry)?.map_or(Reply::Nil, |meta| txn.describe(meta, ValueData::Omitted)))
 }
 
-/// Replies with the key's version or, if it is absent, with the group's version negated.
+/// Replies with the key's version, or with the negated version of the group if the key does not exist.
 fn watch(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let version = txn.lookup(key)?.version();
     Ok(Reply::Integer(version.map_or(-(txn.counters().version as i64), |version| version as i64)))

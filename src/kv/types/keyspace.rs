@@ -1,7 +1,7 @@
 //! Commands on all keys of one group.
 //!
-//! The router sends them to every group. Slots may migrate in between, so each reply names the slots that it
-//! covers.
+//! The router sends them to every group. Slots may migrate between those requests, so each reply lists the slots
+//! that it covers.
 
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{DATABASE_MARKER, slot};
@@ -15,37 +15,40 @@ use crate::store::record;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// A page ends before the [`ListEntry::weight`] of its entries exceeds this. It holds at least one entry.
+/// The maximum total [`ListEntry::weight`] of the entries in a page. The first entry is included even if it exceeds
+/// this limit.
 pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
 const MAX_SCANNED_ROWS: usize = 100_000;
 const MAX_SCANNED_BYTES: usize = 16 << 20;
-/// A flush does not use a clear if there are more sessions than this, because a clear copies two rows per session.
+/// A flush does not call `Txn::clear` if there are more sessions than this, because clearing the group copies two
+/// rows per session.
 const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
 
-/// A command that is addressed to a group. All but `List` and `Head` require a token without a prefix.
+/// A command that is addressed to a group. All commands except `List` and `Head` require a token that is not
+/// restricted to a key prefix.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum KeyspaceCommand {
     /// Replies with [`Reply::Page`].
     List(ListQuery),
-    /// Replies with [`Reply::Counts`], without reading any row.
+    /// Replies with [`Reply::Counts`], without reading any rows.
     Count,
     /// Empties a database if that is possible without visiting its keys. Replies with [`Reply::Flushed`].
     Flush {
         /// The database, or `None` for all of them.
         database: Option<u8>,
     },
-    /// Removes every key. Replies with their number.
+    /// Removes all keys. Replies with the number of keys removed.
     Clear,
-    /// Replies with [`Reply::Head`], where a watch can start.
+    /// Replies with [`Reply::Head`], the current position from which a watch can start.
     Head,
 }
 
 /// The arguments of a listing. Keys are in their stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListQuery {
-    /// Lists only keys with this prefix, which the caller must be allowed to read. Databases 1 to 15 are
-    /// listed only if it starts with the database marker.
+    /// Lists only keys with this prefix, which the caller must be allowed to read. Databases 1 to 15 are listed
+    /// only if the prefix starts with the database marker.
     pub prefix: Blob,
     /// Lists only keys after this one.
     pub after: Option<Blob>,
@@ -65,7 +68,7 @@ pub struct Page {
     pub after: Option<Blob>,
     /// The slots that the page covers.
     pub slots: SlotSet,
-    /// The target of the group's last migration, which the routes may not show yet.
+    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
     pub migrated_to: Option<u32>,
 }
 
@@ -89,7 +92,7 @@ pub struct ListEntry {
 }
 
 impl ListEntry {
-    /// The approximate size of the entry in a response, in bytes.
+    /// Returns the approximate size of the entry in a response, in bytes.
     pub fn weight(&self) -> usize {
         const OVERHEAD: usize = 96;
         OVERHEAD
@@ -102,11 +105,11 @@ impl ListEntry {
 /// The key counts of one group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCounts {
-    /// The keys in `slots`.
+    /// The number of keys in `slots`, per database.
     pub databases: DatabaseCounts,
-    /// The slots that the group owned when it was counted.
+    /// The slots that the group owned when the keys were counted.
     pub slots: SlotSet,
-    /// The target of the group's last migration, which the routes may not show yet.
+    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
     pub migrated_to: Option<u32>,
 }
 
@@ -139,7 +142,7 @@ pub(in crate::kv) fn migrated_to(migrations: &Migrations) -> Option<u32> {
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
-    // The target may already accept writes to the frozen slots.
+    // The migration target may already be accepting writes to the frozen slots.
     if txn.migrations().freezes_any() {
         let error = Error::new(ErrorCode::Migrating, "slots of this group are being migrated");
         return Err(error.hint("retry in a moment").into());
@@ -190,7 +193,8 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     Ok(Reply::Page(Box::new(page)))
 }
 
-/// Converts a record row. Returns `None` if it has expired or the group does not own its slot.
+/// Converts a record row to a `ListEntry`. Returns `None` if the key has expired or the group does not own its
+/// slot.
 fn list_entry(
     txn: &Txn<'_>,
     row: &[u8],
@@ -199,7 +203,8 @@ fn list_entry(
 ) -> Result<Option<ListEntry>, Failure> {
     let key = keys::record_key(row).unwrap_or_default();
     let (meta, _) = record::decode_meta(value)?;
-    // A key is listed until the log shows that it has expired, so that a listing never needs a log entry.
+    // Expiry is checked against the clock recorded in the log, so that listing keys never requires appending a log
+    // entry.
     if is_expired(&meta, txn.logged_clock()) || txn.slots().owner(slot(key)).is_none() {
         return Ok(None);
     }
@@ -228,7 +233,8 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     let can_clear = to_remove == total
         && txn.migrations().active_id().is_none()
         && txn.counters().requests <= MAX_SESSIONS_FOR_CLEAR
-        // An upload does not record its database, so a clear would also discard uploads to other databases.
+        // An upload does not record its database, so clearing the group would also discard uploads to other
+        // databases.
         && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty())
         && sessions::survive_clear(txn)?;
     if can_clear {

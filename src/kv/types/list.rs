@@ -1,8 +1,8 @@
 //! Commands on lists.
 //!
-//! Each element is a row in [`Space::Values`] whose subkey is a position. Positions are consecutive, and the
-//! header holds the first one and the length. Every read therefore knows its rows in advance, and never steps
-//! over deleted ones. An insertion or removal in the middle shifts the shorter side of the list.
+//! Each element is a row in [`Space::Values`] whose subkey is a position. Positions are consecutive, and the header
+//! holds the first position and the length. The rows that a read needs are therefore known in advance, so reads
+//! never have to skip deleted rows. An insertion or removal in the middle shifts the shorter side of the list.
 
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
@@ -14,10 +14,10 @@ use std::ops::{Bound, ControlFlow, Range};
 
 /// Up to this many rows are looked up one by one, which is cheaper than a scan.
 const MAX_LOOKUPS: u64 = 4;
-/// The largest number of rows that a search reads ahead.
+/// The maximum number of rows that a search reads ahead.
 const MAX_SEARCH_STEP: u64 = 1024;
 
-/// An end of a list.
+/// One of the two ends of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     /// The head, at index 0.
@@ -37,7 +37,7 @@ pub enum ListCommand {
         end: End,
         /// The elements, which are added one after the other.
         elements: Vec<Blob>,
-        /// Whether to leave an absent key absent.
+        /// Whether to push only if the key already exists.
         only_if_exists: bool,
     },
     /// `LPOP` and `RPOP`. Replies with an element, or with an array if there is a count.
@@ -49,8 +49,8 @@ pub enum ListCommand {
         /// The maximum number of elements.
         count: Option<u64>,
     },
-    /// `BLPOP`, `BRPOP`, `LMPOP` and `BLMPOP`. Pops from the first key that exists, and replies with its name
-    /// and the reply of `Pop`, or with a nil array.
+    /// `BLPOP`, `BRPOP`, `LMPOP` and `BLMPOP`. Pops from the first key that exists, and replies with that key's
+    /// name followed by what `Pop` would return. Replies with a nil array if none of the keys exist.
     PopFirst {
         /// The keys.
         keys: Vec<Key>,
@@ -67,9 +67,9 @@ pub enum ListCommand {
         source: Key,
         /// The list to push to.
         destination: Key,
-        /// The end of the source.
+        /// The end of the source list to pop from.
         from: End,
-        /// The end of the destination.
+        /// The end of the destination list to push to.
         to: End,
         /// See [`ListCommand::block_timeout_ms`].
         timeout_ms: Option<u64>,
@@ -80,14 +80,15 @@ pub enum ListCommand {
     Get {
         /// The key.
         key: Key,
-        /// `None` if the argument is not an integer, which is an error only if the list exists.
+        /// The index, or `None` if the argument is not an integer. An invalid index is an error only if the list
+        /// exists.
         index: Option<i64>,
     },
     /// `LSET`. Replies `OK`.
     Set {
         /// The key.
         key: Key,
-        /// As for `Get`.
+        /// The index, as in `Get`.
         index: Option<i64>,
         /// The new element.
         element: Blob,
@@ -110,11 +111,11 @@ pub enum ListCommand {
         /// The last index to keep.
         stop: i64,
     },
-    /// `LINSERT`. Replies with the new length, 0 if the key is absent, or -1 if the pivot is.
+    /// `LINSERT`. Replies with the new length, 0 if the key does not exist, or -1 if the pivot is not found.
     Insert {
         /// The key.
         key: Key,
-        /// The side of the pivot that receives the element.
+        /// The side of the pivot on which to insert the element.
         side: End,
         /// The element to search for, from the head.
         pivot: Blob,
@@ -162,7 +163,7 @@ impl Search {
 }
 
 impl ListCommand {
-    /// How long the command waits for an element, if it is a blocking one. 0 means no limit.
+    /// Returns how long a blocking command waits for an element, or `None` for other commands. 0 means no limit.
     pub fn block_timeout_ms(&self) -> Option<u64> {
         match self {
             Self::PopFirst { timeout_ms, .. } | Self::Move { timeout_ms, .. } => *timeout_ms,
@@ -170,7 +171,7 @@ impl ListCommand {
         }
     }
 
-    /// The keys that a blocking command waits for.
+    /// Returns the keys that a blocking command waits on.
     pub fn blocking_keys(&self) -> Keys<'_> {
         match self {
             Self::PopFirst { keys, .. } => keys.iter().collect(),
@@ -287,7 +288,8 @@ impl List<'_> {
         Ok(rows)
     }
 
-    /// Visits the first `count` rows from `end` with their indexes. Reads ahead in growing steps.
+    /// Calls `visit` with the index and row of the first `count` elements from `end`. Rows are read ahead in
+    /// batches of increasing size.
     fn walk(
         &self,
         txn: &Txn<'_>,
@@ -342,8 +344,8 @@ impl List<'_> {
         rows.iter().try_for_each(|row| self.remove_row(txn, row))
     }
 
-    /// Replaces the `count` outermost elements at `end` with the result of `edit`, which receives them outermost
-    /// first.
+    /// Replaces the `count` outermost elements at `end` with the result of `edit`. The elements are passed to
+    /// `edit` starting with the outermost.
     fn rewrite(
         &mut self,
         txn: &mut Txn<'_>,
@@ -381,8 +383,8 @@ pub(super) fn check_range_len(txn: &Txn<'_>, count: u64) -> Result<(), Failure> 
     Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use smaller ranges or counts").into())
 }
 
-/// Whether it is cheaper to copy the members that remain to a new collection, and to leave the old one to the
-/// background cleanup, than to delete the others.
+/// Returns `true` if rebuilding a collection is cheaper than deleting `removed` members one by one. Rebuilding
+/// copies the remaining members to a new collection, and the old collection is deleted in the background.
 pub(super) fn is_cheaper_to_rebuild(kept: u64, removed: u64) -> bool {
     const MIN_REMOVED: u64 = 128;
     kept == 0 || removed > MIN_REMOVED.max(2 * kept)
@@ -503,7 +505,8 @@ fn remove(txn: &mut Txn<'_>, key: &Key, search: &Search) -> Result<Reply, Failur
         return Ok(Reply::Integer(0));
     }
     found.sort_unstable();
-    // The longest stretch without a match stays in place, and the elements on both sides move towards it.
+    // The longest sequence of elements without a match stays in place, and the elements on both sides move towards
+    // it.
     let starts = std::iter::once(0).chain(found.iter().map(|index| index + 1));
     let stretches = starts.zip(found.iter().copied().chain([list.len]));
     let (start, stop) = stretches.max_by_key(|(start, stop)| stop - start).unwrap_or_default();

@@ -1,15 +1,15 @@
-//! Numbers as Redis parses and formats them.
+//! Redis-compatible parsing and formatting of numbers.
 
 use crate::kv::CommandError;
 
 /// The length of the longest 64-bit integer in decimal.
 pub const MAX_INTEGER_LEN: usize = 20;
-/// Redis rejects longer floating-point numbers.
+/// The maximum length of a floating-point number in text form. Redis rejects anything longer.
 pub const MAX_FLOAT_LEN: usize = (5 << 10) - 1;
-/// The decimal places that [`add_decimals`] keeps.
+/// The number of decimal places that [`add_decimals`] keeps.
 const DECIMAL_PLACES: usize = 17;
 
-/// Parses an integer without whitespace, a plus sign or leading zeros.
+/// Parses an integer. Rejects whitespace, a plus sign and leading zeros.
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     if !is_canonical || text.len() > MAX_INTEGER_LEN {
@@ -27,8 +27,8 @@ pub fn parse_double(text: &[u8]) -> Option<f64> {
     (!is_out_of_range).then_some(double)
 }
 
-/// Parses the bound of a score range as `strtod` does: leading whitespace is skipped, an empty string parses as zero,
-/// and a number that is out of range is rounded.
+/// Parses the bound of a score range as `strtod` does: leading whitespace is skipped, an empty string parses as
+/// zero, and a number that is out of range is rounded.
 pub fn parse_double_leniently(text: &[u8]) -> Option<f64> {
     if text.is_empty() {
         return Some(0.0);
@@ -46,7 +46,7 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = Some([whole, fraction].concat()).filter(|digits| !digits.starts_with('+'))?;
     let exponent = exponent.parse::<i32>().ok()?.saturating_sub(4 * fraction.len() as i32);
-    // Two steps, because the power alone may be out of range.
+    // Scale in two steps, because `2^exponent` on its own may be out of range for an `f64`.
     let scale = |double: f64| double * 2f64.powi(exponent / 2) * 2f64.powi(exponent - exponent / 2);
     Some(sign * scale(u128::from_str_radix(&digits, 16).ok()? as f64))
 }
@@ -91,7 +91,7 @@ pub(super) fn add_decimals(left: &[u8], right: &[u8]) -> Result<String, CommandE
 
 struct Decimal {
     float: f64,
-    /// The number in units of the last decimal place, unless it is too large for that.
+    /// The fixed-point value, scaled by `10^DECIMAL_PLACES`, or `None` if the number is too large.
     fixed: Option<i128>,
 }
 

@@ -1,4 +1,4 @@
-//! Commands on sets. See the `dictionary` module for their rows.
+//! Commands on sets. See the `dictionary` module for the storage layout.
 
 use super::dictionary::{Dictionary, Field};
 use super::number::parse_integer;
@@ -57,18 +57,19 @@ pub enum SetCommand {
         /// The members to look for.
         members: Vec<Blob>,
     },
-    /// `SPOP`. Replies with a set or, without a count, with a member or nil.
+    /// `SPOP`. Replies with a set if a count is given, and with a member or nil otherwise.
     Pop {
         /// The key.
         key: Key,
         /// The maximum number of members.
         count: Option<u64>,
     },
-    /// `SRANDMEMBER`. Replies with an array or, without a count, with a member or nil.
+    /// `SRANDMEMBER`. Replies with an array if a count is given, and with a member or nil otherwise.
     Random {
         /// The key.
         key: Key,
-        /// The maximum number of members. If negative, the exact number, and members may repeat.
+        /// The maximum number of members. If it is negative, exactly `-count` members are returned, and the same
+        /// member may appear more than once.
         count: Option<i64>,
     },
     /// `SSCAN`. Replies with the next cursor and an array of members.
@@ -78,20 +79,21 @@ pub enum SetCommand {
         /// The page to return.
         options: ScanOptions,
     },
-    /// `SUNION`, `SINTER` and `SDIFF`, which reply with a set, and their `STORE` variants, which reply with its size.
+    /// `SUNION`, `SINTER` and `SDIFF`, which reply with a set, and their `STORE` variants, which reply with its
+    /// size.
     Combine {
         /// How the sets are combined.
         operation: SetOperation,
         /// The sets.
         keys: Vec<Key>,
-        /// The key that the result replaces.
+        /// The key to store the result in. Any existing value is replaced.
         destination: Option<Key>,
     },
     /// `SINTERCARD`. Replies with an integer.
     IntersectionLength {
         /// The sets.
         keys: Vec<Key>,
-        /// Counting stops at this number, unless it is zero.
+        /// The count at which to stop. 0 means no limit.
         limit: u64,
     },
 }
@@ -99,11 +101,11 @@ pub enum SetCommand {
 /// An operation on several sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetOperation {
-    /// The members of any set.
+    /// The members that are in at least one set.
     Union,
-    /// The members of every set.
+    /// The members that are in every set.
     Intersection,
-    /// The members of the first set that are in no other.
+    /// The members of the first set that are not in any other set.
     Difference,
 }
 
@@ -182,7 +184,7 @@ impl SetCommand {
     }
 }
 
-/// Read access to a set, which is empty if the key does not exist.
+/// A read-only view of a set. A missing key is treated as an empty set.
 #[derive(Debug)]
 pub(crate) struct SetReader<'k>(Members<'k>);
 
@@ -215,7 +217,7 @@ impl<'k> SetReader<'k> {
         self.0.for_each(txn, |field| visit(field.name))
     }
 
-    /// Whether the set is small and has only integers.
+    /// Returns `true` if the set is packed and contains only integers.
     pub(super) fn is_integer_set(&self, txn: &Txn<'_>) -> Result<bool, Failure> {
         Ok(self.0.is_packed() && are_integers(&self.members(txn)?))
     }
@@ -304,7 +306,8 @@ fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<V
     }
 }
 
-/// Returns up to `limit` common members, or all if it is zero. The cost depends only on the smallest set.
+/// Returns up to `limit` common members, or all of them if `limit` is zero. The cost depends only on the smallest
+/// set.
 fn intersection(txn: &Txn<'_>, mut sets: Vec<SetReader<'_>>, limit: u64) -> Result<Vec<Blob>, Failure> {
     sets.sort_by_key(SetReader::len);
     let mut common = Vec::new();

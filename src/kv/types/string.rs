@@ -37,7 +37,8 @@ pub enum StringCommand {
         /// The offset of the last byte.
         end: i64,
     },
-    /// HTTP `GET` with a range. Replies like `Get`, but with only these bytes of a string that is stored as blocks.
+    /// HTTP `GET` with a range. Replies like `Get`, except that only the requested bytes are returned if the string
+    /// is stored as blocks.
     GetPart {
         /// The key.
         key: Key,
@@ -58,7 +59,7 @@ pub enum StringCommand {
     DeleteIfEqual {
         /// The key.
         key: Key,
-        /// The value that it must have.
+        /// The value that the key must have.
         value: Blob,
     },
     /// `INCR`, `DECR`, `INCRBY` and `DECRBY`. Replies with the new value as an integer.
@@ -290,7 +291,7 @@ fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
     Ok(previous.unwrap_or(Reply::Stored { version, created: !entry.exists() }))
 }
 
-/// Stores a value without a content type. `expires` is on the group clock.
+/// Stores a value without a content type. `expires` is a timestamp on the group clock.
 pub(super) fn store_plain(
     txn: &mut Txn<'_>,
     entry: &Entry<'_>,
@@ -321,8 +322,8 @@ pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Res
     Ok(txn.value_equals(&entry, value)? && txn.delete(&entry, Change::Delete)?)
 }
 
-/// Reads a value that should be a number. An absent key counts as 0, and one longer than `max_len` fails with
-/// `error` without being read.
+/// Reads a value that should be a number. A missing key is treated as 0. If the value is longer than `max_len`,
+/// returns `error` without reading it.
 fn read_number(
     txn: &mut Txn<'_>,
     entry: &Entry<'_>,

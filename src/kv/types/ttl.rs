@@ -22,7 +22,7 @@ impl Expiry {
     }
 }
 
-/// What a write does to the TTL of its key.
+/// How a write affects the TTL of its key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ttl {
     /// The key does not expire.
@@ -35,12 +35,12 @@ pub enum Ttl {
 }
 
 impl Ttl {
-    /// Creates a TTL of `milliseconds`, or none.
+    /// Creates a TTL of `milliseconds`. With `None`, the key does not expire.
     pub fn from_millis(milliseconds: Option<u64>) -> Ttl {
         milliseconds.map_or(Ttl::Never, |delay| Ttl::Until(Expiry::In(delay.try_into().unwrap_or(i64::MAX))))
     }
 
-    /// Returns the new expiry time, on the group clock, of a key that now expires at `current`.
+    /// Returns the new expiry time, on the group clock, of a key that currently expires at `current`.
     pub(crate) fn resolve(self, txn: &Txn<'_>, current: Option<u64>) -> Option<u64> {
         match self {
             Ttl::Never => None,

@@ -23,7 +23,7 @@ pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
 pub struct UploadId(pub [u8; 16]);
 
 impl UploadId {
-    /// The ID of the upload to `key` that `tenant` calls `name`.
+    /// Derives the ID of an upload from its tenant, its key and its client-chosen `name`.
     pub fn new(tenant: Tenant, key: &[u8], name: &str) -> UploadId {
         let (mut hasher, mut id) = (blake3::Hasher::new(), [0; 16]);
         hasher.update(&(key.len() as u64).to_be_bytes()).update(key).update(name.as_bytes());
@@ -32,7 +32,7 @@ impl UploadId {
         UploadId(id)
     }
 
-    /// The tenant whose quota the upload counts against.
+    /// Returns the tenant whose quota the upload counts against.
     pub fn tenant(self) -> Tenant {
         Tenant((u128::from_be_bytes(self.0) >> 64) as u64)
     }
@@ -55,7 +55,7 @@ pub enum UploadCommand {
         /// The CRC-32 of `value`, computed by the node that received it from the client.
         checksum: u32,
     },
-    /// Makes the chunks the value of the key.
+    /// Completes the upload, storing the chunks as the value of the key.
     Finish(FinishUpload),
     /// Discards the upload. Replies `OK`.
     Abort {

@@ -115,7 +115,7 @@ pub struct Group {
     pub rows: Rows,
     machine: Keyspace,
     pub clock: u64,
-    /// The migration steps that it has executed.
+    /// The migration steps that the group has executed.
     pub steps: Vec<Step>,
 }
 
@@ -131,7 +131,7 @@ impl Group {
         self.execute_all(vec![transaction]).remove(0)
     }
 
-    /// Executes a pipeline in as few entries as possible. The results end with the first rejection.
+    /// Executes a pipeline in as few log entries as possible, stopping at the first rejected transaction.
     pub fn execute_all(&mut self, transactions: Vec<Transaction>) -> Vec<Result<Reply, ErrorCode>> {
         let mut request =
             Request { transactions, ..Request::single(Caller::admin(), Transaction::default()) };

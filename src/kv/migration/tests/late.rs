@@ -1,4 +1,4 @@
-//! Late steps, late requests, and clocks that differ between the groups.
+//! Tests for delayed steps, delayed requests, and clock skew between the groups.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn a_delayed_request_is_not_executed_again_by_the_new_owner() {
             .active_incoming()
             .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(_)))
     });
-    // The copy is complete, so only the outbox can carry this session.
+    // The copy is complete, so this session can only reach the target through the outbox.
     pair.source.execute_all(vec![request(8, 5, &half()), request(8, 6, &stays)]);
     pair.finish();
     // By the source's clock, the sessions would be old enough to be removed.

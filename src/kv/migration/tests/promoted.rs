@@ -1,5 +1,5 @@
-//! Groups that exchange slots while any of them may be promoted from an old replica, or from nothing. No slot is
-//! ever served by two groups, and in the end each is served by the group that the topology names.
+//! Tests in which groups exchange slots while any of them may be promoted from an old replica or with no data. A
+//! slot must never be served by two groups, and must end up being served by its owner in the topology.
 
 use super::*;
 use crate::cluster::planning::{GroupReports, next_commands};
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// Like the masters, skips groups that await their slot assignment.
+    /// Tries to start a migration. Like the masters, it refuses if either group is waiting for its slot assignment.
     fn start_migration(&mut self, from: usize, to: usize, slots: SlotSet) -> bool {
         if self.awaits(from) || self.awaits(to) {
             return false;
@@ -212,7 +212,7 @@ impl World {
         matches!(self.topology.apply(&command), TopologyReply::MigrationStarted { .. })
     }
 
-    /// Promotes a group from an earlier state, or from nothing.
+    /// Promotes a group from an earlier state, or with no data if `copy` is `None`.
     fn promote(&mut self, group: usize, copy: Option<BTreeMap<Vec<u8>, Vec<u8>>>) {
         self.promotions += 1;
         self.incarnations[group] += 1;
@@ -296,7 +296,7 @@ impl World {
         }
     }
 
-    fn is_quiet(&self) -> bool {
+    fn is_settled(&self) -> bool {
         self.topology.migrations.is_empty()
             && (0..GROUPS as usize).all(|group| {
                 let migrations = self.migrations(group);
@@ -307,7 +307,7 @@ impl World {
     fn settle(&mut self) {
         self.lossy = false;
         for _ in 0..5000 {
-            if self.is_quiet() {
+            if self.is_settled() {
                 return self.check_owned();
             }
             let group = self.any();
@@ -320,7 +320,7 @@ impl World {
         panic!("did not finish: {:#?} {all:#?}", self.topology.migrations);
     }
 
-    /// Checks that ownership matches the topology, and that no group has rows of foreign slots.
+    /// Checks that ownership matches the topology, and that no group has rows of slots that it does not own.
     fn check_owned(&self) {
         for group in 0..GROUPS as usize {
             let published = self.groups[group].published();
@@ -368,7 +368,8 @@ fn each_slot_has_one_owner_across_promotions() {
     assert!(promotions > 75, "{promotions}");
 }
 
-/// The target is promoted from a replica that has all rows but not the switch, and the source has purged them.
+/// The target is promoted from a replica that has received all rows but has not taken ownership. The source has
+/// already purged the rows.
 #[test]
 fn a_promoted_target_serves_the_rows_that_the_source_has_purged() {
     let mut world = World::new(6);

@@ -1,17 +1,17 @@
-//! The `cjson` library. Unlike JSON proper, it passes through strings that are not UTF-8.
+//! The `cjson` library. Unlike a strict JSON implementation, it passes through strings that are not valid UTF-8.
 
 use super::{Context, MAX_DEPTH, Module, fail};
 use crate::kv::script::convert::{format_number, number};
 use mlua::{Lua, LuaString, Table, Value};
 
-/// The options that a script can change. They last until it ends.
+/// The options that a script can change. They are reset before the next script runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settings {
     encode_depth: usize,
     decode_depth: usize,
     precision: usize,
     encodes_invalid_numbers: bool,
-    /// Whether an excessively sparse array becomes an object rather than an error.
+    /// Whether an excessively sparse array is encoded as an object instead of causing an error.
     converts_sparse_arrays: bool,
 }
 
@@ -154,7 +154,7 @@ impl Encoder<'_> {
         self.write(b"}")
     }
 
-    /// Returns the length of `table` if it is encoded as an array. An empty table is an object.
+    /// Returns the length of `table` if it is encoded as an array. An empty table is encoded as an object.
     fn array_length(&self, table: &Table) -> mlua::Result<Option<usize>> {
         match super::array_shape(table, self.context)? {
             (count, Some(length)) if length > 10 && length > 2 * count => {
@@ -288,7 +288,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// Decodes the escape sequence at the start of `text`, and returns its length too.
+/// Decodes the escape sequence at the start of `text`. Returns the character and the length of the sequence.
 fn unescape(text: &[u8]) -> Option<(char, usize)> {
     if let Some((_, byte)) = ESCAPES.iter().find(|(letter, _)| text.get(1) == Some(letter)) {
         return Some((char::from(*byte), 2));

@@ -17,17 +17,17 @@ use std::time::Duration;
 
 /// The name of a script in error messages. The `=` makes Luau use it verbatim.
 pub(super) const SCRIPT_NAME: &str = "=user_script";
-/// Maximum length of the result of an encoder, which is built outside of the Lua heap.
+/// Maximum length of an encoder's output. The output is built outside the Lua heap.
 const MAX_ENCODED_BYTES: usize = 16 << 20;
-/// Maximum nesting of the values that are encoded or decoded, which is done recursively.
+/// Maximum nesting depth of encoded and decoded values. Encoding and decoding are recursive.
 const MAX_DEPTH: usize = 128;
-/// Maximum number of results of a function, as in Lua 5.1.
+/// Maximum number of values that a function can return, as in Lua 5.1.
 const MAX_RESULTS: usize = 8000;
-/// How much longer than the script's deadline the compiler may take. A small script then compiles on its first
+/// How long the compiler may run past the script's deadline. This allows a small script to compile on the first
 /// attempt even if the machine is busy.
 const COMPILE_GRACE: Duration = Duration::from_millis(100);
 
-/// The state of a virtual machine outside of its heap.
+/// The state of a virtual machine that is kept outside the Lua heap.
 #[derive(Default)]
 pub(super) struct Context {
     pub(super) token_id: Option<u64>,
@@ -45,7 +45,7 @@ impl Context {
         Context { token_id, ..Context::default() }
     }
 
-    /// Undoes the settings of the previous script.
+    /// Resets any settings that the previous script changed.
     pub(super) fn reset(&self, random_seed: u64) {
         self.resp3.set(false);
         self.random_state.set(random_seed);
@@ -129,7 +129,7 @@ pub(super) fn is_out_of_memory(error: &mlua::Error) -> bool {
     matches!(root_cause(error), mlua::Error::MemoryError(_))
 }
 
-/// The message of `error`, without a traceback.
+/// Returns the message of `error`, without a traceback.
 pub(super) fn message_of(error: &mlua::Error) -> String {
     match root_cause(error) {
         mlua::Error::RuntimeError(message) => message.clone(),
@@ -141,7 +141,7 @@ fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
     Err(mlua::Error::runtime(message))
 }
 
-/// The functions that only the prelude sees.
+/// Defines the host functions, which are visible only to the prelude.
 fn define_host(host: &Module<'_>) -> mlua::Result<()> {
     host.define("out_of_memory", |_, context, ()| Err::<(), _>(context.meter.stop(Stopped::Memory)))?;
     host.define(
@@ -161,7 +161,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         }
         Ok(())
     })?;
-    // The errors of Rust functions are userdata, but scripts expect strings.
+    // Errors raised by Rust functions are userdata, but scripts expect strings.
     host.define("describe", |lua, context, error: Value| match error {
         Value::Error(error) if is_out_of_memory(&error) => Err(context.meter.stop(Stopped::Memory)),
         Value::Error(error) => lua.create_string(message_of(&error)).map(Value::String),
@@ -213,14 +213,14 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         Ok(())
     })?;
     host.define("sha1hex", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
-    // Any token can run scripts, so their messages must not fill the log at its default level.
+    // Any token can run scripts, so log their messages at debug level to keep them from flooding the log.
     host.define("log", |_, _, message: LuaString| {
         log::debug!("script: {:?}", convert::text(&message.as_bytes(), 1024));
         Ok(())
     })
 }
 
-/// Returns the number of entries of `table` and, if all keys are positive integers, the largest one.
+/// Returns the number of entries of `table` and, if all keys are positive integers, the largest key.
 fn array_shape(table: &Table, context: &Context) -> mlua::Result<(usize, Option<usize>)> {
     let (mut count, mut largest) = (0, Some(0));
     table.for_each(|key: Value, _: Value| {

@@ -1,7 +1,7 @@
 -- Builds the sandbox: replaces the globals with those that Redis offers, and makes them read-only.
 --
--- There is no checkpoint inside a C function. One that is exposed directly must therefore take time linear in
--- the size of the heap, and must not call a function that the script supplies.
+-- There is no checkpoint inside a C function. A C function that is exposed directly must therefore take time linear
+-- in the size of the heap, and must not call a function that the script supplies.
 
 local host, bit, cjson, cmsgpack, struct = ...
 
@@ -11,11 +11,11 @@ local concat, freeze, sort, unpack = table.concat, table.freeze, table.sort, tab
 local find, gmatch, gsub, match, sub = string.find, string.gmatch, string.gsub, string.match, string.sub
 local byte, gcinfo, len, max, min, modf = string.byte, gcinfo, string.len, math.max, math.min, math.modf
 
--- Lua 5.1 cannot return this many values. Applications probe for the limit.
+-- In Lua 5.1, a function must return fewer values than this. The limit is kept because applications probe for it.
 local MAX_RESULTS = 8000
--- C functions convert an index to 32 bits, so a larger one would get around the checks of its range.
+-- C functions convert an index to 32 bits, so a larger index would bypass the range checks.
 local MAX_INDEX = 2 ^ 31 - 1
--- The limit on the product of the lengths of a string and a pattern, where matching may take that many steps.
+-- The limit on the string length multiplied by the pattern length, for matches that may take that many steps.
 local MAX_MATCH_STEPS = 2 ^ 26
 
 local function pick(source, names)
@@ -167,7 +167,7 @@ local function less(left, right)
     return left < right
 end
 
--- Each comparison is a call of a Lua function, and thus a checkpoint.
+-- Each comparison calls a Lua function, and therefore reaches a checkpoint.
 function tables.sort(list, compare)
     sort(list, compare and function(left, right)
         return compare(left, right)

@@ -38,7 +38,8 @@ enum Kind {
     Unsigned,
     Float,
     Padding,
-    /// A string of `size` bytes. Size 0 stands for the whole string, or for the preceding number when unpacking.
+    /// A string of `size` bytes. A size of 0 means the whole string when packing. When unpacking, it means that the
+    /// previously unpacked number is the length.
     Bytes,
     /// A string that ends with a zero byte.
     Terminated,
@@ -51,7 +52,7 @@ struct Field {
     size: usize,
 }
 
-/// The unread part of a format string, and the options that it has set so far.
+/// The unread part of a format string, and the options parsed so far.
 struct Format<'a> {
     rest: &'a [u8],
     context: &'a Context,

@@ -18,22 +18,22 @@ const SET_SCORE: f64 = 1.0;
 /// A way to combine sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// The members of any input.
+    /// The members that are in at least one input.
     Union,
-    /// The members of all inputs.
+    /// The members that are in every input.
     Intersection,
-    /// The members of only the first input.
+    /// The members of the first input that are not in any other input.
     Difference,
 }
 
-/// How the scores of a member in several inputs are combined.
+/// How to combine the scores of a member that appears in several inputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Aggregate {
-    /// Their sum.
+    /// The sum of the scores.
     Sum,
-    /// The lowest.
+    /// The lowest score.
     Min,
-    /// The highest.
+    /// The highest score.
     Max,
 }
 
@@ -52,12 +52,12 @@ fn zero_if_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// A set that is computed from others.
+/// A set that is computed from other sets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Combination {
     /// The operation.
     pub operation: Operation,
-    /// The sorted sets or sets, each with the factor for its scores.
+    /// The keys of the input sets or sorted sets, each with the weight that its scores are multiplied by.
     pub inputs: Vec<(Key, f64)>,
     /// How scores are combined.
     pub aggregate: Aggregate,
@@ -107,7 +107,7 @@ impl<'k> Input<'k> {
     }
 }
 
-/// An input with the factor for its scores.
+/// An input and the weight that its scores are multiplied by.
 type Weighted<'k> = (Input<'k>, f64);
 
 impl Combination {
@@ -120,11 +120,12 @@ impl Combination {
         self.open(txn).map(drop)
     }
 
-    /// Returns the members in ascending order. An intersection stops at `limit` arbitrary members.
+    /// Returns the members in ascending order. An intersection stops after finding `limit` members; which ones it
+    /// returns is unspecified.
     pub(super) fn evaluate(&self, txn: &mut Txn<'_>, limit: u64) -> Result<Vec<Member>, Failure> {
         let mut inputs = self.open(txn)?;
         if self.operation != Operation::Difference {
-            // Redis uses the same order, which decides how sums are rounded.
+            // Process the inputs in the same order as Redis, because the order affects how sums are rounded.
             inputs.sort_by_key(|(input, _)| input.len());
         }
         let Some((first, others)) = inputs.split_first() else { return Ok(Vec::new()) };

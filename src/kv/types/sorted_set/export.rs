@@ -1,4 +1,4 @@
-//! Pages of a sorted set in score order; see [`crate::kv::export`].
+//! Paginated export of a sorted set in score order; see [`crate::kv::export`].
 
 use super::position::{END, position};
 use super::table::{MEMBERS, Member, SortedSet};
@@ -8,12 +8,12 @@ use crate::kv::export::{Cursor, PageBuilder, invalid_cursor};
 use crate::kv::{Failure, Key, Txn};
 use std::ops::ControlFlow;
 
-/// A cursor must fit into a URL, so it holds only this much of a name. The hash of a longer name identifies the
-/// member. The cursor also counts the members with the same truncated position, as a fallback in case that member
-/// is removed between two pages.
+/// The maximum number of bytes of a member name that a cursor holds, because a cursor must fit into a URL. A member
+/// with a longer name is identified by the hash of its name. The cursor also counts the members with the same
+/// truncated position, as a fallback in case that member is removed between two pages.
 const MAX_CURSOR_LEN: usize = 1024;
 
-/// Fills `page` and returns the cursor of the next one.
+/// Fills `page` and returns the cursor for the next page.
 pub(in crate::kv) fn export(
     txn: &mut Txn<'_>,
     key: &Key,
@@ -43,7 +43,7 @@ pub(in crate::kv) fn export(
             return Ok(ControlFlow::Break(()));
         }
         count = count.saturating_add(1);
-        // The shortest text that parses to the same number.
+        // `Debug` formatting produces the shortest string that parses back to the same number.
         let score = format!("{:?}", member.score).trim_end_matches(".0").to_owned();
         page.push(Item::Scored { member: JsonBytes(member.name.to_vec()), score });
         Ok(ControlFlow::Continue(()))

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use table::{MEMBERS, Member, SortedSet};
 
-/// An end of a sorted set.
+/// One of the two ends of a sorted set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Extreme {
     /// The lowest score.
@@ -91,8 +91,9 @@ pub enum SortedSetCommand {
         /// The maximum number of members.
         count: Option<u64>,
     },
-    /// `BZPOPMIN`, `BZPOPMAX`, `ZMPOP` and `BZMPOP`. Pops from the first key that exists. Replies with its name
-    /// followed by a member and a score, or by an array of those if there is a count; or with a nil array.
+    /// `BZPOPMIN`, `BZPOPMAX`, `ZMPOP` and `BZMPOP`. Pops from the first key that exists. Replies with that key's
+    /// name followed by a member and its score or, if a count is given, by an array of such pairs. Replies with a
+    /// nil array if none of the keys exist.
     PopFirst {
         /// The keys.
         keys: Vec<Key>,
@@ -157,14 +158,15 @@ pub enum SortedSetCommand {
     Combine {
         /// The set to compute.
         combination: Combination,
-        /// What to do with it. Redis reports an invalid option only after it has checked the inputs' types.
+        /// What to do with the result. Redis reports an invalid option only after it has checked the inputs' types.
         output: Result<Output, CommandError>,
     },
     /// `ZRANDMEMBER`. Replies with the members, or with one member or nil if there is no count.
     Random {
         /// The key.
         key: Key,
-        /// The number of members, negative if they may repeat, and whether to return scores.
+        /// The number of members, and whether to return their scores. A negative number allows the same member to
+        /// be returned more than once.
         count: Option<(i64, bool)>,
     },
     /// `ZSCAN`. Replies with a cursor and a flat array of members and scores.
@@ -179,27 +181,27 @@ pub enum SortedSetCommand {
 /// What to do with the result of a [`Combination`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Output {
-    /// The reply has its members.
+    /// Replies with the members of the result.
     Members {
         /// Whether to return scores.
         with_scores: bool,
     },
-    /// The reply is its size.
+    /// Replies with the size of the result.
     Count {
         /// The size at which an intersection stops. At least 1.
         limit: u64,
     },
-    /// It replaces this key, and the reply is its size.
+    /// Stores the result in this key, replacing any existing value, and replies with the size of the result.
     Store(Key),
 }
 
 impl SortedSetCommand {
-    /// How long the command waits for a member, if it is a blocking one. 0 means no limit.
+    /// Returns how long a blocking command waits for a member, or `None` for other commands. 0 means no limit.
     pub fn block_timeout_ms(&self) -> Option<u64> {
         if let Self::PopFirst { timeout_ms, .. } = self { *timeout_ms } else { None }
     }
 
-    /// The keys that a blocking command waits for.
+    /// Returns the keys that a blocking command waits on.
     pub fn blocking_keys(&self) -> Keys<'_> {
         if let Self::PopFirst { keys, .. } = self { keys.iter().collect() } else { Keys::new() }
     }
@@ -355,7 +357,8 @@ fn remove_selected(txn: &mut Txn<'_>, mut set: SortedSet<'_>, members: &[Member]
 }
 
 fn remove_range(txn: &mut Txn<'_>, key: &Key, interval: &Interval) -> Result<u64, Failure> {
-    /// Counting first is worthwhile only for a set that may be too large to remove member by member.
+    /// The minimum size at which a set is considered for rebuilding. That requires counting the members in the
+    /// range first, which is worthwhile only if there may be too many to remove one by one.
     const MIN_LEN_TO_REBUILD: u64 = 1024;
     let Some(set) = SortedSet::open(txn, key)? else { return Ok(0) };
     if set.len >= MIN_LEN_TO_REBUILD

@@ -13,7 +13,7 @@ pub(super) fn encode_score(score: f64) -> [u8; SCORE_LEN] {
     (if bits & SIGN == 0 { bits | SIGN } else { !bits }).to_be_bytes()
 }
 
-/// Decodes the score at the start of `position`. Returns NaN if it is too short.
+/// Decodes the score at the start of `position`. Returns NaN if `position` is too short.
 pub(super) fn score_of(position: &[u8]) -> f64 {
     let bits = u64::from_be_bytes(*position.first_chunk().unwrap_or(&END));
     f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
@@ -23,7 +23,7 @@ pub(super) fn position(score: f64, member: &[u8]) -> Vec<u8> {
     [&encode_score(score), member].concat()
 }
 
-/// The lowest bound above all positions that start with `prefix`.
+/// Returns the smallest bound that is greater than every position that starts with `prefix`.
 pub(super) fn successor(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),

@@ -32,7 +32,8 @@ pub enum LexBound {
 }
 
 impl LexBound {
-    /// Converts the bound to an inclusive lower or an exclusive upper one. `None` is above all members.
+    /// Converts the bound to an inclusive lower bound, or to an exclusive upper bound if `is_upper` is set. Returns
+    /// `None` for a bound above all members.
     fn half_open(&self, is_upper: bool) -> Option<Vec<u8>> {
         match (self, is_upper) {
             (Self::Lowest, _) => Some(Vec::new()),
@@ -46,11 +47,11 @@ impl LexBound {
 /// A range of members, from its lower to its upper bound.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Interval {
-    /// Inclusive ranks in the order of the query. Negative ones count from the end.
+    /// An inclusive range of ranks, counted in the query's direction. Negative ranks count from the end.
     Rank(i64, i64),
-    /// Scores.
+    /// A range of scores.
     Score(ScoreBound, ScoreBound),
-    /// Member names. This filters the whole set unless all members have the same score.
+    /// A range of member names. This requires scanning the whole set unless all members have the same score.
     Lex(LexBound, LexBound),
 }
 
@@ -79,7 +80,7 @@ impl RangeQuery {
     }
 }
 
-/// An [`Interval`] in terms of one set's index.
+/// An [`Interval`] that has been resolved against the score index of a particular set.
 enum Selection {
     Ranks(Range<u64>),
     Positions(Range<Vec<u8>>),
@@ -110,7 +111,7 @@ impl SortedSet<'_> {
         }
     }
 
-    /// Returns the members that `query` selects, in its order.
+    /// Returns the members that `query` selects, in the requested order.
     pub(super) fn select(&self, txn: &Txn<'_>, query: &RangeQuery) -> Result<Vec<Member>, Failure> {
         let order = if query.reverse { Order::Descending } else { Order::Ascending };
         match self.resolve(&query.interval) {
@@ -136,7 +137,8 @@ impl SortedSet<'_> {
         }
     }
 
-    /// Returns the members at `ranks`, which count in `order`. Reads from the nearer end of the set.
+    /// Returns the members at `ranks`, where ranks are counted in the direction given by `order`. Reads from the
+    /// nearer end of the set.
     pub(super) fn at_ranks(
         &self,
         txn: &Txn<'_>,
@@ -163,8 +165,8 @@ impl SortedSet<'_> {
         }
     }
 
-    /// Returns the ranks of the members in `interval`, if they are known without reading many rows: the
-    /// interval is one of ranks, or reaches an end of the set.
+    /// Returns the ranks of the members in `interval`, if they can be determined without reading many rows. This is
+    /// the case if the interval is a range of ranks or extends to either end of the set.
     pub(super) fn ranks_of(&self, txn: &Txn<'_>, interval: &Interval) -> Result<Option<Range<u64>>, Failure> {
         let range = match self.resolve(interval) {
             Selection::Ranks(ranks) => return Ok(Some(ranks)),

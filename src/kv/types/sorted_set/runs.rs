@@ -1,12 +1,13 @@
 //! A summary of where the live rows of the score index are.
 //!
-//! LevelDB iterators step over deleted rows until a compaction drops them. A queue leaves millions of those
-//! beyond its ends, and also between its active part and members that stay, such as a job that is stuck or has
-//! a lower priority. The header therefore divides the index into a few *runs*, each with tight bounds and a
-//! count. Scans seek to each run, and never enter the gaps between them.
+//! LevelDB iterators step over deleted rows until a compaction drops them. A sorted set that is used as a queue
+//! leaves millions of deleted rows beyond its ends, and also between its active part and any long-lived members,
+//! such as a job that is stuck or has a lower priority. The header therefore divides the index into a few *runs*,
+//! each with tight bounds and a count. Scans seek to each run, and never enter the gaps between them.
 //!
-//! A member that is added in a gap starts a new run. If that makes too many, the gap that probably has the
-//! fewest deleted rows is closed. That choice affects only speed.
+//! A member that is added in a gap starts a new run. If there are then too many runs, the two runs around the gap
+//! that is likely to contain the fewest deleted rows are merged. The choice of gap affects only performance, not
+//! correctness.
 
 use super::position::{SCORE_LEN, score_of, successor};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ fn truncate(position: &[u8]) -> &[u8] {
     &position[..position.len().min(MAX_BOUND_LEN)]
 }
 
-/// Consecutive members of the score index.
+/// A sequence of consecutive members in the score index.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Run {
     /// The truncated position of the first member.
@@ -37,22 +38,22 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// The inclusive lower bound of the positions.
+    /// Returns the inclusive lower bound of the run's positions.
     pub(super) fn start(&self) -> &[u8] {
         &self.low
     }
 
-    /// The exclusive upper bound of the positions.
+    /// Returns the exclusive upper bound of the run's positions.
     pub(super) fn end(&self) -> Vec<u8> {
         if self.high.len() < MAX_BOUND_LEN { [&self.high[..], &[0]].concat() } else { successor(&self.high) }
     }
 
-    /// The position of the first member, if the header has all of it.
+    /// Returns the position of the first member, or `None` if the stored bound may be truncated or out of date.
     pub(super) fn first(&self) -> Option<&[u8]> {
         (self.low.len() < MAX_BOUND_LEN && !self.inexact.0).then_some(&self.low)
     }
 
-    /// The position of the last member, if the header has all of it.
+    /// Returns the position of the last member, or `None` if the stored bound may be truncated or out of date.
     pub(super) fn last(&self) -> Option<&[u8]> {
         (self.high.len() < MAX_BOUND_LEN && !self.inexact.1).then_some(&self.high)
     }
@@ -82,12 +83,12 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    /// The runs in ascending order, or in descending order if `reverse` is set.
+    /// Returns the runs in ascending order, or in descending order if `reverse` is set.
     pub(super) fn ordered(&self, reverse: bool) -> SmallVec<[&Run; MAX_RUNS]> {
         if reverse { self.runs.iter().rev().collect() } else { self.runs.iter().collect() }
     }
 
-    /// The score of all members, if they have the same one.
+    /// Returns the score that all members share, or `None` if their scores differ.
     pub(super) fn common_score(&self) -> Option<f64> {
         let lowest = score_of(&self.runs.first()?.low);
         (lowest == score_of(&self.runs.last()?.high)).then_some(lowest)
@@ -127,7 +128,7 @@ impl Runs {
         Some(())
     }
 
-    /// Calls [`Run::tighten`] for each run. Required before the header is stored.
+    /// Calls [`Run::tighten`] for each run. This must be called before the header is stored.
     pub(super) fn tighten<E>(
         &mut self,
         mut find: impl FnMut(&Run, bool) -> Result<Vec<u8>, E>,
@@ -135,7 +136,8 @@ impl Runs {
         self.runs.iter_mut().try_for_each(|run| run.tighten(&mut find))
     }
 
-    /// Returns the index of the run that covers `bound`, or of the gap that does. Gap `i` is below run `i`.
+    /// Returns `Ok` with the index of the run that contains `bound`, or `Err` with the index of the gap that
+    /// contains it. Gap `i` is below run `i`.
     fn locate(&self, bound: &[u8]) -> Result<usize, usize> {
         let index = self.runs.partition_point(|run| &run.high[..] < bound);
         if self.runs.get(index).is_some_and(|run| &run.low[..] <= bound) { Ok(index) } else { Err(index) }
@@ -149,7 +151,8 @@ impl Runs {
     fn close_gap(&mut self) {
         let cost = |index: &usize| {
             let (below, above) = (&self.runs[index - 1].high, &self.runs[*index].low);
-            // Non-negative numbers sort like their bits. Ties between equal scores are broken by member name.
+            // Non-negative floats sort in the same order as their bit patterns. Ties between equal scores are
+            // broken by member name.
             let (from, to) = (score_of(below), score_of(above));
             let width = if from == to { 0 } else { (to - from).to_bits() };
             let shared = below.iter().zip(above).take_while(|(left, right)| left == right).count();

@@ -13,7 +13,7 @@ use std::ops::{Bound, ControlFlow, Range};
 pub(super) const MEMBERS: Hashed = Hashed { space: Space::Index, tag: b"m" };
 /// The first byte of the subkeys of the score index.
 const INDEX_TAG: &[u8] = b"s";
-/// The minimum and maximum number of rows that one step of a count reads.
+/// The minimum and maximum number of rows to read per step when counting members.
 const COUNT_STEPS: (u64, u64) = (64, 4096);
 
 pub(super) type SortedSet<'k> = Collection<'k, Runs>;
@@ -159,8 +159,9 @@ impl SortedSet<'_> {
         let mut lower = Bound::Included(&from[..]);
         let mut upper = if last.is_some() { Bound::Included(&to[..]) } else { Bound::Excluded(&to[..]) };
         let mut remaining = run.len;
-        // A member whose position is in the header needs no iterator. A reverse scan that starts below it also
-        // seeks to a live row, rather than into the deleted ones above it.
+        // A member whose full position is stored in the header can be visited without an iterator. Starting a
+        // reverse scan below that member also makes the seek land on a live row, rather than among the deleted rows
+        // above it.
         let is_ascending = matches!(order, Order::Ascending);
         if let Some(known) = if is_ascending { first } else { last } {
             txn.charge_rows(1)?;
@@ -225,7 +226,7 @@ impl SortedSet<'_> {
     }
 }
 
-/// A count of members that is in progress.
+/// The state of an incremental count of members.
 struct Tally {
     /// The positions that have yet to be counted.
     pending: Vec<Range<Vec<u8>>>,

@@ -122,7 +122,7 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key, trim: Trim) -> Result<Reply, Fa
     let mut extent = stream.state.entries;
     let clears = trim == Trim { threshold: Threshold::MaxLength(0), limit: None };
     if clears && extent.len > BATCH_ENTRIES && stream.state.groups == 0 {
-        // No row remains, so the old ones can be deleted in the background.
+        // No rows are kept, so replace the stream and let the old rows be deleted in the background.
         let mut empty = Stream::replace(txn, key)?;
         (empty.state, empty.expires) = (stream.state.clone(), stream.expires);
         return save(txn, empty, Extent::default()).map(|()| integer(extent.len));
@@ -227,12 +227,13 @@ pub(super) fn set_id(
 }
 
 impl Header {
-    /// Whether `XDEL` may have left a gap at or after `id`.
+    /// Returns `true` if `XDEL` may have left a gap at or after `id`.
     pub(super) fn has_gap_from(&self, id: StreamId) -> bool {
         self.entries.len > 0 && self.max_deleted >= self.entries.first.max(id)
     }
 
-    /// The number of entries that were ever added up to `id`, if the counts determine it.
+    /// Returns the total number of entries ever added with an ID up to and including `id`, or `None` if this cannot
+    /// be derived from the header.
     pub(super) fn added_up_to(&self, id: StreamId) -> Option<u64> {
         let Extent { len, first, .. } = self.entries;
         if self.entries_added == 0 || id == self.last_id || (len == 0 && id < self.last_id) {

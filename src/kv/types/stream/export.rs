@@ -1,4 +1,4 @@
-//! Pages of a stream; see [`crate::kv::export`].
+//! Paginated export of a stream; see [`crate::kv::export`].
 
 use super::entries::ENTRIES;
 use super::group::{Group, Pending};
@@ -10,7 +10,7 @@ use crate::kv::export::{Cursor, GroupItem, PageBuilder, invalid_cursor};
 use crate::kv::{Failure, Key, Txn};
 use std::ops::ControlFlow;
 
-/// Fills `page` and returns the cursor of the next one. [`Item`] describes the order.
+/// Fills `page` and returns the cursor for the next page. See [`Item`] for the order of the items.
 pub(in crate::kv) fn export(
     txn: &mut Txn<'_>,
     key: &Key,
@@ -62,7 +62,8 @@ pub(in crate::kv) fn export(
     Ok(next)
 }
 
-/// Adds the groups from a [`Cursor::Group`] on. Returns `None` after the last one.
+/// Adds consumer groups to `page`, starting at the position given by a [`Cursor::Group`]. Returns the cursor for
+/// the next page, or `None` once all groups have been added.
 fn groups(
     txn: &Txn<'_>,
     stream: &Stream<'_>,
@@ -79,7 +80,7 @@ fn groups(
     Ok(None)
 }
 
-/// Adds the items of `group` from `first` on, and returns the one that did not fit.
+/// Adds the items of `group` to `page`, starting at `first`. Returns the first item that did not fit, if any.
 fn group_items(
     txn: &Txn<'_>,
     stream: &Stream<'_>,

@@ -46,7 +46,7 @@ pub enum GroupAction {
 pub(super) struct GroupState {
     number: u64,
     pub(super) last_delivered: StreamId,
-    /// The number of entries that were ever added up to `last_delivered`, if it is known.
+    /// The total number of entries ever added with an ID up to and including `last_delivered`, if known.
     pub(super) entries_read: Option<u64>,
     pub(super) consumers: u64,
     pub(super) pending: Extent,
@@ -104,7 +104,7 @@ fn allocate_number(stream: &mut Stream<'_>) -> u64 {
     stream.state.last_number
 }
 
-/// Returns the first `count` index rows from `start` on.
+/// Returns the first `count` index rows at or after `start`.
 fn rows_from(txn: &Txn<'_>, stream: &Stream<'_>, start: &[u8], count: u64) -> Result<Vec<Row>, Failure> {
     if count == 0 {
         return Ok(Vec::new());
@@ -155,7 +155,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns the first group whose name is at least `name`. The caller knows that there is one.
+    /// Returns the first group whose name is greater than or equal to `name`. The caller must ensure that such a
+    /// group exists.
     pub(super) fn first_from(
         txn: &Txn<'_>,
         stream: &Stream<'_>,
@@ -204,7 +205,8 @@ impl Group {
         rows_from(txn, stream, &prefix, self.state.consumers)?.iter().map(decode_row).collect()
     }
 
-    /// Visits the names of the saved consumers from `first` on. The caller must stop at the last one.
+    /// Visits the names of the saved consumers in order, starting at `first`. The scan has no upper bound, so
+    /// `visit` must stop it at the last consumer.
     pub(super) fn scan_consumer_names(
         &self,
         txn: &Txn<'_>,
@@ -218,7 +220,7 @@ impl Group {
         })
     }
 
-    /// Returns a consumer in order to change it, and creates it if necessary.
+    /// Returns a mutable reference to a consumer, creating the consumer if necessary.
     fn consumer_mut(
         &mut self,
         txn: &Txn<'_>,
@@ -264,7 +266,8 @@ impl Group {
             .transpose()
     }
 
-    /// Returns the first `limit` pending entries within `ids`, of one consumer or of all.
+    /// Returns the first `limit` pending entries within `ids`. If `consumer` is given, only that consumer's entries
+    /// are returned.
     pub(super) fn pending_range(
         &self,
         txn: &Txn<'_>,
@@ -278,7 +281,8 @@ impl Group {
         rows.into_iter().map(|(id, row)| self.resolve(txn, stream, consumer, id, row)).collect()
     }
 
-    /// The table that lists the pending entries of one consumer or of all.
+    /// Returns the table that lists the pending entries of `consumer`, or of the whole group if `consumer` is
+    /// `None`.
     pub(super) fn index(&self, consumer: Option<&Consumer>) -> (Table, Extent) {
         consumer.map_or_else(
             || (self.table(), self.state.pending),
@@ -345,7 +349,8 @@ impl Group {
         consumer.table().remove(txn, stream, &mut consumer.pending, pending.id, 0)
     }
 
-    /// Removes the rows of a consumer and its pending entries. Returns the number of those entries.
+    /// Removes a consumer and its pending entries. Returns the number of pending entries removed, or `None` if the
+    /// consumer does not exist.
     fn delete_consumer(
         &mut self,
         txn: &mut Txn<'_>,
@@ -363,7 +368,7 @@ impl Group {
         Ok(Some(consumer.pending.len))
     }
 
-    /// Whether a consumer or a pending entry was changed.
+    /// Returns `true` if a consumer or a pending entry was changed.
     pub(super) fn has_changed_consumers(&self) -> bool {
         !self.changed.is_empty()
     }

@@ -15,7 +15,7 @@ const ID_LEN: usize = size_of::<u128>();
 pub struct StreamId {
     /// The first part, which is a Unix time in milliseconds unless the client chose it.
     pub ms: u64,
-    /// Orders the entries with the same first part.
+    /// The sequence number, which orders entries that have the same `ms`.
     pub sequence: u64,
 }
 
@@ -55,21 +55,22 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The number of rows in a [`Table`] and their bounds, which keep scans away from deleted rows.
+/// The number of rows in a [`Table`] and the bounds of their IDs. The bounds allow scans to avoid deleted rows.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
     pub(super) len: u64,
     /// The smallest ID, or `0-0` if there are no rows. After a removal it is only a lower bound until
     /// [`Table::settle`] is called.
     pub(super) first: StreamId,
-    /// An upper bound. Keeping it exact would make a queue with one old entry step over the same deleted rows
-    /// each time that its newest entry is removed.
+    /// An upper bound on the IDs. It is not kept exact, because in a queue with one old entry, that would require
+    /// skipping the same deleted rows every time the newest entry is removed.
     ceiling: StreamId,
     #[serde(skip)]
     first_is_removed: bool,
 }
 
-/// The rows whose subkey is a common prefix followed by an ID. The owner stores their [`Extent`].
+/// A set of rows whose subkeys consist of a common prefix followed by an ID. The caller is responsible for storing
+/// the table's [`Extent`].
 pub(super) struct Table {
     pub(super) space: Space,
     pub(super) prefix: Vec<u8>,

@@ -1,4 +1,4 @@
-//! `XINFO`.
+//! The `XINFO` command.
 
 use super::entries;
 use super::group::{Consumer, Group, no_group};
@@ -111,7 +111,7 @@ fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields,
     Ok(vec![
         ("last-delivered-id", position.reply(txn)?),
         ("entries-read", group.state.entries_read.map_or(Reply::Nil, integer)),
-        // The lag is negative if a client has set the count too high.
+        // The lag is negative if a client has set `entries_read` too high.
         (
             "lag",
             read.map_or(Reply::Nil, |read| Reply::Integer(header.entries_added.wrapping_sub(read) as i64)),

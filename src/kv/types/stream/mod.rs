@@ -8,7 +8,7 @@
 //! | index | `p`, group number, entry ID | the owner, time and count of an unacknowledged delivery |
 //! | index | `o`, consumer number, entry ID | empty; lists the deliveries of one consumer |
 //!
-//! Times are on the wall clock, like the IDs, because clients can read and set them.
+//! Timestamps use wall-clock time, as entry IDs do, because clients can read and set them.
 
 mod entries;
 mod export;
@@ -36,10 +36,11 @@ use smallvec::smallvec;
 use std::ops::RangeInclusive;
 
 const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
-/// The number of entries or deliveries that one command may remove.
+/// The maximum number of entries or deliveries that one command may remove.
 const MAX_REMOVALS: u64 = 50_000;
 
-/// An argument whose syntax error Redis reports only after it has looked up the key.
+/// An argument that may have failed to parse. As in Redis, the error is reported only after the key has been looked
+/// up.
 pub type Deferred<T> = Result<T, CommandError>;
 
 /// A command on streams. An entry is returned as an array of its ID and an array of its fields and values.
@@ -81,7 +82,7 @@ pub enum StreamCommand {
         key: Key,
         /// The ID that later entries must exceed.
         last_id: StreamId,
-        /// The number of entries that were ever added.
+        /// The total number of entries ever added to the stream.
         entries_added: Option<u64>,
         /// The greatest ID that was deleted. `0-0` leaves it unchanged.
         max_deleted: StreamId,
@@ -128,7 +129,7 @@ struct Header {
     max_deleted: StreamId,
     entries_added: u64,
     groups: u64,
-    /// The last number that was given to a group or a consumer.
+    /// The number most recently assigned to a group or a consumer.
     last_number: u64,
 }
 
@@ -166,12 +167,12 @@ impl StreamCommand {
         }
     }
 
-    /// How long the command waits for entries, if it blocks. 0 means no limit.
+    /// Returns how long a blocking command waits for entries, or `None` for other commands. 0 means no limit.
     pub fn block_timeout_ms(&self) -> Option<u64> {
         if let Self::Read(read) = self { read.block_ms } else { None }
     }
 
-    /// The keys that the command waits for.
+    /// Returns the keys that a blocking command waits on.
     pub fn blocking_keys(&self) -> Keys<'_> {
         if self.block_timeout_ms().is_some() { self.keys() } else { Keys::new() }
     }
@@ -259,7 +260,8 @@ impl StreamRead {
         Ok(if found.is_empty() { Reply::NilArray } else { Reply::PairMap(found) })
     }
 
-    /// Returns an empty stream for a missing key, and `None` for a key that a waiting `XREAD` ignores.
+    /// Opens the stream at `key`, treating a missing key as an empty stream. If the client is already waiting in
+    /// `XREAD`, returns `None` instead for any key that does not hold a stream.
     fn open<'k>(&self, txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Stream<'k>>, Failure> {
         let entry = txn.lookup(key)?;
         if !self.waiting || entry.meta().is_some_and(|meta| meta.value_type == ValueType::Stream) {
@@ -271,7 +273,7 @@ impl StreamRead {
         }
     }
 
-    /// Returns the group of an `XREADGROUP`.
+    /// Opens the consumer group for `XREADGROUP`. Returns `None` for `XREAD`.
     fn open_group(&self, txn: &Txn<'_>, stream: &Stream<'_>, key: &Key) -> Result<Option<Group>, Failure> {
         const DESTROYED: CommandError =
             CommandError::new("NOGROUP the consumer group this client was blocked on no longer exists");
@@ -284,7 +286,7 @@ impl StreamRead {
     }
 }
 
-/// The Unix time in milliseconds.
+/// Returns the current Unix time in milliseconds.
 fn wall_clock(txn: &Txn<'_>) -> u64 {
     txn.now().saturating_add_signed(txn.wall_clock_offset())
 }

@@ -48,10 +48,10 @@ pub struct Claim {
     pub last_delivered: StreamId,
 }
 
-/// A delivery time. One in the future or before 1970 stands for the current time.
+/// A delivery time. A time in the future or before 1970 is replaced by the current time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeliveryTime {
-    /// Milliseconds ago.
+    /// A number of milliseconds before the current time.
     Ago(i64),
     /// A Unix time in milliseconds.
     At(i64),
