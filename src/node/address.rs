@@ -31,7 +31,7 @@ pub fn host_of(authority: &str) -> &str {
     split(authority).0.trim_matches(['[', ']'])
 }
 
-/// Rejects a worker address and a master address if only one of them is reachable from other machines.
+/// Fails if one of the two addresses is a loopback address and the other is not.
 pub(super) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
     let Some(master_is_local) = resolves_to_loopback(master) else { return Ok(()) };
     let worker_is_local = is_loopback(split(worker).0);
@@ -44,7 +44,7 @@ pub(super) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
         .hint("start both with --host 127.0.0.1, or both with --host 0.0.0.0 --token-file FILE"))
 }
 
-/// Returns `None` if the name does not resolve.
+/// Returns whether `address` resolves to a loopback address, or `None` if it does not resolve.
 fn resolves_to_loopback(address: &str) -> Option<bool> {
     let (host, _) = split(address);
     if is_loopback(host) {

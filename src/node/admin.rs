@@ -44,7 +44,8 @@ impl AdminRequest {
 impl Node {
     /// Executes an administrative request on the node at `target`, or on this node if `target` is `None`.
     ///
-    /// A backup waits for a leader for at most `client_timeout`, so that the client learns why there is none.
+    /// A backup request waits at most `client_timeout` for a leader, so that the client receives a descriptive
+    /// error instead of timing out.
     ///
     /// # Errors
     ///
@@ -295,7 +296,7 @@ async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<Admi
     json(&BackupView { node: node.address().to_owned(), ..view })
 }
 
-/// Returns this worker's input to master recovery. A closed store stays closed.
+/// Returns the report that this worker contributes to master recovery. Does not reopen a closed store.
 pub fn recovery_report(node: &Node) -> Result<RecoveryReport> {
     let worker = expect_worker(node, None)?;
     let topology = node.info().and_then(|info| read_topology(&info.data));

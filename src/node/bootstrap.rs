@@ -68,8 +68,8 @@ pub fn has_stores(path: &Path) -> Result<bool> {
     Ok(identity::read(path)?.is_some_and(|identity| identity.bootstrapped))
 }
 
-/// Initializes the directory of a newly registered worker, either as the only member of a new group or empty,
-/// to receive a snapshot from the leader. Does nothing if `dir` is already initialized.
+/// Initializes the directory of a newly registered worker, either as the only member of a new group or as an empty
+/// replica that will receive a snapshot from the leader. Does nothing if `dir` is already initialized.
 pub fn bootstrap_worker(dir: &mut DataDir, reply: &RegisterReply, cache: usize) -> Result<()> {
     if dir.is_bootstrapped() {
         return Ok(());

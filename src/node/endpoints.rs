@@ -50,7 +50,7 @@ endpoints! {
     Heartbeat on Control: Json<HeartbeatRequest> => Json<HeartbeatReply>;
     /// Fetches a worker's status and cached topology.
     Recovery on Control: () => Json<RecoveryReport>;
-    /// Finds out which node serves at an address.
+    /// Identifies the node that is listening at an address.
     Identify on Control: () => Json<Identification>;
     /// Succeeds if the node is healthy.
     Ready on Control: () => ();
@@ -69,7 +69,7 @@ pub struct SnapshotChunkRequest {
     pub snapshot_id: u64,
     /// The Raft ID of the receiving member.
     pub member: u64,
-    /// The last row received. `None` only keeps the snapshot alive.
+    /// The last row received. If `None`, the request only keeps the snapshot alive.
     pub after: Option<Blob>,
 }
 
@@ -85,7 +85,8 @@ pub struct MigrateRequest {
 
 #[derive(Serialize, Deserialize)]
 pub enum DigestRequest {
-    /// Makes the leader log an entry at which `members`, given as Raft IDs, compute digest `id`.
+    /// Asks the leader to append a log entry that makes `members` (Raft IDs) compute digest `id` when they apply
+    /// it.
     Order { id: u64, members: Vec<u64> },
     /// Fetches the result.
     Fetch { id: u64 },
@@ -140,11 +141,11 @@ pub enum AdminRequest {
         /// The worker's index.
         index: u32,
     },
-    /// Restarts a group from one replica. Needs the master leader.
+    /// Restarts a group from one replica. Must be sent to the master leader.
     Promote(PromoteRequest),
-    /// Starts or cancels a rebalance. Needs the master leader.
+    /// Starts or cancels a rebalance. Must be sent to the master leader.
     Rebalance(RebalanceRequest),
-    /// Drains a group or a worker. Needs the master leader.
+    /// Drains a group or a worker. Must be sent to the master leader.
     Drain(DrainRequest),
     /// Makes the leader of a group hold a snapshot for a backup. Any node accepts this.
     BeginBackup {

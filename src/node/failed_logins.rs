@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// The period to which the limits apply.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Maximum lines per window for one IP address and protocol, so that one client cannot hide the others.
+/// Maximum lines per window for one IP address and protocol, so that one client cannot crowd out the others.
 const MAX_LINES_PER_SOURCE: usize = 3;
 /// Maximum lines per window for all clients together.
 const MAX_LINES: usize = 30;
@@ -40,7 +40,7 @@ impl FailedLogins {
         log::warn!("failed login from {peer} over {protocol}: authentication token is not valid");
     }
 
-    /// Ends the window if it has elapsed, and reports the failures that were only counted. Call this
+    /// Ends the window if it has elapsed, and logs the number of suppressed failures. Call this
     /// periodically.
     pub fn tick(&self) {
         let ended = self.0.lock().take_if(|window| window.start.elapsed() >= WINDOW);

@@ -1,9 +1,11 @@
-//! Whether a request to this node can succeed. `/health`, `/readyz`, `PING` and `ROLE` all use [`check`].
+//! Health checking: determines whether this node can serve requests. `/health`, `/readyz`, `PING` and `ROLE` all
+//! use [`check`].
 //!
 //! A node is healthy if its own replica works and has a known leader, and if the nodes that it forwards to
-//! respond. For a member of a group that owns slots, that is the group's leader. For a master, or a worker
-//! without slots, it is any group that owns slots: requiring all of them would let one failed group take
-//! every node out of a load balancer. A cluster without workers has nothing to reach, and is healthy.
+//! respond. A member of a group that owns slots must be able to reach the group's leader. A master, or a worker
+//! without slots, must be able to reach at least one group that owns slots; requiring all of them would let one
+//! failed group take every node out of a load balancer. A cluster without workers has nothing to reach, and is
+//! healthy.
 //!
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
@@ -66,7 +68,7 @@ fn probe_upstream(node: &Node) {
     *node.upstream_seen.lock() = Some(Instant::now());
     while !node.is_stopping() {
         let reachable = upstream(node).is_none_or(|mut addresses| {
-            // Otherwise every round would wait for the same unresponsive nodes first.
+            // Try the last responsive node first, so that each round does not wait for the same unresponsive nodes.
             addresses.sort_by_key(|address| Some(address) != last_good.as_ref());
             last_good = addresses.into_iter().find(responds);
             last_good.is_some()
@@ -86,7 +88,8 @@ fn upstream(node: &Node) -> Option<Vec<String>> {
         let replica = node.replica().ok()?;
         return match replica.leader() {
             Leader::Local => None,
-            // A stuck member that is the only voter cannot have been replaced, and can still serve reads.
+            // If a stuck member is the only voter, no other leader can have been elected, so it can still serve
+            // reads.
             Leader::Unknown if replica.is_thread_stuck() && replica.has_lease() => None,
             Leader::Unknown => Some(Vec::new()),
             Leader::Remote(leader) => {

@@ -139,7 +139,8 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     // The node still accepts connections: its group needs them, and new requests go to the next leader.
     transfer_leadership(node, TRANSFER_TIMEOUT);
-    // This comes first, because a client whose connection is closed reconnects immediately.
+    // Stop accepting before closing connections, because a client whose connection is closed reconnects
+    // immediately.
     listener.stop_accepting();
     node.stopping.send_replace(true);
     let mut idle_polls = 0;

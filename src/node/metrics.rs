@@ -247,12 +247,12 @@ fn gauge(
     encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
 }
 
-/// The resident memory of this process in bytes, if the system reports it.
+/// Returns the resident memory of this process in bytes, if the system reports it.
 pub fn resident_bytes() -> Option<u64> {
     memory_status("VmRSS:")
 }
 
-/// The highest resident memory of this process in bytes, if the system reports it.
+/// Returns the peak resident memory of this process in bytes, if the system reports it.
 pub fn peak_resident_bytes() -> Option<u64> {
     memory_status("VmHWM:")
 }

@@ -102,7 +102,7 @@ pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
 ///
 /// # Errors
 ///
-/// As for [`run_master`]. A new worker also fails if no master is reachable.
+/// Fails under the same conditions as [`run_master`]. A new worker also fails if no master is reachable.
 pub fn run_worker(options: WorkerOptions, listen: Listen, parser: kv::ScriptParser) -> Result<()> {
     options.node.check()?;
     let peers = Arc::new(Peers::new(&options.node)?);
@@ -255,8 +255,8 @@ pub struct Node {
     pub metrics: Metrics,
     /// Memory for requests.
     pub request_memory: Arc<MemoryBudget>,
-    /// Memory for open Redis transactions and watches. It is separate from `request_memory`, because they can stay
-    /// idle indefinitely.
+    /// Memory for open Redis transactions and watches. It is separate from `request_memory`, because transactions
+    /// and watches can stay idle indefinitely.
     pub transaction_memory: Arc<MemoryBudget>,
     /// Memory for replies that are still being sent.
     pub reply_memory: Arc<MemoryBudget>,
@@ -369,7 +369,7 @@ impl Node {
         self.peers.address(crate::cluster::membership::raft_id(index)).ok().map(|address| address.to_string())
     }
 
-    /// Returns the URL of the cluster's node at `address`.
+    /// Returns the URL of the node at `address`.
     pub fn url(&self, address: &str) -> String {
         format!("{}://{address}", if self.tls.is_some() { "https" } else { "http" })
     }
@@ -462,7 +462,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`Node::check_open`], and [`ErrorCode::NoWorkers`] on a master.
+    /// Fails under the same conditions as [`Node::check_open`], or with [`ErrorCode::NoWorkers`] on a master.
     pub fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
         self.worker()?.store.replica()
     }
@@ -570,7 +570,7 @@ impl Node {
     }
 }
 
-/// Returns the error of a node that has not registered yet.
+/// Returns the error reported while this node has not yet registered.
 pub fn starting_error() -> Error {
     Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster ID yet")
         .hint("retry in a moment")
@@ -581,7 +581,7 @@ fn not_leader_error() -> Error {
         .hint("refresh your routes from /cluster")
 }
 
-/// Whether `path` is the data directory of some node.
+/// Returns whether `path` is a node's data directory.
 pub fn is_data_dir(path: &Path) -> bool {
     crate::store::data_dir::DataDir::is_data_dir(path)
 }

@@ -33,7 +33,8 @@ pub struct NodeOptions {
     pub threads: Option<usize>,
     /// The size of the row cache, in bytes.
     pub cache: usize,
-    /// Rejects Lua scripts, both from the node's clients and as the leader of a group.
+    /// Rejects Lua scripts, whether they come from this node's own clients or are forwarded to it as a group's
+    /// leader.
     pub no_scripts: bool,
 }
 
@@ -42,7 +43,8 @@ pub struct NodeOptions {
 pub struct MasterOptions {
     /// The options common to all nodes.
     pub node: NodeOptions,
-    /// The masters to join, as `host:port`. If empty, the master creates a cluster or resumes its own.
+    /// The masters to join, as `host:port`. If empty, the master creates a new cluster or restarts from its data
+    /// directory.
     pub join: Vec<String>,
     /// The index of a lost master to replace.
     pub replace: Option<u32>,
@@ -69,7 +71,7 @@ pub struct WorkerOptions {
     pub node: NodeOptions,
     /// The masters, as `host:port`.
     pub masters: Vec<String>,
-    /// The index of a worker whose group to join.
+    /// The index of an existing worker. If set, this worker joins that worker's group.
     pub clone: Option<u32>,
     /// The index of a lost worker to replace.
     pub replace: Option<u32>,

@@ -177,8 +177,7 @@ impl Peers {
         self.local_member.get().copied().unwrap_or_default()
     }
 
-    /// Returns the observer that reports lost messages to the replica, and logs each change of the error
-    /// code.
+    /// Returns the observer that reports lost messages to the replica, and logs whenever the error code changes.
     fn observer(&self, member: u64, is_append: bool) -> Observer {
         let create = || -> Observer {
             let (on_loss, last_code) = (self.on_loss.get().cloned(), Mutex::new(None));

@@ -16,7 +16,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a starting node waits for a reply from its previous address.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Builds a registration request. The start must already be recorded on disk.
+/// Builds a registration request. The current start count must already have been persisted.
 pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> RegisterRequest {
     RegisterRequest {
         uuid: identity.uuid.clone(),
@@ -32,7 +32,7 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
 
 /// Registers a node that cannot serve without the masters' reply, retrying until a leader responds.
 ///
-/// Fails with `Conflict` if the node is rejected, and with `Unreachable` and `hint` on timeout.
+/// Fails with `Conflict` if the node is rejected, or with an `Unreachable` error that includes `hint` on timeout.
 pub fn register_new(
     node: &Node,
     role: Role,
@@ -75,7 +75,7 @@ pub fn register_new(
 /// Tries the `configured` and then the `cached` masters once each, with `timeout` per attempt.
 ///
 /// Fails with `Conflict` if the node is rejected, and otherwise with the last error. A cached address may
-/// belong to another cluster by now, so a cluster mismatch from there is not a rejection.
+/// belong to another cluster by now, so a cluster mismatch from such an address is not treated as a rejection.
 pub fn register(
     node: &Node,
     role: Role,
@@ -113,12 +113,12 @@ pub fn register(
     Err(last_error)
 }
 
-/// The error for a reply from a master that a recovery has fenced.
+/// Returns the error for a reply from a master that has been fenced by a recovery.
 pub fn excluded_master_error() -> Error {
     Error::new(ErrorCode::StaleMaster, "this master was excluded by master recovery")
 }
 
-/// Returns `masters` followed by the addresses that only `more` contains.
+/// Returns `masters` followed by the addresses in `more` that are not already in `masters`.
 pub fn union(masters: &[String], more: &[String]) -> Vec<String> {
     let new = more.iter().filter(|master| !masters.contains(master));
     masters.iter().chain(new).cloned().collect()

@@ -43,7 +43,8 @@ impl Node {
 }
 
 /// Returns whether shutdown closes the connections of `channel` gracefully and waits for their requests. The
-/// other channels stay open to the end, because those requests may need Raft to finish.
+/// other channels stay open until the listener stops, because completing the in-flight requests may require Raft
+/// traffic.
 fn is_drained(channel: Channel) -> bool {
     matches!(channel, Channel::Forward | Channel::Control)
 }

@@ -20,7 +20,7 @@ type ConfigFactory<M> = Box<dyn Fn(&DataDir) -> <M as StateMachine>::Config + Se
 
 /// A data directory and, while it is open, its replica.
 pub struct Store<M: StateMachine> {
-    /// `worker` or `master`, for messages.
+    /// The role name used in error messages: `worker` or `master`.
     role: &'static str,
     options: Options,
     config: ConfigFactory<M>,
@@ -30,7 +30,7 @@ pub struct Store<M: StateMachine> {
     dir: Mutex<Option<DataDir>>,
     /// The number of times the data directory has been opened, including this time.
     pub start_count: AtomicU64,
-    /// The run ID that this process registers with. 0 before it is known.
+    /// The run ID that this process registers with. It is 0 until the ID is known.
     pub run_id: AtomicU64,
 }
 
@@ -38,17 +38,18 @@ pub struct Store<M: StateMachine> {
 pub trait Lifecycle {
     /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
     fn state(&self) -> &'static str;
-    /// Opens a closed store, and returns whether it was closed. Blocks. Fails with `Overloaded` during a
-    /// concurrent open or close.
+    /// Opens the store if it is closed, and returns `false` if it was already open. Blocks. Fails with `Overloaded`
+    /// during a concurrent open or close.
     fn open(&self) -> Result<bool>;
     /// Closes the store after finishing the accepted requests. Blocks.
     fn close(&self) -> Result<()>;
     /// Tries to transfer leadership, blocking for up to `timeout`. Returns false if the replica is now
     /// running as a follower.
     fn transfer_leadership(&self, timeout: Duration) -> bool;
-    /// Returns the failure of the replica the first time that it is seen, and marks the store as failed.
+    /// If the replica has failed, marks the store as failed and returns the error. Each failure is returned only
+    /// once.
     fn poll_failure(&self) -> Option<Error>;
-    /// Fails if the replica is not open, is stalled, or knows no leader.
+    /// Fails if the replica is not open, is stalled, or does not know of a leader.
     fn check_health(&self) -> Result<()>;
     /// Returns the Raft status, if the store is open.
     fn stats(&self) -> Option<ReplicaStats>;
@@ -63,7 +64,7 @@ pub trait Lifecycle {
 }
 
 impl<M: StateMachine> Store<M> {
-    /// Creates a store in the `starting` state. `config` is called each time that it is opened.
+    /// Creates a store in the `starting` state. `config` is called each time the store is opened.
     pub fn new(
         role: &'static str,
         options: Options,

@@ -21,7 +21,7 @@ const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
 pub struct NodeTls {
     /// The certificate chain, and an acceptor that presents it.
     certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
-    /// The certificate authorities that verify other nodes.
+    /// The certificate authorities used to verify other nodes.
     pub authorities: Arc<CaBundle>,
 }
 
@@ -36,14 +36,14 @@ impl NodeTls {
         Ok(Arc::new(NodeTls { certificate, authorities: CaBundle::open(ca)? }))
     }
 
-    /// Checks that other nodes would accept the certificate for `host` in `days` days.
+    /// Checks that other nodes would still accept the certificate for `host` after `days` days.
     pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
         self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
     }
 
-    /// Switches to a changed certificate, unless other nodes would reject it under the name `host`, or it is
-    /// about to expire and the current one is not. Switches to changed authorities if they verify the node's
-    /// certificate.
+    /// Reloads the certificate and the CA bundle. A new certificate is ignored if other nodes would reject it for
+    /// `host`, or if it is about to expire and the current one is not. A new CA bundle is used only if the node's
+    /// certificate can be verified against it.
     pub(super) fn reload(&self, host: &str) {
         self.reload_certificate(host);
         self.authorities.reload_checked(|new| {

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Minimum length of every token in a node's file. Otherwise a line such as `read only` would be a token.
+/// Minimum length of every token in a node's file. Otherwise a line such as `read only` would define a valid token.
 const MIN_TOKEN_LEN: usize = 16;
 /// Minimum length of a token on a line without a role.
 const MIN_BARE_TOKEN_LEN: usize = 32;
@@ -53,12 +53,12 @@ impl Tokens {
         Ok(Tokens { callers, own: own.ok_or_else(|| syntax_error("no token found"))?.1.to_owned() })
     }
 
-    /// Returns the token that a client sends. A client's file grants nothing, so it may hold just a token of
-    /// any form.
+    /// Returns the token that a client sends. A client's token file does not grant any permissions, so it may also
+    /// consist of a single token of any length, without a role.
     ///
     /// # Errors
     ///
-    /// As [`Tokens::parse`].
+    /// Returns the same errors as [`Tokens::parse`].
     pub fn parse_for_client(text: &str) -> Result<String> {
         match entries(text).collect::<Vec<_>>()[..] {
             [(_, word)] if is_token(word) => Ok(word.to_owned()),
@@ -112,7 +112,7 @@ pub fn looks_like_token_file(text: &str) -> bool {
         || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
 }
 
-/// The lines that are neither empty nor comments, with their numbers.
+/// Returns the lines that are neither empty nor comments, with their line numbers.
 fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }

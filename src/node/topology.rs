@@ -1,6 +1,7 @@
 //! The masters' state machine: the [`Topology`], stored as JSON in one row.
 //!
-//! The leader applies a batch of commands to a copy of the topology, and logs the result if it differs.
+//! The leader applies a batch of commands to a copy of the topology, and appends the result to the Raft log if the
+//! topology has changed.
 
 use crate::cluster::membership::{DesiredMembership, desired_master_membership};
 use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
@@ -26,7 +27,7 @@ pub struct TopologyMachine {
     topology: Arc<Topology>,
 }
 
-/// Returns the rows of a new master that starts with `topology`.
+/// Returns the initial rows for a new master with the given `topology`.
 pub fn initial_rows(topology: &Topology) -> Result<Batch> {
     let mut rows = Batch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), encode_counters(Position::default(), 0));
@@ -34,7 +35,7 @@ pub fn initial_rows(topology: &Topology) -> Result<Batch> {
     Ok(rows)
 }
 
-/// Layout: index, term and clock, each a little-endian u64. The store reads the first two at startup.
+/// Encodes the index, term and clock, each as a little-endian u64. The store reads the first two at startup.
 fn encode_counters(position: Position, clock: u64) -> Vec<u8> {
     [position.index, position.term, clock].iter().flat_map(|number| number.to_le_bytes()).collect()
 }

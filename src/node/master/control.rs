@@ -1,6 +1,6 @@
 //! The master's background loop.
 //!
-//! Every master follows the applied topology and registers with the leader, so that the others know its
+//! Every master tracks the applied topology and registers with the leader, so that the others know its
 //! address. The leader also applies its command-line settings, marks nodes as dead or alive, and schedules
 //! migrations.
 
@@ -77,7 +77,7 @@ impl ControlLoop {
         }
     }
 
-    /// Registers this master with the leader, which may be itself. Blocks.
+    /// Registers this master with the leader, which may be this master itself. Blocks.
     pub fn register(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
         match replica.leader() {
             Leader::Local => {
@@ -100,7 +100,7 @@ impl ControlLoop {
     /// Registers with the leader among the masters that match `filter`.
     ///
     /// If all masters restarted at new addresses, the topology is outdated, so this also tries the `--join`
-    /// addresses and the masters that any responding node knows.
+    /// addresses and any master addresses reported by the nodes that respond.
     fn register_with(&self, master: &Master, filter: impl Fn(u32) -> bool) -> Result<()> {
         let mut addresses = master.addresses(&self.node, filter);
         addresses.extend(self.options.join.iter().cloned());

@@ -110,7 +110,7 @@ impl Master {
     /// Fails with `StaleMaster` if this master is the leader and a worker claims a newer topology.
     ///
     /// The claim could come from a copy of this cluster, so it does not stop the master. It only schedules a
-    /// check with the workers of this master's own topology.
+    /// check against the workers listed in this master's own topology.
     fn check_not_stale(&self, worker_version: (u64, u64)) -> Result<()> {
         if !self.is_leader() || worker_version <= self.topology().version() {
             return Ok(());
@@ -189,8 +189,8 @@ impl Master {
         self.is_needed(index, group, Some(report)).unwrap_or_else(|| report.belongs_to(group, incarnation))
     }
 
-    /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The
-    /// worker then serves without a registration until a heartbeat reply releases it.
+    /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The worker then
+    /// keeps running unregistered until a heartbeat reply tells it to stop.
     fn check_not_departing(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();
         let is_departing = |entry: &NodeEntry| {
@@ -208,7 +208,7 @@ impl Master {
         }
     }
 
-    /// Returns the routes, with the leaders and voters that heartbeats report.
+    /// Returns the routes, updated with the leaders and voters reported in heartbeats.
     pub fn view(&self) -> ClusterView {
         let mut view = self.topology().view();
         let heartbeats = self.heartbeats();
@@ -248,7 +248,7 @@ impl Master {
         describe_promotion_loss(index, &members)
     }
 
-    /// Returns the status of master `index`. `stats` are those of this master.
+    /// Returns the status of master `index`. `stats` describes the local replica.
     fn master_entry(&self, index: u32, entry: &NodeEntry, stats: &ReplicaStats) -> MasterStatusEntry {
         let leader = stats.leader == Some(index);
         let is_up = leader || self.index.get() == Some(&index);
@@ -345,7 +345,7 @@ fn worker_status(
     }
 }
 
-/// Returns the command that restarts a node on its host, passing `masters` with `option`.
+/// Returns the command that restarts a node on its host, with `masters` as the value of `option`.
 fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
     let (host, port) = address::split(&entry.address);
     let port = port.map_or_else(|| "PORT".to_owned(), |port| port.to_string());

@@ -27,8 +27,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(700);
 /// unlikely to choose the same one.
 const MAX_INCARNATION_STEP: u64 = 1000;
 
-/// Rebuilds the topology from the workers in `options.recover` and all workers that they know. Changes
-/// nothing.
+/// Rebuilds the topology from the workers in `options.recover` and all other workers known to them. Does not modify
+/// any state.
 ///
 /// # Errors
 ///
@@ -107,8 +107,9 @@ fn worker_addresses(topology: &Topology) -> Vec<String> {
 /// Fails with `Conflict` if the workers have a newer topology than this master, or if another process serves
 /// this master's data directory. Blocks.
 ///
-/// Workers only receive committed topologies, so a leader with an older one runs on a stale copy and would
-/// miss nodes that have since joined or been removed. A follower may simply be lagging.
+/// Workers only receive committed topologies, so a leader with an older topology must be running on a stale copy of
+/// its data directory and would miss nodes that have since joined or been removed. A follower may simply be
+/// lagging.
 pub fn check_with_workers(node: &Node, master: &Master) -> Result<()> {
     let topology = master.topology();
     let addresses = worker_addresses(&topology);

@@ -25,10 +25,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a node at its previous address.
+/// How long to wait for a reply from a node's previous address.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// This master, while it is the leader and can change the topology.
+/// A handle for changing the topology, available only while this master is the leader.
 struct LeadingMaster<'a> {
     node: &'a Node,
     master: &'a Master,
@@ -149,7 +149,7 @@ fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Resu
     master.check_not_departing(request)
 }
 
-/// Records a heartbeat. Every master does, but only the leader's reply is authoritative.
+/// Records a heartbeat. Every master records heartbeats, but only the leader's reply is authoritative.
 pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatReply> {
     let master = node.master()?;
     let topology = master.topology();
@@ -216,8 +216,8 @@ pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) ->
     Ok(PromoteReply { group, index, data_loss, incarnation, removed })
 }
 
-/// The error for a data directory of another cluster. Its code differs from `Conflict`, so that a worker does
-/// not exit when a foreign master takes over an address that it remembers.
+/// Returns the error for a data directory that belongs to another cluster. The code is not `Conflict`, so that a
+/// worker does not exit when another cluster's master takes over one of the worker's cached master addresses.
 fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
     let detail = format!("{data} belongs to cluster {theirs}, but this master belongs to cluster {ours}");
     let port = address::split(node.address()).1.unwrap_or_default();

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// How long a joining master waits for the topology.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a restarted master waits for the other masters before it serves.
+/// How long a restarted master waits for the other masters before it starts serving requests.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -119,7 +119,7 @@ fn check_cluster(node: &Node, join: &[String], dir: &DataDir) -> Result<()> {
     Ok(())
 }
 
-/// Registers this master before it serves.
+/// Registers this master before it starts serving requests.
 ///
 /// A single master registers with itself. If there are several, it waits briefly for the leader, so that a stale
 /// copy of a data directory is rejected before it serves requests. A joining master waits until it has the

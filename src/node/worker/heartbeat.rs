@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// The heartbeat interval. There is no backoff, so a restarted master hears from every worker within seconds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the rate of heartbeats that are sent early.
+/// The minimum time between heartbeats, which limits their rate when they are triggered early.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -41,7 +41,8 @@ impl Heartbeat {
         let run = move || {
             let Some(worker) = node.as_worker() else { return };
             while !node.is_stopping() {
-                // Repeated every round, because the replica may have been reopened or too busy to accept it.
+                // The view is applied every round, because the replica may have been reopened, or may have been too
+                // busy to accept it.
                 worker.apply_view(&node);
                 let start = Instant::now();
                 if let Err(error) = worker.heartbeat.round(&node, worker, &mut request) {
@@ -187,7 +188,7 @@ fn send_heartbeats(node: &Node, worker: &Worker) -> Result<bool> {
     Ok(reply.must_register)
 }
 
-/// Adopts and caches `topology` if it is newer. Blocks for a disk write.
+/// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
 fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
     if node.update_view(topology.view()) {
         if let Some(info) = node.info() {

@@ -79,7 +79,7 @@ fn run(node: &Node) {
     }
 }
 
-/// The context of one migration step.
+/// The context for performing one migration step.
 struct MigrationDriver<'a> {
     node: &'a Node,
     worker: &'a Worker,
@@ -92,7 +92,8 @@ struct MigrationDriver<'a> {
 }
 
 impl<'a> MigrationDriver<'a> {
-    /// Returns `None` unless this worker is the leader and has applied all entries of earlier terms.
+    /// Creates a driver. Returns `None` unless this worker is the leader and has applied all entries of earlier
+    /// terms.
     fn new(node: &'a Node, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
         let replica = worker.store.replica().ok()?;
         let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
@@ -220,8 +221,8 @@ fn step_request(step: Step) -> Request {
     Request::internal(InternalCommand::Migration(Box::new(step)))
 }
 
-/// Executes a step from the source group. Rejects steps from another cluster, for another group, or from or
-/// for an outdated incarnation.
+/// Executes a step from the source group. The step is rejected if it comes from another cluster, is addressed to
+/// another group, or names an outdated incarnation of either group.
 pub async fn serve_step(node: &Node, request: MigrateRequest, deadline: Instant) -> Result<TargetState> {
     let MigrateRequest { cluster, from, to, step } = request;
     let worker = node.worker()?;

@@ -36,7 +36,7 @@ pub struct Assignment {
     pub group: u32,
 }
 
-/// The state that only a worker has.
+/// Worker-specific node state.
 pub struct Worker {
     pub store: Store<Keyspace>,
     /// The masters given on the command line.
@@ -50,7 +50,8 @@ pub struct Worker {
     verification: Mutex<Option<Arc<VerificationRun>>>,
     migration: MigrationState,
     assignment: OnceLock<Assignment>,
-    /// The group incarnation of the data directory, even while the store is closed. 0 before startup.
+    /// The group incarnation recorded in the data directory. It remains available while the store is closed, and is
+    /// 0 before startup.
     incarnation: AtomicU64,
 }
 
@@ -104,7 +105,8 @@ impl Worker {
         }
     }
 
-    /// Starts a new incarnation of the group from this replica if the topology orders it. Blocks.
+    /// Starts a new incarnation of the group from this replica if the topology marks this worker as promoted.
+    /// Blocks.
     ///
     /// Call this only right after a reply from the master leader: an older topology may name the wrong
     /// replica.
@@ -160,7 +162,8 @@ impl Worker {
             learners: stats.learners,
             last_index: stats.last_index,
             last_term: stats.last_term,
-            // Reported even while closed: a promotion must know that this replica may have more data.
+            // Reported even while the store is closed, so that the masters know that this replica may have more
+            // data when they promote another one.
             incarnation: stats.incarnation.max(self.incarnation()),
             snapshot: replica.as_ref().and_then(|replica| replica.snapshot_progress()),
             slots: published.map(|state| state.slots.assigned_slots()).unwrap_or_default(),
@@ -179,7 +182,7 @@ impl Worker {
         }
     }
 
-    /// The error with which a permanently removed worker exits.
+    /// Returns the error that a worker exits with after it has been permanently removed.
     pub fn removal_error(&self, reason: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
         Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {reason}")).hint(format!(
@@ -194,10 +197,11 @@ pub fn awaits_slots(replica: &Replica<Keyspace>) -> Result<bool> {
     Ok(replica.snapshot()?.published.awaits_slots())
 }
 
-/// Returns the directory that `/put_file` may read: `--files`, or the current directory on a loopback worker.
+/// Returns the directory that `/put_file` may read: `--files`, or the current directory if the worker listens on a
+/// loopback address.
 ///
-/// The default never applies to `/`, where services start: any local user could then read all files with the
-/// worker's privileges.
+/// The current directory is not used if it is `/`, which is typical for system services, because any local user
+/// could then read all files with the worker's privileges.
 fn files_dir(options: &WorkerOptions) -> Result<Option<PathBuf>> {
     if let Some(dir) = &options.files {
         let invalid = |error| {

@@ -1,7 +1,7 @@
 //! Worker startup.
 //!
-//! A new worker waits for the masters to assign its index. A restarted worker waits only briefly, so that a
-//! copied data directory is rejected before it serves, and then starts with its cached topology.
+//! A new worker waits for the masters to assign its index. A restarted worker waits only briefly, which gives the
+//! masters a chance to reject a copied data directory, and then starts serving with its cached topology.
 
 use super::Assignment;
 use super::verify::await_first_snapshot;
@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a restarted worker waits for each master before it serves.
+/// How long a restarted worker waits for each master before it starts serving.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts the worker and returns its ready line. Blocks.
+/// Starts the worker and returns the line to print once it is ready. Blocks.
 pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<String> {
     let worker = node.worker()?;
     let address = options.node.advertised_address(port, options.masters.first().map(String::as_str));
@@ -45,7 +45,8 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     }
     // The new start count must be on disk before a master learns of it.
     let run_id = dir.record_start(instance_id)?;
-    // An earlier run that the masters never confirmed used this run ID, so any copy made since then shares it.
+    // If the masters never confirmed an earlier run, its run ID is reused. Any copy of the data directory made
+    // since then has the same ID.
     let reuses_run_id = run_id != instance_id;
     worker.store.run_id.store(run_id, Ordering::Relaxed);
     let identity = dir.identity();
@@ -57,7 +58,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         topology_version: node.topology_version(),
         ..register_request(node, run_id, identity)
     };
-    // An interrupted promotion must also be confirmed by a master before the worker serves.
+    // An interrupted promotion must also be confirmed by a master before the worker starts serving.
     let reply = if identity.index.is_none() || !dir.is_bootstrapped() || identity.pending_promotion.is_some()
     {
         const HINT: &str = "start a master with catstore master PORT, or specify one with --master ADDR";

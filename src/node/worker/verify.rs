@@ -24,7 +24,7 @@ const MAX_CAUGHT_UP_LAG_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for computing digests. It grows by one second per 16 MiB of data.
 const MIN_DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of attempts at a comparison. A retry is needed after a leader change, for example.
+/// The maximum number of attempts to compare digests. A retry is needed after a leader change, for example.
 const MAX_DIGEST_ATTEMPTS: usize = 5;
 /// How long a corrupt worker keeps running, so that the client can fetch the result.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -76,9 +76,10 @@ fn open_replica(node: &Node) -> Result<Arc<Replica<Keyspace>>> {
     node.replica()
 }
 
-/// Compares all rows with the leader's at the same log index, and returns the leader and the common digest.
+/// Compares all rows with the leader's at the same log index, and returns the leader and the matching digest.
 ///
-/// Returns `None` if this worker is the leader, or if the digests are unavailable, which is only logged.
+/// Returns `None` if this worker is the leader, or if the digests are unavailable. The latter is logged but is not
+/// an error.
 fn compare(node: &Node, replica: &Replica<Keyspace>) -> Result<Option<(u32, Digest)>> {
     for _ in 0..MAX_DIGEST_ATTEMPTS {
         let leader = match replica.leader() {
@@ -139,7 +140,7 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, leader: u32) -> Resul
     Err(Error::new(ErrorCode::Unreachable, "timed out waiting for the digests"))
 }
 
-/// Serves another member's part of [`fetch_digests`].
+/// Handles a request that another member sent from [`fetch_digests`].
 pub async fn serve_digest(node: &Node, request: DigestRequest, deadline: Instant) -> Result<Option<Digest>> {
     let replica = node.replica()?;
     match request {
