@@ -1,7 +1,8 @@
-//! Decides when to reclaim disk space, from how much a replica has changed and how full its disk is. No I/O.
+//! Decides when to reclaim disk space, based on how much a replica has changed and how full its disk is. This
+//! module performs no I/O.
 //!
-//! Every replica decides for itself. Nothing here is persisted: after a restart the replica assumes that
-//! there is garbage, and looks for it once.
+//! The decision is local to each replica. Nothing here is persisted: after a restart the replica assumes that there
+//! is garbage, and scans for it once.
 
 use super::compaction::Tolerance;
 use crate::store::state::Batch;
@@ -11,10 +12,11 @@ const DELETED_VALUE_BYTES: u64 = 256;
 /// A replica is quiet after this many consecutive samples with less than [`QUIET_BYTES`] of changes.
 const QUIET_SAMPLES: u32 = 3;
 const QUIET_BYTES: u64 = 64 << 10;
-/// The disk is tight when less than this is free above the reserve.
+/// The disk is considered nearly full when the free space exceeds the reserve by less than this.
 const TIGHT_BYTES: u64 = 256 << 20;
-/// The minimum log size for an early trim. The first limit applies while writes are rejected.
+/// The minimum log size for trimming the log early, while writes are being rejected.
 const MIN_TRIM_BYTES_WHEN_FULL: u64 = 2 << 20;
+/// The minimum log size for trimming the log early at all other times.
 const MIN_TRIM_BYTES: u64 = 16 << 20;
 /// The number of samples to wait after a trim.
 const TRIM_BACKOFF_SAMPLES: u32 = 2;
@@ -74,19 +76,19 @@ pub(super) struct Monitor {
     quiet_samples: u32,
     log_bytes: u64,
     data_bytes: u64,
-    /// The largest `data_bytes` since the log was last short.
+    /// The largest `data_bytes` since the log was last smaller than `MIN_TRIM_BYTES`.
     peak_data_bytes: u64,
     trim_backoff: u32,
     /// Bytes deleted since the index was last examined, and by how much the data shrank in that time.
     deleted: u64,
     shrunk: u64,
-    /// Bytes changed since the index was last examined with a low tolerance. `None` until it has been.
+    /// Bytes changed since the index was last examined with a low tolerance, or `None` if it never was.
     changed: Option<u64>,
-    /// Bytes deleted since the index was last compacted unconditionally. `None` until it has been.
+    /// Bytes deleted since the index was last compacted unconditionally, or `None` if it never was.
     deleted_since_forced: Option<u64>,
     /// The size of the index's live rows when it was last examined.
     index_bytes: u64,
-    /// A compaction that was requested or could not finish.
+    /// The tolerance of a compaction that was requested or could not finish.
     pending: Option<Tolerance>,
 }
 
@@ -115,17 +117,17 @@ impl Monitor {
         self.pressure
     }
 
-    /// Whether there have been few changes for a few seconds.
+    /// Returns whether there have been few changes for a few seconds.
     pub(super) fn is_quiet(&self) -> bool {
         self.quiet_samples >= QUIET_SAMPLES
     }
 
-    /// Whether to trim the log now. Normally it is truncated only as a result of further writes, so it would retain
-    /// deleted values indefinitely once writes stop or are rejected.
+    /// Returns whether to trim the log now. Normally it is truncated only as a result of further writes, so it
+    /// would retain deleted values indefinitely once writes stop or are rejected.
     pub(super) fn take_trim(&mut self) -> bool {
         let shrunk = self.peak_data_bytes - self.data_bytes;
-        // A member that is down needs a snapshot after a trim, so the gain must be large relative to the
-        // data.
+        // A member that is down needs a snapshot after a trim, so the space saved must be large relative to the
+        // data size.
         let has_garbage =
             self.log_bytes > 2 * self.data_bytes || shrunk >= MIN_TRIM_BYTES.max(self.data_bytes / 8);
         let is_useful = match self.pressure {
@@ -139,8 +141,9 @@ impl Monitor {
         is_due
     }
 
-    /// Whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so the
-    /// volume of changes needed to trigger it is proportional to the index size, unless writes are being rejected.
+    /// Returns whether to examine the index now, and how much garbage to tolerate. Examining it reads every row, so
+    /// the volume of changes needed to trigger it is proportional to the index size, unless writes are being
+    /// rejected.
     pub(super) fn take_compaction(&mut self) -> Option<Tolerance> {
         let threshold = MIN_CHURN_BYTES.max(self.index_bytes / 8);
         let reaches = |bytes: Option<u64>, threshold| bytes.is_none_or(|bytes| bytes >= threshold);
@@ -149,7 +152,7 @@ impl Monitor {
             Pressure::Full if reaches(self.changed, MIN_CHURN_BYTES) => Some(Tolerance::Low),
             Pressure::Tight if reaches(self.changed, threshold) => Some(Tolerance::Low),
             _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Low),
-            // LevelDB's own compactions keep up with overwrites while they continue.
+            // LevelDB's own compactions keep up with overwrites as long as writes continue.
             _ if self.deleted.max(self.shrunk) >= threshold => Some(Tolerance::High),
             _ => None,
         };

@@ -1,10 +1,10 @@
-//! The group clock, against which TTLs are measured. The leader advances it with its monotonic clock and
-//! slews it toward the wall clock, which may be temporarily wrong. While nothing depends on it, it equals the
-//! wall clock.
+//! The group clock, against which TTLs are measured. The leader advances it with its monotonic clock and slews it
+//! toward the wall clock, which may be temporarily wrong. As long as no state depends on the group clock, it equals
+//! the wall clock.
 //!
 //! All times are in milliseconds.
 
-/// The clock runs at most a tenth faster or slower while it approaches the wall clock.
+/// The clock runs at most 10% faster or slower while it approaches the wall clock.
 const SLEW_DIVISOR: i64 = 10;
 /// If the whole group appears to have been down for longer than this, the wall clock is assumed to be wrong.
 const MAX_DOWNTIME: i64 = 30 * 24 * 3600 * 1000;

@@ -1,9 +1,9 @@
 //! Index compaction: returns the space of deleted and overwritten rows to the file system.
 //!
-//! LevelDB compacts only as a side effect of writes, so an index that is idle, or whose disk is full, would
-//! keep its garbage forever. [`run`] compares the size of the live rows with the size of the files, and
-//! rewrites the index if they differ enough. It works in slices, which bounds both the temporary disk space
-//! and the time to stop.
+//! LevelDB compacts only as a side effect of writes, so an index that is idle, or whose disk is full, would keep
+//! its garbage forever. [`run`] compares the size of the live rows with the size of the files, and rewrites the
+//! index if they differ enough. It works in slices, which bounds both the temporary disk space and the time it
+//! takes to cancel.
 
 use crate::error::Result;
 use crate::store::keys;
@@ -19,8 +19,8 @@ const ROWS_PER_CHECK: u64 = 1000;
 const ROW_OVERHEAD: u64 = 16;
 /// Allowance for the deletion markers that a compaction rewrites before it can drop them.
 const TOMBSTONE_BYTES: u64 = 16 << 20;
-/// Compaction is postponed while open views pin more garbage than this, which it would rewrite instead of
-/// dropping.
+/// Compaction is postponed while open views pin more garbage than this, because pinned rows would be rewritten
+/// instead of dropped.
 const MAX_PINNED_BYTES: u64 = 4 << 20;
 
 /// How much garbage may stay in the index.
@@ -35,7 +35,7 @@ pub(super) enum Tolerance {
 }
 
 impl Tolerance {
-    /// The largest acceptable size of an index whose live rows take `live` bytes.
+    /// Returns the largest acceptable size of an index whose live rows take `live` bytes.
     fn limit(self, live: u64) -> u64 {
         match self {
             Tolerance::Zero => 0,
@@ -59,11 +59,11 @@ pub(super) enum Outcome {
     NoSpace,
 }
 
-/// Compacts `state` if it holds more garbage than `tolerance` allows. Blocks; others can read and write
-/// meanwhile.
+/// Compacts `state` if it holds more garbage than `tolerance` allows. Blocks, but other threads can read and write
+/// concurrently.
 ///
 /// # Errors
-/// Those of [`State::scan`] and [`State::flush`].
+/// Returns any error from [`State::scan`] or [`State::flush`].
 pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() -> bool) -> Result<Outcome> {
     let usable = || state.disk_usage().filter(|usage| usage.pinned <= MAX_PINNED_BYTES && !cancelled());
     let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
@@ -98,19 +98,20 @@ pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() 
     Ok(Outcome::Done { live_bytes })
 }
 
-/// The size of the largest slice that can be compacted in the free space, or `None` if none can. A compaction
-/// writes its output before it removes its input, but the output holds only live rows and deletion markers.
+/// Returns the size of the largest slice that can be compacted in the free space, or `None` if none can. A
+/// compaction writes its output before it removes its input, but the output holds only live rows and deletion
+/// markers.
 fn slice_limit(usage: DiskUsage, live_bytes: u64) -> Option<u64> {
     let overhead = usage.compaction_overhead.min(live_bytes + TOMBSTONE_BYTES).min(usage.bytes);
     let limit = usage.free.checked_sub(overhead)? / 2;
     (limit >= MIN_SLICE).then_some(limit.min(MAX_SLICE))
 }
 
-/// Consecutive live rows.
+/// A range of consecutive live rows.
 struct Slice {
-    /// Their estimated size in LevelDB's tables.
+    /// The estimated size of the rows in LevelDB's tables.
     bytes: u64,
-    /// The first row after them, if there is one.
+    /// The first row after the range, if there is one.
     end: Option<Vec<u8>>,
 }
 
@@ -144,6 +145,6 @@ mod tests {
             slice_limit(usage, live << 20).map(|bytes| bytes >> 20)
         };
         assert_eq!([limit(1024, 500), limit(70, 500), limit(60, 500)], [Some(64), Some(5), None]);
-        assert_eq!([limit(20, 0), limit(10, 0)], [Some(2), None], "an index of garbage needs little space");
+        assert_eq!([limit(20, 0), limit(10, 0)], [Some(2), None], "no live rows: little space is needed");
     }
 }

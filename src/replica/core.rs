@@ -32,9 +32,9 @@ const HEARTBEAT_TICKS: usize = 2;
 pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
 /// The lease duration: the promise minus a margin for clock drift of up to 5%.
 pub const LEASE_MS: u64 = PROMISE_MS - 100;
-/// A peer is active for this long after its last message.
+/// A peer is considered active for this long after its last message.
 const ACTIVE_MS: u64 = 1500;
-/// The maximum number of entries by which a peer that has caught up may lag.
+/// A peer is considered caught up if it lags by at most this many entries.
 const MAX_CAUGHT_UP_LAG: u64 = 256;
 /// The target size of the entries in one message. A single entry may be larger.
 const MAX_MESSAGE: u64 = 1 << 20;
@@ -60,7 +60,7 @@ pub enum RaftRole {
 }
 
 impl RaftRole {
-    /// `leader`, `follower`, `candidate` or `learner`.
+    /// Returns `leader`, `follower`, `candidate` or `learner`.
     pub fn as_str(self) -> &'static str {
         match self {
             RaftRole::Leader => "leader",
@@ -84,7 +84,7 @@ pub struct Status {
     pub lease: u64,
 }
 
-/// Pending work, in order: send `messages`, install `snapshot`, call [`Core::write`].
+/// Pending work. The caller must send `messages`, install `snapshot`, and then call [`Core::write`].
 #[derive(Debug, Default)]
 pub struct Ready {
     /// Messages that may be sent immediately.
@@ -93,15 +93,16 @@ pub struct Ready {
     pub snapshot: Option<Snapshot>,
     /// Each confirmed round, with the index that must be applied before its reads proceed.
     pub confirmed: Vec<(u64, u64)>,
-    /// Messages that must wait for the disk.
+    /// Messages that must not be sent until the write has been synced.
     held: Vec<Message>,
     inner: raft::Ready,
 }
 
-/// The work to do after a write, in order: send `messages`, apply `committed`, call [`Core::applied`].
+/// The work to do after a write. The caller must send `messages`, apply `committed`, and then call
+/// [`Core::applied`].
 #[derive(Debug, Default)]
 pub struct Written {
-    /// Messages that had to wait for the disk.
+    /// Messages that were held back until the write was synced.
     pub messages: Vec<Message>,
     /// Committed entries to apply, in order.
     pub committed: Vec<Entry>,
@@ -127,7 +128,7 @@ impl<L: RaftLog> Core<L> {
     ///
     /// # Errors
     ///
-    /// `Internal` if raft-rs rejects the stored state.
+    /// Returns `Internal` if raft-rs rejects the stored state.
     pub fn new(id: u64, incarnation: u64, applied: u64, seed: u64, now: u64, log: L) -> Result<Core<L>> {
         let config = Config {
             id,
@@ -179,7 +180,7 @@ impl<L: RaftLog> Core<L> {
     pub fn tick(&mut self, now: u64) {
         let raft = &mut self.node.raft;
         let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        // During the promise, the election timer stops one tick before it would fire.
+        // While the promise not to vote is in effect, the election timer stops one tick before it would fire.
         if raft.state == StateRole::Leader || !campaigns || now >= self.promise {
             self.node.tick();
         }
@@ -208,7 +209,7 @@ impl<L: RaftLog> Core<L> {
         if term >= self.node.raft.term {
             self.last_contact.insert(from, now);
         }
-        // raft-rs rejects only stale or misdirected messages. The sender recovers by timeout.
+        // raft-rs rejects only stale or misdirected messages. The sender recovers after a timeout.
         if let Err(error) = self.node.step(message) {
             log::debug!("Raft rejected a message: {error}");
         }
@@ -220,8 +221,9 @@ impl<L: RaftLog> Core<L> {
         self.draw_timeout();
     }
 
-    /// A heartbeat's commit index never exceeds what the recipient has acknowledged. If the log is shorter,
-    /// it has lost acknowledged entries, and raft-rs would panic.
+    /// Returns the error for a log that has lost entries. A heartbeat's commit index never exceeds what the
+    /// recipient has acknowledged, so a log that ends before that index has lost acknowledged entries, and raft-rs
+    /// would panic.
     fn lost_entries_error(&self, acknowledged: u64) -> Error {
         Error::new(
             ErrorCode::Corrupt,
@@ -234,7 +236,7 @@ impl<L: RaftLog> Core<L> {
         .hint("use the current data directory, or start a new worker with --replace")
     }
 
-    /// The fatal error that an incoming message has revealed, if any.
+    /// Returns the fatal error detected while handling an incoming message, if any.
     pub fn fault(&self) -> Option<&Error> {
         self.fault.as_ref()
     }
@@ -243,7 +245,7 @@ impl<L: RaftLog> Core<L> {
     ///
     /// # Errors
     ///
-    /// `NotLeader`.
+    /// Returns `NotLeader` if either condition does not hold.
     pub fn check_may_propose(&self) -> Result<()> {
         if !self.is_leader() {
             return Err(Error::new(ErrorCode::NotLeader, "this member is not the leader of its group"));
@@ -254,7 +256,7 @@ impl<L: RaftLog> Core<L> {
         Ok(())
     }
 
-    /// Whether this member is transferring leadership.
+    /// Returns whether this member is transferring leadership.
     pub fn is_transferring(&self) -> bool {
         self.node.raft.lead_transferee.is_some()
     }
@@ -263,13 +265,14 @@ impl<L: RaftLog> Core<L> {
     ///
     /// # Errors
     ///
-    /// `NotLeader`, or `NoQuorum` if too much is uncommitted. Nothing was written.
+    /// Returns `NotLeader` if this member cannot propose, or `NoQuorum` if there is too much uncommitted data. In
+    /// both cases, nothing was written.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
         self.check_may_propose()?;
         let previous = self.node.raft.raft_log.last_index();
         // Followers normally learn of a commit from the next append, which is sent only after the leader has
-        // applied the entry. A follower acknowledges nothing while it applies, so later writes would wait for
-        // a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
+        // applied the entry. A follower sends no acknowledgements while it is applying an entry, so later writes
+        // would wait for a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
         self.node.skip_bcast_commit(data.len() < EAGER_COMMIT_BYTES);
         self.node.propose(Vec::new(), data).map_err(|error| {
             Error::new(
@@ -322,7 +325,7 @@ impl<L: RaftLog> Core<L> {
     ///
     /// # Errors
     ///
-    /// Those of [`RaftLog::write`]. The member must stop.
+    /// Returns any error from [`RaftLog::write`]. The member must stop.
     pub fn write(&mut self, ready: Ready) -> Result<Written> {
         let Ready { held: mut messages, mut inner, .. } = ready;
         messages.append(&mut inner.take_persisted_messages());
@@ -366,7 +369,7 @@ impl<L: RaftLog> Core<L> {
     ///
     /// # Errors
     ///
-    /// Those of [`RaftLog::write`].
+    /// Returns any error from [`RaftLog::write`].
     pub fn change_membership(&mut self, change: &ConfChangeV2, incarnation: u64, index: u64) -> Result<()> {
         if index <= self.node.store().log.membership().1 || incarnation != self.incarnation {
             return Ok(());
@@ -387,8 +390,9 @@ impl<L: RaftLog> Core<L> {
         Ok(())
     }
 
-    /// A leader normally transfers leadership before it is removed, but it can inherit that entry from its
-    /// predecessor. raft-rs would leave it in its role, where it could confirm reads without a real quorum.
+    /// Steps down if this leader is no longer a voter. A leader normally transfers leadership before it is removed,
+    /// but the entry that removes it may have been proposed by the previous leader. raft-rs would let it remain the
+    /// leader, and it could then confirm reads without a real quorum.
     fn step_down_if_removed(&mut self) {
         let raft = &mut self.node.raft;
         let votes = |half: &[u64]| half.contains(&raft.id);
@@ -416,30 +420,31 @@ impl<L: RaftLog> Core<L> {
             return;
         }
         let context = self.incarnation.to_be_bytes().to_vec();
-        // Rejected only during a leadership transfer or while too much is uncommitted. The next tick retries.
+        // Rejected only during a leadership transfer or while there is too much uncommitted data. The next tick
+        // retries.
         if let Err(error) = self.node.propose_conf_change(context, conf_change(change)) {
             log::debug!("a membership change was rejected: {error}");
         }
     }
 
-    /// Whether this member is the leader and has applied an entry of its own term, and thus all earlier
+    /// Returns whether this member is the leader and has applied an entry of its own term, and thus all earlier
     /// entries.
     pub fn has_caught_up(&self) -> bool {
         self.is_leader() && self.applied.1 == self.node.raft.term
     }
 
-    /// Whether this member is the leader and has applied every entry in its log.
+    /// Returns whether this member is the leader and has applied every entry in its log.
     pub fn has_applied_entire_log(&self) -> bool {
         self.has_caught_up() && self.applied.0 == self.last_index()
     }
 
-    /// Whether this member is a leader that can start a membership change.
+    /// Returns whether this member is a leader that can start a membership change.
     pub fn may_change(&self) -> bool {
         let raft = &self.node.raft;
         self.has_caught_up() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    /// The lowest index that a recently active peer still needs, or `u64::MAX`.
+    /// Returns the lowest index that a recently active peer still needs, or `u64::MAX`.
     pub fn lowest_needed(&self, now: u64) -> u64 {
         let raft = &self.node.raft;
         if raft.state != StateRole::Leader {
@@ -467,7 +472,7 @@ impl<L: RaftLog> Core<L> {
         Ok(())
     }
 
-    /// The current role, term, leader and lease.
+    /// Returns the current role, term, leader and lease.
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
         Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease: self.lease_until() }
@@ -495,37 +500,37 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// Whether this member believes that it is the leader.
+    /// Returns whether this member believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// The Raft id of this member.
+    /// Returns the Raft id of this member.
     pub fn id(&self) -> u64 {
         self.node.raft.id
     }
 
-    /// The Raft term.
+    /// Returns the Raft term.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// The commit index as this member knows it.
+    /// Returns the latest commit index known to this member.
     pub fn commit(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
-    /// The index of the last entry.
+    /// Returns the index of the last entry.
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
 
-    /// The term of the last entry.
+    /// Returns the term of the last entry.
     pub fn last_term(&self) -> u64 {
         self.node.raft.raft_log.last_term()
     }
 
-    /// The peers from which this member has recently received a message.
+    /// Returns the peers that this member has recently heard from.
     pub fn active(&self, now: u64) -> Vec<u64> {
         let recent = self
             .last_contact
@@ -534,17 +539,17 @@ impl<L: RaftLog> Core<L> {
         recent.map(|(id, _)| *id).collect()
     }
 
-    /// The current configuration.
+    /// Returns the current configuration.
     pub fn membership(&self) -> &ConfState {
         &self.membership
     }
 
-    /// The log.
+    /// Returns the log.
     pub fn log(&self) -> &L {
         &self.node.store().log
     }
 
-    /// The log, for changes that bypass Raft.
+    /// Returns the log mutably, for changes that bypass Raft.
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.node.mut_store().log
     }
@@ -554,12 +559,12 @@ impl<L: RaftLog> Core<L> {
         self.node.raft.r.raft_log.store.log
     }
 
-    /// Whether the group has no other member, not even a learner.
+    /// Returns whether the group has no other member, not even a learner.
     pub fn is_only_member(&self) -> bool {
         self.membership.voters.len() + self.membership.learners.len() <= 1
     }
 
-    /// The configuration and the progress of each peer. Meaningful only on the leader.
+    /// Returns the configuration and the progress of each peer. Meaningful only on the leader.
     pub fn current(&self, now: u64) -> CurrentMembership {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();

@@ -26,7 +26,7 @@ pub struct Digest {
 ///
 /// # Errors
 ///
-/// Those of [`View::scan`].
+/// Returns any error from [`View::scan`].
 pub fn compute(view: &dyn View, index: u64, stop: &dyn Fn() -> bool) -> Result<Option<Digest>> {
     let mut hasher = blake3::Hasher::new();
     let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);

@@ -1,7 +1,7 @@
 //! The replica thread. It supplies a [`Member`] with input and time, and publishes the results.
 //!
-//! Requests accumulate while an entry is in flight and form the next one (group commit). Two orderings
-//! matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
+//! Requests accumulate while an entry is in flight and are batched into the next entry (group commit). Two
+//! orderings matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
 //! revoked before any message that lets another member become the leader is sent.
 
 mod background;
@@ -97,7 +97,7 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     environment: Environment,
     inbox: Inbox<M, (L, G), G::Builder>,
     jobs: Receiver<Job<(L, G), G::Builder>>,
-    /// An empty buffer that is swapped with that of the inbox.
+    /// An empty buffer that is swapped with the inbox's request buffer.
     submitted: Vec<Submitted<M>>,
     callers: Callers<M::Response>,
     readers: Callers<()>,
@@ -183,7 +183,7 @@ where
         drop(close);
     }
 
-    /// Steps the member until it is closed. Returns the channel for the stores.
+    /// Steps the member until it is closed. Returns the channel that the stores must be sent on.
     fn event_loop(&mut self) -> Result<Sender<(L, G)>> {
         self.step()?;
         self.publish_membership();
@@ -208,8 +208,9 @@ where
         }
     }
 
-    /// Waits briefly until as many requests are queued as there were writers, because a client that has just
-    /// received a response is likely to write again. A single writer never waits.
+    /// Waits briefly until as many requests are queued as there were concurrent writers when the last batch
+    /// completed, because a client that has just received a response is likely to write again. A single writer
+    /// never waits.
     fn linger(&mut self) -> Result<Option<Sender<(L, G)>>> {
         let core = self.member.core();
         // Without replication, waiting for half of the writers is enough: their sync then overlaps with the network
@@ -227,8 +228,8 @@ where
         Ok(None)
     }
 
-    /// Waits for input until `deadline`, and handles all that has arrived. Stops at a close request, which it
-    /// returns.
+    /// Waits for input until `deadline`, and handles all jobs that have arrived. If one of them is a close request,
+    /// stops there and returns it.
     fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
         let timeout = match self.poll_submissions() {
             true => Duration::ZERO,
@@ -249,8 +250,8 @@ where
         Ok(close)
     }
 
-    /// Whether requests are waiting that the member can handle now. If the member is ready but no request is
-    /// waiting, the next submission wakes the thread.
+    /// Returns whether there are waiting requests that the member can handle now. If the member is ready but no
+    /// request is waiting, the next submission wakes the thread.
     fn poll_submissions(&self) -> bool {
         let is_ready = self.member.accepts_requests();
         let mut submissions = self.inbox.shared.submissions.lock();
@@ -318,8 +319,8 @@ where
         Ok(())
     }
 
-    /// Fails everything that is pending when the thread exits. Requests that were evaluated have an unknown
-    /// outcome, explained by `reason`. Returns a close request that was still queued.
+    /// Fails everything that is pending when the thread exits. Requests that were already evaluated fail with an
+    /// unknown outcome, and `reason` is included in the error. Returns the queued close request, if any.
     fn abort_pending(&mut self, reason: &str) -> Option<Sender<(L, G)>> {
         self.inbox.shared.submissions.lock().closed = true;
         self.inbox.shared.submissions.lock().log_readers.clear();
@@ -374,7 +375,7 @@ where
         self.serve_log_readers()
     }
 
-    /// Responds to the readers whose entry has been applied, or whose wait is over.
+    /// Responds to each log reader whose requested entry has been applied, or whose deadline has passed.
     fn serve_log_readers(&mut self) -> Result<()> {
         let applied = self.member.machine().position().index;
         let due: Vec<_> = (self.inbox.shared.submissions.lock().log_readers)

@@ -14,7 +14,7 @@ use serde_bytes::Bytes;
 use std::collections::HashMap;
 
 const VERSION: u8 = 4;
-/// The group id of the masters. A worker group has the index of its first member as its id.
+/// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
 /// An upper bound on the size of an envelope, in bytes.
 pub const MAX_SIZE: usize = 24 << 20;
@@ -30,9 +30,9 @@ pub struct Sender {
     pub incarnation: u64,
     /// The sender's Raft id.
     pub id: u64,
-    /// The number of times its data directory has been opened.
+    /// The number of times the sender's data directory has been opened.
     pub starts: u64,
-    /// A random number that identifies its process.
+    /// A random number that identifies the sender's process.
     pub run: u64,
 }
 
@@ -68,7 +68,7 @@ pub fn encode_request(sender: &Sender, to: u64, request: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 ///
-/// Those of [`open`].
+/// Returns any error from [`open`].
 pub fn open_request<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
     let (_, _, _, requests) = unpack(bytes, gate)?;
     requests.first().map(|request| &request[..]).ok_or_else(|| malformed("contains no request"))
@@ -78,7 +78,7 @@ pub fn open_request<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
 ///
 /// # Errors
 ///
-/// `BadRequest` if it is malformed, `Conflict` if `gate` rejects the sender.
+/// Returns `BadRequest` if the envelope is malformed, or `Conflict` if `gate` rejects the sender.
 pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
     let (sender, to, commit, encoded) = unpack(bytes, gate)?;
     let mut messages = Vec::with_capacity(encoded.len());
@@ -142,7 +142,7 @@ impl Gate {
     ///
     /// # Errors
     ///
-    /// `Conflict`.
+    /// Returns `Conflict` if either check fails.
     pub fn admit(&self, sender: &Sender, to: u64) -> Result<()> {
         let own = &self.own;
         let reject = |why: String| Err(Error::new(ErrorCode::Conflict, why));

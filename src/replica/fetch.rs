@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// How long a failing request for a chunk is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval of keep-alives while the generation is made durable.
+/// The interval between keep-alives while the new generation is being synced to disk.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const READ_AHEAD_CHUNKS: usize = 2;
 
@@ -23,7 +23,8 @@ const READ_AHEAD_CHUNKS: usize = 2;
 ///
 /// # Errors
 ///
-/// `NotFound` if the leader has released the snapshot, `Unreachable`, `Corrupt`, or a storage failure.
+/// Returns `NotFound` if the leader has released the snapshot. May also fail with `Unreachable`, `Corrupt`, or a
+/// storage error.
 pub fn pull<B: GenerationBuilder>(
     fetch: Fetch<B>,
     transport: &dyn PeerTransport,

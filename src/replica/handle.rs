@@ -38,7 +38,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_OFFERS: usize = 8;
 /// Backups are not urgent, and small chunks interfere less with clients.
 const BACKUP_CHUNK_BYTES: usize = 64 << 10;
-/// The peer id under which backups read chunks.
+/// The peer id that backups use when reading chunks.
 const BACKUP_PEER: u64 = 0;
 
 /// The settings for opening a replica.
@@ -46,7 +46,7 @@ const BACKUP_PEER: u64 = 0;
 pub struct Options {
     /// The size of the row cache, in bytes.
     pub cache: usize,
-    /// The network to the other members.
+    /// The transport used to reach the other members.
     pub transport: Arc<dyn PeerTransport>,
     /// Whether every read is confirmed by a quorum (`--reads quorum`).
     pub quorum_reads: bool,
@@ -89,7 +89,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the log and the state do not match, and any error from opening the stores.
+    /// Returns `Corrupt` if the log and the state do not match, and any error from opening the stores.
     pub fn open(
         mut data_dir: DataDir,
         options: &Options,
@@ -133,12 +133,12 @@ impl<M: StateMachine> Replica<M> {
         }))
     }
 
-    /// Blocks until the log is replayed and, if this member is the only voter, until it serves. With several
-    /// voters, serving depends on messages from peers, which arrive only after this call has returned.
+    /// Blocks until the log is replayed and, if this member is the only voter, until it can serve requests. With
+    /// several voters, that depends on messages from peers, which arrive only after this call has returned.
     ///
     /// # Errors
     ///
-    /// The failure that stopped the replica, or `NoQuorum` at the deadline.
+    /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
         loop {
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
@@ -163,8 +163,8 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `UnknownOutcome` if the request may have taken effect. Any other error means that nothing was written:
-    /// `NotLeader`, `Overloaded`, `DeadlineExceeded`, `NoQuorum`, `DiskFull` or `RequestTooLarge`.
+    /// Returns `UnknownOutcome` if the request may have taken effect. Any other error means that nothing was
+    /// written: `NotLeader`, `Overloaded`, `DeadlineExceeded`, `NoQuorum`, `DiskFull` or `RequestTooLarge`.
     pub async fn submit(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
         let receiver = self.inbox.submit(request, deadline)?;
         write_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
@@ -174,7 +174,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// Those of [`Replica::submit`].
+    /// Returns the same errors as [`Replica::submit`].
     pub fn submit_blocking(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
         write_result(block_until(self.inbox.submit(request, deadline)?, deadline))
     }
@@ -194,7 +194,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `NotLeader`, `Overloaded`, or `NoQuorum` at the deadline.
+    /// Returns `NotLeader` or `Overloaded` if the read is rejected, or `NoQuorum` if the deadline passes.
     pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
         let receiver = self.inbox.confirm_read()?;
         self.read_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
@@ -204,7 +204,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// Those of [`Replica::confirmed_snapshot`].
+    /// Returns the same errors as [`Replica::confirmed_snapshot`].
     pub fn confirmed_snapshot_blocking(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
         self.read_result(block_until(self.inbox.confirm_read()?, deadline))
     }
@@ -236,20 +236,20 @@ impl<M: StateMachine> Replica<M> {
         self.shared.snapshot()
     }
 
-    /// Starts to read applied entries from index `from` on, waiting up to `wait` for the first. Returns a snapshot
+    /// Reads applied entries starting at index `from`, waiting up to `wait` for the first one. Returns a snapshot
     /// that includes those entries, and the entries themselves, or `None` if entry `from` has been discarded.
     ///
     /// # Errors
     ///
-    /// `Overloaded` if too many reads are waiting.
+    /// Returns `Overloaded` if too many reads are waiting.
     pub async fn read_log(&self, from: u64, wait: Duration) -> Result<(Arc<Snapshot<M>>, Option<LogRead>)> {
         let (responder, receiver) = tokio::sync::oneshot::channel();
         self.inbox.read_log(LogReader { from, deadline: Instant::now() + wait, responder })?;
         receiver.await.map_err(|_| self.shared.closed_error())
     }
 
-    /// Handles an error from reading `snapshot`, and returns the error to report to the client. Corruption
-    /// and storage failures stop the replica, because other rows could be corrupt undetectably. They are
+    /// Handles an error from reading `snapshot`, and returns the error to report to the client. Corruption and
+    /// storage failures stop the replica, because other rows could have undetected corruption. Such errors are
     /// harmless in a generation that has since been replaced.
     pub fn report_failure(&self, snapshot: &Snapshot<M>, error: &Error) -> Error {
         if !is_fatal(error) || self.shared.fail_if_live(&snapshot.state, error) {
@@ -261,23 +261,25 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Whether this member holds the lease. If so, it has applied everything that earlier leaders committed.
+    /// Returns whether this member holds the lease. If so, it has applied everything that earlier leaders
+    /// committed.
     pub fn has_lease(&self) -> bool {
         self.shared.has_lease()
     }
 
-    /// The current group clock in Unix milliseconds. It is only an estimate unless this member is the leader.
+    /// Returns the current group clock in Unix milliseconds. It is only an estimate unless this member is the
+    /// leader.
     pub fn clock(&self) -> u64 {
         let offset = self.shared.clock_offset.load(Ordering::Acquire);
         now_ms().saturating_add_signed(offset).max(self.shared.applied_clock.load(Ordering::Acquire))
     }
 
-    /// The Raft term.
+    /// Returns the Raft term.
     pub fn term(&self) -> u64 {
         self.shared.status().term
     }
 
-    /// The leader of the group. It is unknown while the replica thread is stuck.
+    /// Returns the leader of the group. It is unknown while the replica thread is stuck.
     pub fn leader(&self) -> Leader {
         match self.shared.status().leader {
             0 => Leader::Unknown,
@@ -287,7 +289,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// The current status and counters.
+    /// Returns the current status and counters.
     pub fn stats(&self) -> ReplicaStats {
         let (status, stalled) = (self.shared.status(), self.is_stalled());
         let submitted = self.shared.submissions.lock().requests.len() as u64;
@@ -309,8 +311,8 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `Conflict` if the sender does not belong to this group, `BadRequest` if the envelope is malformed, or
-    /// `Overloaded`.
+    /// Returns `Conflict` if the sender does not belong to this group, `BadRequest` if the envelope is malformed,
+    /// or `Overloaded`.
     pub fn receive(&self, envelope: &[u8]) -> Result<()> {
         let received = envelope::open(envelope, &self.gate)?;
         self.inbox.receive(received.sender.id, received.commit, received.messages, envelope.len())
@@ -326,7 +328,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the snapshot is not held, and any error from reading it.
+    /// Returns `NotFound` if the snapshot is not held, and any error from reading it.
     pub fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
         self.shared.check_open()?;
         self.inbox.post(Job::SnapshotUsed { id, peer });
@@ -346,7 +348,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `Conflict` if the sender does not belong to this group, `NotFound`, and any error from reading the
+    /// Returns `Conflict` if the sender does not belong to this group, `NotFound`, and any error from reading the
     /// row.
     pub fn serve_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
         self.shared.check_open()?;
@@ -357,18 +359,18 @@ impl<M: StateMachine> Replica<M> {
             .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
     }
 
-    /// Holds the rows of `snapshot`, whose approximate size is `bytes`, for [`Replica::snapshot_chunk`]. The hold
-    /// expires after a minute without reads, or when this member is not the leader.
+    /// Retains the rows of `snapshot` so that they can be read with [`Replica::snapshot_chunk`]. `bytes` is their
+    /// approximate size. They are released after a minute without reads, or when this member is not the leader.
     ///
     /// # Errors
     ///
-    /// `Overloaded` if too many backups are held.
+    /// Returns `Overloaded` if too many backups are held.
     pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()>
     where
         M::Published: Clone,
     {
         let mut offers = self.shared.offers.lock();
-        // Checked under the lock: a hold that was added after closing would never be released.
+        // Checked under the lock, because a backup that was added after closing would never be released.
         self.shared.check_open()?;
         if offers.len() >= MAX_OFFERS {
             return Err(overloaded("backups are in progress")
@@ -385,11 +387,11 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Returns the snapshot of backup `id`, and renews its hold.
+    /// Returns the snapshot of backup `id`, and resets its expiry timer.
     ///
     /// # Errors
     ///
-    /// `NotFound` if the backup has expired.
+    /// Returns `NotFound` if the backup has expired.
     pub fn backup_snapshot(&self, id: u64) -> Result<Snapshot<M>>
     where
         M::Published: Clone,
@@ -409,7 +411,7 @@ impl<M: StateMachine> Replica<M> {
         drop(released);
     }
 
-    /// The digest for the [`super::DigestInstruction`] with this id, once it has been computed.
+    /// Returns the digest for the [`super::DigestInstruction`] with this id, once it has been computed.
     pub fn digest(&self, id: u64) -> Option<Digest> {
         let digests = self.shared.digests.lock();
         digests.iter().find(|(order, _)| *order == id).map(|(_, digest)| digest.clone())
@@ -420,12 +422,12 @@ impl<M: StateMachine> Replica<M> {
         self.inbox.post(Job::SetMembership(desired));
     }
 
-    /// The progress of the current or most recent incoming snapshot transfer.
+    /// Returns the progress of the current or most recent incoming snapshot transfer.
     pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
         *self.shared.transfer.lock()
     }
 
-    /// Whether this member is receiving a snapshot, or has not yet caught up with a leader since it was
+    /// Returns whether this member is receiving a snapshot, or has not yet caught up with a leader since it was
     /// opened.
     pub fn is_catching_up(&self) -> bool {
         let never_current = self.shared.fresh_at.load(Ordering::Acquire) == 0;
@@ -433,23 +435,23 @@ impl<M: StateMachine> Replica<M> {
             && (never_current || self.snapshot_progress().is_some_and(|progress| !progress.done))
     }
 
-    /// Whether the replica thread is stuck. Its last published role and leader are then out of date.
+    /// Returns whether the replica thread is stuck. Its last published role and leader are then out of date.
     pub fn is_thread_stuck(&self) -> bool {
         self.shared.watchdog.is_thread_stuck()
     }
 
-    /// Whether the replica thread is stuck, or would be after the next write.
+    /// Returns whether the replica thread is stuck, or would be after the next write.
     pub fn is_stalled(&self) -> bool {
         self.shared.watchdog.is_stalled()
     }
 
-    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks for as
-    /// long as the disk does; the result shows in [`Replica::is_stalled`].
+    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks until the
+    /// write completes. The result is reported by [`Replica::is_stalled`].
     pub fn probe_disk(&self) {
         self.shared.watchdog.probe_disk(&self.path);
     }
 
-    /// The error that stopped the replica, if any.
+    /// Returns the error that stopped the replica, if any.
     pub fn failure(&self) -> Option<Error> {
         self.shared.failure()
     }
@@ -470,7 +472,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// `StorageFailure` if the replica thread does not stop in time or the stores cannot be closed.
+    /// Returns `StorageFailure` if the replica thread does not stop in time or the stores cannot be closed.
     pub fn close(&self) -> Result<DataDir> {
         self.shared.closing.store(true, Ordering::Release);
         self.shared.publish_status(&Status::default());
@@ -482,32 +484,32 @@ impl<M: StateMachine> Replica<M> {
         Ok(data_dir)
     }
 
-    /// The incarnation of the group.
+    /// Returns the incarnation of the group.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// The incarnation that was created by promoting this member, or 0 if there is none.
+    /// Returns the incarnation that was created by promoting this member, or 0 if there is none.
     pub fn promoted_incarnation(&self) -> u64 {
         self.promoted_incarnation
     }
 
-    /// The path of the data directory.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> PathBuf {
         self.path.clone()
     }
 
-    /// The number of times the data directory has been opened, or 0 once the replica is closed.
+    /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.
     pub fn start_count(&self) -> u64 {
         self.data_dir.lock().as_ref().map_or(0, |data_dir| data_dir.identity().start_count)
     }
 
-    /// Calls [`DataDir::bump_start_count`] unless the replica is closed. Blocks for a sync.
+    /// Calls [`DataDir::bump_start_count`] unless the replica is closed. Blocks on a disk sync.
     pub fn bump_start_count(&self) -> Result<Option<u64>> {
         self.data_dir.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
     }
 
-    /// Calls [`DataDir::confirm_start`] unless the replica is closed. Blocks for a sync.
+    /// Calls [`DataDir::confirm_start`] unless the replica is closed. Blocks on a disk sync.
     pub fn confirm_start(&self) -> Result<()> {
         self.data_dir.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
     }
@@ -555,7 +557,7 @@ fn block_until<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
     }
 }
 
-/// The identity under which the member in `data_dir` sends envelopes.
+/// Returns the sender identity that the member in `data_dir` uses in its envelopes.
 fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
     let identity = data_dir.identity();
     let missing = |what: &str| {

@@ -1,4 +1,4 @@
-//! Decides how much of the log is retained for readers of past changes. No I/O.
+//! Decides how much of the log is retained for readers of past changes. This module performs no I/O.
 
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
 use std::collections::VecDeque;
@@ -9,12 +9,12 @@ const SAMPLES: u64 = 300;
 /// before writes are rejected.
 const FREE_MARGIN: u64 = 256 << 20;
 
-/// Entries are retained until either limit is reached.
+/// Limits on log retention. An entry is retained until either limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The time since an entry was applied, or since the member was opened, in milliseconds.
+    /// The maximum age of an entry in milliseconds, measured from when it was applied or the member was opened.
     pub millis: u64,
-    /// The total size on disk of the entries that follow an entry.
+    /// The maximum total size on disk of the retained entries.
     pub bytes: u64,
 }
 
@@ -29,11 +29,11 @@ impl Default for HistoryLimits {
     }
 }
 
-/// Tracks which entries have outlived the [`HistoryLimits`].
+/// Tracks which entries have exceeded the [`HistoryLimits`].
 #[derive(Debug)]
 pub(super) struct History {
     limits: HistoryLimits,
-    /// The limit on bytes, reduced if the disk is filling up.
+    /// The effective size limit, reduced if the disk is filling up.
     allowance: u64,
     /// Pairs of a time and the applied index at that time.
     samples: VecDeque<(u64, u64)>,
@@ -64,7 +64,7 @@ impl History {
         self.allowance = self.limits.bytes.min(spare / 2);
     }
 
-    /// The last index that may be discarded.
+    /// Returns the last index that may be discarded.
     pub(super) fn expired(&self, log: &dyn RaftLog) -> u64 {
         if self.allowance == 0 || self.limits.millis == 0 {
             return u64::MAX;

@@ -1,5 +1,6 @@
 //! The input of the replica thread: requests and reads from callers, messages from peers, and the results of
-//! background tasks. All queues are bounded. Callers get `Overloaded`, and peers resend.
+//! background tasks. All queues are bounded. When a queue is full, callers get `Overloaded` and peers must resend
+//! their messages.
 
 use super::machine::{Snapshot, StateMachine};
 use super::queue::{QueueLimits, overloaded};
@@ -76,14 +77,14 @@ impl<M: StateMachine> Submissions<M> {
         Ok(())
     }
 
-    /// Moves all requests to `empty`, and keeps its allocation.
+    /// Moves all requests into `empty` by swapping the buffers, so that its allocation is reused.
     pub(super) fn take_into(&mut self, empty: &mut Vec<Submitted<M>>) {
         (self.small_bytes, self.large_bytes) = (0, 0);
         std::mem::swap(&mut self.requests, empty);
     }
 }
 
-/// Work for the replica thread. `S` is the type of the stores, `B` that of a generation builder.
+/// Work for the replica thread. `S` is the type of the stores, and `B` is the type of the generation builder.
 pub(super) enum Job<S, B> {
     /// Requests were submitted.
     Wake,
@@ -171,7 +172,8 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         }
         submissions.log_readers.push(reader);
         drop(submissions);
-        // The thread looks for readers after it has published a new applied index.
+        // The thread checks for waiting readers after it publishes a new applied index, so it needs to be woken
+        // only if this reader can already be served.
         if is_due || from <= self.shared.stats.lock().applied {
             self.post(Job::Wake);
         }
@@ -200,8 +202,8 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         let _ = receiver.recv_timeout(timeout);
     }
 
-    /// Stops the thread after the work that it has accepted. Returns the stores, or `None` if the thread had
-    /// already failed.
+    /// Stops the thread once it has finished the work that it has accepted. Returns the stores, or `None` if the
+    /// thread had already failed.
     pub(super) fn close(&self, timeout: Duration) -> Result<Option<S>> {
         let (sender, receiver) = channel();
         self.post(Job::Close(sender));
@@ -215,7 +217,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     }
 }
 
-/// Adds `amount` to `used` unless the sum exceeds `limit`. A single item may exceed it.
+/// Adds `amount` to `used` unless the sum exceeds `limit`. If `used` is zero, a single item may exceed the limit.
 fn reserve(used: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result<()> {
     let before = used.fetch_add(amount, Ordering::Relaxed);
     if before > 0 && before + amount > limit as u64 {

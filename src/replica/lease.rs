@@ -1,5 +1,5 @@
-//! The leader's lease, derived from rounds of heartbeats that a quorum has confirmed. Times are as in
-//! [`super::core`].
+//! The leader's lease, derived from rounds of heartbeats that a quorum has confirmed. Timestamps use the same
+//! clock as [`super::core`].
 
 use super::core::LEASE_MS;
 use std::collections::VecDeque;
@@ -44,7 +44,7 @@ impl Lease {
         }
     }
 
-    /// When the lease for `term` expires, or 0 if there is none.
+    /// Returns the expiry time of the lease for `term`, or 0 if there is no such lease.
     pub fn until(&self, term: u64) -> u64 {
         if self.held.0 == term && self.forfeited != Some(term) { self.held.1 } else { 0 }
     }

@@ -88,7 +88,7 @@ pub struct RequestClass {
     pub internal: bool,
 }
 
-/// The inputs of evaluation other than the rows.
+/// The inputs to evaluation, apart from the rows.
 #[derive(Clone, Copy)]
 pub struct BatchContext<'a> {
     /// The leader's term. Leader-local hints from another term are invalid.
@@ -123,7 +123,7 @@ pub struct Proposal {
     pub must_log: bool,
 }
 
-/// The callers that a batch can respond to: those of its own requests, and those of parked ones.
+/// The callers that a batch can respond to, including callers whose requests were parked earlier.
 pub struct Callers<'a, R> {
     /// The monotonic clock in milliseconds.
     pub now: u64,
@@ -204,7 +204,7 @@ pub trait StateMachine: Send + Sized + 'static {
     /// The group clock as of the last applied entry, in Unix milliseconds.
     fn clock(&self) -> u64;
 
-    /// Whether any state depends on the group clock, which must then not jump.
+    /// Whether any state depends on the group clock. If so, the clock must not jump.
     fn uses_clock(&self) -> bool {
         false
     }
@@ -229,18 +229,18 @@ pub trait StateMachine: Send + Sized + 'static {
     }
 
     /// The time, on the clock of [`Callers::now`], at which parked requests need a batch even if nothing is
-    /// queued. 0 means immediately, and `None` that no request is parked.
+    /// queued. 0 means immediately, and `None` means that no request is parked.
     fn parked_due(&self) -> Option<u64> {
         None
     }
 
     /// Forgets all parked requests and returns their tickets. Called when the member can no longer act as the
-    /// leader, or when a batch that they may have seen is lost.
+    /// leader, or when a batch that the parked requests may depend on is lost.
     fn release_parked(&mut self) -> Vec<Ticket> {
         Vec::new()
     }
 
-    /// The membership that this state machine prescribes for its own group, if it does so.
+    /// Returns the desired membership of this state machine's own group, if the state machine manages it.
     fn desired_membership(&self) -> Option<DesiredMembership> {
         None
     }

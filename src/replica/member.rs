@@ -38,8 +38,8 @@ use std::sync::{Arc, Weak};
 const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
 /// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`].
 const REPLAY_COST_PER_ROW: u64 = 512;
-/// Entry bytes are mostly values, which a replay only reads. At full weight, large values would cause several
-/// flushes per second.
+/// Entry bytes are mostly values, which a replay only reads. If they were counted in full, large values would
+/// cause several flushes per second.
 const REPLAY_BYTES_PER_COST: u64 = 4;
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
@@ -59,11 +59,11 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     state: Arc<dyn State>,
     config: MemberConfig,
     machine_config: M::Config,
-    /// The result of [`Member::snapshot`], until the rows change or a tick passes.
+    /// The result of [`Member::snapshot`], cached until the rows change or a tick passes.
     snapshot: Option<Arc<Snapshot<M>>>,
     queue: FairQueue<M>,
     in_flight: Option<InFlight<M::Response>>,
-    /// The time from proposal to commit of the previous entry, in milliseconds.
+    /// How long the previous entry took to commit after it was proposed, in milliseconds.
     commit_latency: u64,
     /// Set by each tick.
     background_check_due: bool,
@@ -211,8 +211,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Whether this member can stop without disrupting its group. A leader can stop if it has no possible
-    /// successor. A former leader must know the new one and the outcome of its own entry. A joint configuration
-    /// must be left first, because that may need every voter.
+    /// successor. A former leader must first learn who the new leader is and whether its own last entry was
+    /// committed. The group must not be in a joint configuration, because leaving one may require every voter.
     pub fn has_left(&self, now: u64) -> bool {
         let leader = self.core.status().leader;
         if leader == self.core.id() {
@@ -326,14 +326,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(bytes)
     }
 
-    /// Schedules a flush, and then a truncation up to the last applied entry that no active follower needs.
-    /// Values can be garbage-collected only after the log has released their segments.
+    /// Schedules a flush, after which the log is truncated up to the last applied entry, except for entries that
+    /// an active follower still needs. Values can be garbage-collected only after the log has released their
+    /// segments.
     pub(super) fn trim_log(&mut self) {
         self.trim_index = self.machine.position().index;
         self.unflushed = self.config.flush_bytes;
     }
 
-    /// The changes applied since the previous call.
+    /// Returns the changes applied since the previous call.
     pub(super) fn take_churn(&mut self) -> Churn {
         std::mem::take(&mut self.churn)
     }
@@ -354,7 +355,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// # Errors
     ///
-    /// The failure, unless `state` has been replaced in the meantime.
+    /// Returns the flush error, unless `state` has been replaced in the meantime.
     pub fn flush_failed(&mut self, state: &Weak<dyn State>, error: Error) -> Result<()> {
         if std::ptr::addr_eq(state.as_ptr(), Arc::as_ptr(&self.state)) {
             return Err(self.root_cause(error));

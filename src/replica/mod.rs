@@ -32,7 +32,7 @@
 //!
 //! # Log retention
 //!
-//! The only member of a group truncates its log at every flush. Otherwise each member retains one more flush
+//! In a single-member group, the log is truncated at every flush. Otherwise each member retains one more flush
 //! interval, in case it becomes the leader, and a leader also retains what any peer that was active in the
 //! last 15 seconds needs. Retention is limited to a quarter of the free disk space (between 512 MiB and 16
 //! GiB) and two million entries. The limit must be large because a member needs everything that was written
@@ -44,24 +44,24 @@
 //!
 //! # Digests
 //!
-//! After a new clone has caught up, it requests that the leader append an entry with a [`DigestInstruction`]. Both hash
-//! their rows as of that entry, which makes the results comparable while writes continue. A clone that differs
-//! exits instead of becoming ready.
+//! After a new clone has caught up, it requests that the leader append an entry with a [`DigestInstruction`].
+//! Both members hash their rows as of that entry, which makes the results comparable while writes continue. A
+//! clone whose digest differs exits instead of becoming ready.
 //!
 //! # Membership changes
 //!
 //! At every tick the leader compares the desired membership with the Raft configuration, and takes one step:
 //! it adds or removes a learner, or moves from one odd number of voters to another through a joint
 //! configuration. A separate entry leaves the joint configuration. A leader that is not among the new voters
-//! transfers leadership before that, or steps down if it has inherited the entry. A configuration is synced
-//! to the log store before it takes effect, and is skipped on replay, because an unsynced one could elect two
-//! leaders in one term.
+//! transfers leadership before that entry is proposed, or steps down if it inherited the entry from a previous
+//! leader. A configuration is synced to the log store before it takes effect, and is skipped on replay, because
+//! an unsynced one could elect two leaders in one term.
 //!
 //! A drained member is removed from the topology first and from the configuration later. It must keep running
 //! until a majority of the remaining voters (of both halves, if the configuration is joint) has *applied* a
-//! configuration without it, and no live voter still lists it. Commitment is not enough: a voter that has the
-//! entry but does not know that it is committed still uses the joint configuration, and cannot be elected
-//! without the departing member's vote.
+//! configuration without it, and no live voter still lists it. It is not enough for the entry to be committed: a
+//! voter that has the entry but does not know that it is committed still uses the joint configuration, and cannot
+//! be elected without the departing member's vote.
 //!
 //! # Leadership transfer
 //!

@@ -133,7 +133,7 @@ pub struct Outputs<R, B> {
     pub digests: Vec<DigestTask>,
     /// The number of entries that were applied.
     pub entries: u64,
-    /// The number of requests to this member that those entries committed.
+    /// The number of requests that were submitted to this member and committed by those entries.
     pub commands: u64,
     /// Whether a Raft snapshot replaced the state.
     pub installed: bool,

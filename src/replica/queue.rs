@@ -1,4 +1,4 @@
-//! The fair queue of requests that wait for evaluation. No I/O.
+//! A fair queue for requests waiting to be evaluated. No I/O.
 //!
 //! Requests wait in one of three *lanes*, and each lane gives its flows equal shares of evaluation time (Goyal et
 //! al., "Start-time fair queueing", 1996). A small request starts in the light lane, where it is evaluated with
@@ -6,8 +6,8 @@
 //! the lanes in priority order, except that a lane that contributed no request to the previous batch goes first.
 //! Expensive requests therefore delay a cheap one by about two entries, however many of them are queued.
 //!
-//! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *rest*, during
-//! which the heavy lane serves neither its flow nor any client code.
+//! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *cooldown*, during
+//! which the heavy lane skips that request's flow and all requests that run client code.
 
 pub use super::machine::Ticket;
 use super::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine};
@@ -48,7 +48,7 @@ const INTERNAL: usize = 0;
 const LIGHT: usize = 1;
 const HEAVY: usize = 2;
 
-/// A heavy request that takes this many milliseconds is followed by a rest of half its duration.
+/// A heavy request that takes at least this many milliseconds is followed by a cooldown of half its duration.
 const SLOW_REQUEST_MS: u64 = 100;
 
 /// [`RequestClass::flow`] and [`RequestClass::runs_code`].
@@ -58,7 +58,7 @@ fn flow_id(class: &RequestClass) -> FlowId {
     (class.flow, class.runs_code)
 }
 
-/// A request that waits for evaluation. Times are in milliseconds of the monotonic clock.
+/// A request waiting to be evaluated. Times are in milliseconds of the monotonic clock.
 pub(super) struct Queued<R> {
     /// `None` for background work, which has no caller.
     pub(super) ticket: Option<Ticket>,
@@ -71,14 +71,15 @@ pub(super) struct Queued<R> {
 /// Decides which requests are no longer worth evaluating.
 pub(super) struct Cutoff<'a> {
     pub(super) now: u64,
-    /// The time that a commit is expected to need.
+    /// How long a commit is expected to take.
     pub(super) margin: u64,
     pub(super) is_cancelled: &'a dyn Fn(Ticket) -> bool,
 }
 
 impl Cutoff<'_> {
-    /// The margin is capped at half of the request's own timeout. Otherwise one slow commit could reject all
-    /// later requests, and no commit would ever correct the estimate.
+    /// Returns whether `queued` is cancelled or too close to its deadline. The margin is capped at half of the
+    /// request's own timeout. Otherwise one slow commit could reject all later requests, and no commit would ever
+    /// correct the estimate.
     fn excludes<R>(&self, queued: &Queued<R>) -> bool {
         let margin = self.margin.min(queued.deadline.saturating_sub(queued.arrival) / 2);
         queued.deadline.saturating_sub(self.now) <= margin || queued.ticket.is_some_and(self.is_cancelled)
@@ -88,18 +89,18 @@ impl Cutoff<'_> {
 struct Flow<R> {
     requests: VecDeque<Queued<R>>,
     bytes: usize,
-    /// The virtual time at which its next request starts.
+    /// The virtual time at which this flow's next request starts.
     start: u64,
 }
 
 struct Lane<R> {
     /// Holds no empty flows.
     flows: BTreeMap<FlowId, Flow<R>>,
-    /// The start of the last request that was served, in microseconds of evaluation. New flows start here.
+    /// The virtual start time of the last request served, in microseconds of evaluation time. New flows start here.
     virtual_time: u64,
-    /// The flows that caused the current rest. Empty if there is none.
-    resting: Vec<FlowId>,
-    rest_until: u64,
+    /// The flows that caused the current cooldown. Empty if there is none.
+    paused: Vec<FlowId>,
+    paused_until: u64,
     len: usize,
     bytes: usize,
     max_bytes: usize,
@@ -112,8 +113,8 @@ impl<R> Lane<R> {
         Lane {
             flows: BTreeMap::new(),
             virtual_time: 0,
-            resting: Vec::new(),
-            rest_until: 0,
+            paused: Vec::new(),
+            paused_until: 0,
             len: 0,
             bytes: 0,
             max_bytes,
@@ -143,9 +144,8 @@ impl<R> Lane<R> {
 
     /// The flows that may be served now.
     fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
-        let is_ready = |id @ (_, runs_code): &FlowId| {
-            self.resting.is_empty() || !runs_code && !self.resting.contains(id)
-        };
+        let is_ready =
+            |id @ (_, runs_code): &FlowId| self.paused.is_empty() || !runs_code && !self.paused.contains(id);
         self.flows.iter().filter(move |(id, _)| is_ready(id))
     }
 
@@ -171,7 +171,7 @@ impl<R> Lane<R> {
     fn charge(&mut self, id: FlowId, duration_us: u64) {
         match self.flows.get_mut(&id) {
             Some(flow) => flow.start = self.virtual_time + duration_us.max(1),
-            // Virtual time must advance, or flows that keep returning with one request would always be first.
+            // Virtual time must advance, or flows that submit one request at a time would always be served first.
             None => self.virtual_time += duration_us.max(1),
         }
     }
@@ -192,7 +192,7 @@ impl<R> Lane<R> {
     }
 }
 
-/// Where rejections are collected, together with the responses that are ready for delivery.
+/// The rejections and responses that are ready to be delivered.
 type Responses<M> = Vec<(Ticket, Result<<M as StateMachine>::Response>)>;
 
 pub(super) struct FairQueue<M: StateMachine> {
@@ -215,10 +215,10 @@ impl<M: StateMachine> FairQueue<M> {
         self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())
     }
 
-    /// Ends the rest of the heavy lane if its time is up.
-    pub(super) fn end_rest_if_due(&mut self, now: u64) {
-        if now >= self.lanes[HEAVY].rest_until {
-            self.lanes[HEAVY].resting.clear();
+    /// Ends the heavy lane's cooldown if it has elapsed.
+    pub(super) fn end_cooldown_if_due(&mut self, now: u64) {
+        if now >= self.lanes[HEAVY].paused_until {
+            self.lanes[HEAVY].paused.clear();
         }
     }
 
@@ -296,8 +296,8 @@ impl<M: StateMachine> FairQueue<M> {
                 let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
                 self.lanes[lane].charge(id, duration_us);
                 if lane == HEAVY && duration_us / 1000 >= SLOW_REQUEST_MS {
-                    self.lanes[HEAVY].resting.push(id);
-                    self.lanes[HEAVY].rest_until = cutoff.now + (finished_us + duration_us / 2) / 1000;
+                    self.lanes[HEAVY].paused.push(id);
+                    self.lanes[HEAVY].paused_until = cutoff.now + (finished_us + duration_us / 2) / 1000;
                 }
                 match is_evaluated {
                     true => is_empty = false,
@@ -393,7 +393,7 @@ mod tests {
     fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
         let (cutoff, elapsed) =
             (Cutoff { now, margin: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
-        queue.end_rest_if_due(now);
+        queue.end_cooldown_if_due(now);
         let responses =
             queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
         responses.map(|responses| responses[0].0)

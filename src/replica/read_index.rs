@@ -6,10 +6,10 @@ use super::queue::Ticket;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::log::RaftLog;
 
-/// An unconfirmed round is repeated after this time.
+/// A round that has not been confirmed within this time is retried.
 const ROUND_TIMEOUT_MS: u64 = 300;
 
-/// Reads that wait for a quorum to confirm this member's leadership.
+/// Reads that are waiting for a quorum to confirm this member's leadership.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
     reads: Vec<PendingRead>,

@@ -125,7 +125,7 @@ impl<M: StateMachine> Shared<M> {
         if self.closing.load(Ordering::Acquire) { Err(self.closed_error()) } else { Ok(()) }
     }
 
-    /// The published snapshot, however stale.
+    /// Returns the published snapshot, which may be stale.
     pub(super) fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
         let snapshot = self.snapshot.read().clone();
         // The replica thread may still publish after another thread has reported a failure.
@@ -135,7 +135,7 @@ impl<M: StateMachine> Shared<M> {
 
     pub(super) fn publish_snapshot(&self, snapshot: Option<Arc<Snapshot<M>>>) {
         let previous = std::mem::replace(&mut *self.snapshot.write(), snapshot);
-        // Dropped outside of the lock, because the last reference closes its generation.
+        // Dropped outside of the lock, because dropping the last reference closes the generation.
         drop(previous);
     }
 
@@ -205,8 +205,8 @@ impl<M: StateMachine> Shared<M> {
         drop(offers);
     }
 
-    /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns
-    /// whether it was live.
+    /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns whether
+    /// the generation was still live.
     pub(super) fn fail_if_live(&self, state: &Arc<dyn State>, error: &Error) -> bool {
         let is_live = self.is_live(state);
         if is_live {

@@ -1,9 +1,9 @@
 //! Raft snapshots: their names, the views that a leader holds for them, and the chunks in which they are
 //! transferred.
 //!
-//! A chunk consists of a version byte; a flag for the last chunk, the approximate total size and the rows
-//! with their values, in postcard; and a CRC-32. Each request names the last row received, so a transfer can
-//! be resumed.
+//! A chunk consists of a version byte, a postcard-encoded body and a CRC-32. The body holds a flag that marks the
+//! last chunk, the approximate total size, and the rows with their values. Each request names the last row
+//! received, so a transfer can be resumed.
 
 use super::envelope::{seal, unseal};
 use crate::error::{Error, ErrorCode, Result};
@@ -60,13 +60,13 @@ impl SnapshotName {
 /// A snapshot that the leader holds for transfer.
 #[derive(Clone)]
 pub struct Offer {
-    /// Its name.
+    /// The name of the snapshot.
     pub name: SnapshotName,
-    /// Its rows.
+    /// The rows in the snapshot.
     pub view: Arc<dyn View>,
     /// The generation that `view` was taken from.
     pub state: Arc<dyn State>,
-    /// The approximate size of its keys and values.
+    /// The approximate size of the keys and values.
     pub bytes: u64,
     /// For a backup, the state machine's in-memory state that corresponds to `view`.
     pub published: Option<Arc<dyn Any + Send + Sync>>,
@@ -137,7 +137,7 @@ fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
 /// A decoded chunk.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its rows.
+    /// The rows in this chunk.
     pub rows: Batch,
     /// The last row, after which the next chunk starts.
     pub end: Option<Vec<u8>>,
@@ -151,7 +151,7 @@ pub struct Chunk {
 ///
 /// # Errors
 ///
-/// Those of the state, or `Corrupt` if a value does not match its checksum.
+/// Any error from reading the state, or `Corrupt` if a value does not match its checksum.
 pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     let (mut rows, mut bytes, mut last): (Vec<(ByteBuf, ByteBuf)>, _, _) = (Vec::new(), 0, true);
     let from = if after.is_empty() { Vec::new() } else { [after, &[0]].concat() };
@@ -185,7 +185,7 @@ fn verify_value(row: &[u8], value: &[u8]) -> Result<()> {
     record::verify_checksum(value, &meta, offset)
 }
 
-/// Returns a value that is corrupt in the view but has been repaired since.
+/// Returns the repaired copy of a value that is corrupt in the view, if it has been repaired since.
 fn repaired_value(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
     let now = offer.state.record_at(row).ok()??.into_row();
     record::is_same_record(value, &now).then_some(Cow::Owned(now))

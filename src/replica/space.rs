@@ -34,7 +34,8 @@ pub struct DiskAdmission {
 }
 
 impl DiskAdmission {
-    /// `free` is `None` if it is unknown. Writes that grow the data are rejected below `reserve` free bytes.
+    /// Creates the admission state. `free` is `None` if the free space is unknown. Writes that grow the data are
+    /// rejected below `reserve` free bytes.
     pub fn new(free: Option<FreeSpace>, reserve: u64) -> DiskAdmission {
         DiskAdmission { free, reserve, admitted: 0 }
     }
@@ -44,7 +45,7 @@ impl DiskAdmission {
         self.admitted += bytes;
     }
 
-    /// Admits a write of `bytes`. One that frees space (`grows` is false) may use most of the reserve.
+    /// Admits a write of `bytes`. A write that frees space (`grows` is false) may use most of the reserve.
     ///
     /// # Errors
     ///

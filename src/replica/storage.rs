@@ -20,14 +20,14 @@ pub struct LogStorage<L> {
     pub offered: Option<Snapshot>,
     /// Set when Raft has requested a snapshot and none was suitable.
     pub requested: Cell<bool>,
-    /// The last read error. raft-rs panics on it, and the panic handler reports this instead.
+    /// The last read error. raft-rs panics when a read fails, and the panic handler reports this error instead.
     pub error: RefCell<Option<Error>>,
 }
 
 impl<L: RaftLog> LogStorage<L> {
-    /// Wraps `log`, whose stored commit index may lag. It is raised to `applied`, because raft-rs rejects a
-    /// higher applied index. It is also raised to the entry of the current membership, because other members
-    /// may need to learn that this entry is committed after the former leader has left.
+    /// Wraps `log`, whose stored commit index may lag. The commit index is raised to `applied`, because raft-rs
+    /// rejects an applied index that exceeds it. It is also raised to the entry of the current membership,
+    /// because other members may need to learn that this entry is committed after the former leader has left.
     pub fn new(log: L, applied: u64) -> LogStorage<L> {
         let membership_index = log.membership().1.min(log.last_index());
         let commit = log.hard_state().commit.max(applied).max(membership_index);
@@ -90,8 +90,8 @@ impl<L: RaftLog> Storage for LogStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// The offered snapshot is suitable if it includes `request_index`, is contiguous with the log, and lists
-    /// member `to`.
+    /// Returns the offered snapshot, provided that it includes `request_index`, is contiguous with the log, and
+    /// lists member `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |snapshot: &&Snapshot| {
             let meta = snapshot.get_metadata();

@@ -1,5 +1,5 @@
-//! How a member reaches its peers. Raft messages are fire-and-forget: Raft resends whatever is reported as
-//! lost.
+//! The transport that a member uses to communicate with its peers. Raft messages are fire-and-forget: Raft
+//! resends whatever is reported as lost.
 
 use super::envelope::{self, Sender};
 use crate::error::Result;
@@ -37,10 +37,10 @@ pub trait PeerTransport: Send + Sync + 'static {
     }
 }
 
-/// Sends `messages` in as few envelopes as possible, preserving their order for each peer and class.
+/// Sends `messages` in as few envelopes as possible, preserving their order for each peer and connection.
 pub(super) fn send(transport: &dyn PeerTransport, sender: &Sender, commit: u64, mut messages: Vec<Message>) {
-    // Empty appends count too: one that overtook others would be rejected, and Raft would fall back to
-    // probing.
+    // Empty appends also use the append connection. If one overtook earlier appends, it would be rejected, and
+    // Raft would fall back to probing.
     let route = |message: &Message| (message.to, message.get_msg_type() == MessageType::MsgAppend);
     messages.sort_by_key(route);
     for messages in messages.chunk_by(|left, right| route(left) == route(right)) {

@@ -1,6 +1,6 @@
 //! Detects a replica that has stopped making progress, usually because its disk hangs.
 //!
-//! A blocked thread cannot report its own state, so it leaves timestamps that other threads check. A replica
+//! A blocked thread cannot report its own state, so it records timestamps that other threads check. A replica
 //! without writes never touches its disk, so a separate probe covers that case.
 
 use crate::store::clock::now_ms;
@@ -9,12 +9,12 @@ use rustix::io::Errno;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The replica thread normally completes a step every tick. This is longer than the longest election timeout,
-/// so by then the other members have stopped waiting for it.
+/// How long the replica thread may go without completing a step, which it normally does every tick. This exceeds
+/// the longest election timeout, so by then the other members have stopped waiting for this one.
 const THREAD_TIMEOUT_MS: u64 = 3000;
 /// How long the disk may take to complete a probe.
 const DISK_TIMEOUT_MS: u64 = 5000;
-/// No probe is outstanding.
+/// The value of `probing_since` when no probe is outstanding.
 const NEVER: u64 = u64::MAX;
 
 /// Timestamps of a replica's progress, in milliseconds as returned by [`now_ms`].

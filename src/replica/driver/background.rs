@@ -22,11 +22,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-/// Unless space is short, a background pass is followed by a pause this many times as long as the pass.
+/// Unless disk space is low, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;
 /// Deleting this much data triggers a scan for garbage.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
-/// A quiet replica with less data than this does not keep spare log segments.
+/// A mostly idle replica with less data than this does not keep spare log segments.
 const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
 /// With less free space than this, GC does not copy values while the index is being compacted: each task assumes
 /// that all of the free space is available to it.
@@ -51,7 +51,7 @@ pub(super) struct Reclaimer {
     freed: bool,
     /// Index compaction.
     index: Task<(Tolerance, Outcome)>,
-    /// Whether the last compaction lacked disk space.
+    /// Whether the last compaction was abandoned for lack of disk space.
     lacks_space: bool,
 }
 
@@ -89,7 +89,7 @@ impl<T: Send + 'static> Task<T> {
         });
     }
 
-    /// The result of a pass that has finished since the last call.
+    /// Returns the result of a pass that has finished since the last call.
     fn poll(&mut self) -> Option<T> {
         let received = self.running.as_ref()?.try_recv();
         if !matches!(received, Err(TryRecvError::Empty)) {
@@ -100,8 +100,8 @@ impl<T: Send + 'static> Task<T> {
         Some(result)
     }
 
-    /// Whether no pass is running, and the pause since the last one is `ratio` times as long as that pass
-    /// took.
+    /// Returns whether no pass is running, and the time since the last pass ended is at least `ratio` times its
+    /// duration.
     fn has_paused(&self, ratio: u32) -> bool {
         self.running.is_none() && self.last.is_none_or(|(ended, took)| ended.elapsed() >= ratio * took)
     }
@@ -227,7 +227,7 @@ where
         let tight = pressure >= Pressure::Tight;
         let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
         let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
-        // The last pass may have spent its copy budget, or turned a segment into a spare after the spares were
+        // The last pass may have exhausted its copy budget, or turned a segment into a spare after the spares were
         // removed.
         let resumes = *freed && (tight || monitor.is_quiet());
         let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
@@ -237,14 +237,14 @@ where
         // Scanning all rows is expensive unless there are few, so it is done only when garbage is likely.
         let before = seen.replace(now);
         let released = before.is_some_and(|before| before.first_segment != first_segment);
-        // History is released in several steps.
-        let removed = (released && std::mem::replace(trimmed, *trimmed && self.member.holds_history()))
+        // Retained log history is released in several steps, so `trimmed` stays set until none is left.
+        let force_scan = (released && std::mem::replace(trimmed, *trimmed && self.member.holds_history()))
             || resumes
             || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
             || pressure == Pressure::Full
             || data_bytes < SIGNIFICANT_BYTES
             || *peak_bytes > data_bytes + SIGNIFICANT_BYTES;
-        if removed {
+        if force_scan {
             *peak_bytes = data_bytes;
         }
         let allowance = if tight { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
@@ -255,7 +255,7 @@ where
             first_segment,
             install_count: installs,
             garbage_allowance: allowance,
-            force_scan: removed,
+            force_scan,
             low_disk_space: tight,
             copy_budget,
         };
@@ -289,11 +289,13 @@ where
             }
             *lacks_space = outcome == Outcome::NoSpace;
         }
-        // A disk that filled up hovers just above the reserve once clients back off, so that is urgent too.
+        // After the disk has filled up and clients have backed off, the free space stays just above the reserve.
+        // That case is urgent too.
         let pressure = monitor.pressure();
         let urgent = !*lacks_space
             && (pressure == Pressure::Full || pressure == Pressure::Tight && monitor.is_quiet());
-        // Without writes there is little to disturb, and the last pass may have been slow only because of them.
+        // Use a short pause on an idle replica: there are few writes to interfere with, and the last pass may have
+        // been slow only because of concurrent writes.
         let ratio = if urgent || (monitor.is_quiet() && !*lacks_space) { 1 } else { PAUSE_RATIO };
         if !may_start || !index.has_paused(ratio) {
             return;

@@ -47,7 +47,7 @@ fn config(seed: u64) -> MemberConfig {
     MemberConfig::new(1, 1, seed, 0)
 }
 
-/// A transport that loses every message. Its only snapshot is endless, and it counts the requests for chunks.
+/// A transport that loses every message. It serves a snapshot that never ends, and counts the chunk requests.
 #[derive(Default)]
 struct Disconnected(AtomicU64);
 
@@ -145,7 +145,7 @@ fn queued_requests_share_an_entry_and_a_sync() {
 }
 
 #[test]
-fn a_failing_disk_leaves_an_unknown_outcome_and_stops_the_node() {
+fn disk_failure_reports_an_unknown_outcome_and_stops_the_node() {
     let disk = disk();
     let inbox = start_on(&disk, plenty());
     execute(&inbox, put("before")).unwrap();
@@ -158,7 +158,7 @@ fn a_failing_disk_leaves_an_unknown_outcome_and_stops_the_node() {
     }
     assert_eq!(execute(&inbox, put("after")).unwrap_err().code(), ErrorCode::StorageFailure);
     assert!(!inbox.shared.has_lease());
-    assert!(inbox.shared.snapshot.read().is_none(), "nothing is read after a failure");
+    assert!(inbox.shared.snapshot.read().is_none(), "no snapshot is readable after a failure");
     assert!(inbox.close(Duration::from_secs(20)).unwrap().is_none(), "there is nothing to close");
 }
 
@@ -265,7 +265,7 @@ fn corruption_in_a_replaced_generation_is_ignored() {
     assert!(shared.failure().is_some());
 }
 
-/// Member 2, which votes and acknowledges heartbeats but never accepts an entry.
+/// A transport that simulates member 2, which votes and acknowledges heartbeats but never accepts an entry.
 #[derive(Default)]
 struct Voter(OnceLock<TestInbox>);
 

@@ -24,7 +24,7 @@ impl PeerTransport for RowSource {
     }
 }
 
-/// Opens the sole voter of a group with these learners.
+/// Opens a replica as the sole voter of a group with the given learners.
 fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -> Arc<Replica<TestMachine>> {
     let options =
         Options { cache: 0, transport, quorum_reads: false, reserve: 0, history: HistoryLimits::NONE };

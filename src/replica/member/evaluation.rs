@@ -13,8 +13,8 @@ use crate::replica::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
 
-/// The queue is checked once per tick, so with this margin a request is rejected before its caller gives up
-/// with an unknown outcome.
+/// The minimum time before its deadline at which a queued request is rejected. The queue is checked once per
+/// tick, so this margin ensures that the rejection arrives before the caller gives up with an unknown outcome.
 const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
 /// An entry that this member has proposed, and whose outcome is not known yet.
@@ -39,7 +39,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.push(queued, &mut self.outputs.responses);
     }
 
-    /// The number of requests that wait for evaluation.
+    /// Returns the number of requests waiting to be evaluated.
     pub fn queued(&self) -> usize {
         self.queue.len()
     }
@@ -70,7 +70,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Evaluates and proposes at most one batch, including background work that is due. A member that cannot
-    /// propose rejects its queue. `now` must have been read after the last call to [`Member::submit`],
+    /// propose rejects all queued requests. `now` must have been read after the last call to [`Member::submit`],
     /// because it is checked against the lease.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
-        self.queue.end_rest_if_due(now);
+        self.queue.end_cooldown_if_due(now);
         if !self.has_work() {
             return Ok(());
         }
@@ -200,8 +200,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.resolve_in_flight(now, installed);
     }
 
-    /// Rejects all queued requests with `error`. Returns every error that was not output yet, including these
-    /// rejections.
+    /// Rejects all queued requests with `error`. Returns all errors that have not been reported yet, including
+    /// these rejections.
     pub(in crate::replica) fn abort_queued(&mut self, error: &Error) -> Vec<(Ticket, Error)> {
         self.queue.reject_all(error, &mut self.outputs.responses);
         self.reject_parked(error);

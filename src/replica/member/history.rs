@@ -8,11 +8,11 @@ use crate::store::state::Generations;
 
 /// The approximate size of the entries that one read returns.
 const READ_BYTES: u64 = 1 << 20;
-/// Truncating the log writes to it, so it is postponed while fewer bytes are free.
+/// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
 const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
-    /// Starts to read applied entries from index `from` on. Returns `None` if that entry has been discarded.
+    /// Starts reading applied entries at index `from`. Returns `None` if that entry has been discarded.
     pub fn read_log(&self, from: u64) -> Option<LogRead> {
         let (log, end) = (self.core.log(), self.machine.position().index + 1);
         match from {
@@ -27,8 +27,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.replicated > self.core.log().truncated().0
     }
 
-    /// Discards the entries up to `index`, which neither recovery nor another member needs, either now or once
-    /// their retention has expired.
+    /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as
+    /// soon as their retention period has expired.
     pub(super) fn release_log(&mut self, index: u64) -> Result<()> {
         self.replicated = index;
         self.core.truncate_log(index.min(self.history.expired(self.core.log())))

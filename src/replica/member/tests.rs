@@ -28,7 +28,7 @@ struct Group {
     members: BTreeMap<u64, TestMember>,
     /// The members that are partitioned from all others.
     isolated: BTreeSet<u64>,
-    /// Which messages are lost.
+    /// Returns whether a message should be dropped.
     lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
     in_transit: Vec<Message>,
     /// The delivered messages, except heartbeats.
@@ -121,7 +121,7 @@ impl Group {
                     && !(self.lose)(&self.members, &message)
                     && let Some(member) = self.members.get_mut(&message.to)
                 {
-                    self.script.extend(line_of(&message));
+                    self.script.extend(describe_message(&message));
                     member.step(self.now, message);
                 }
             }
@@ -209,7 +209,7 @@ fn new_leader_is_elected_only_after_the_promise_expires() {
 }
 
 #[test]
-fn restarted_member_does_not_vote_during_the_promise() {
+fn restarted_member_does_not_vote_until_the_promise_expires() {
     let mut group = Group::converged(3);
     let Group { members, now, .. } = &mut group;
     let (log, generations) = members.remove(&2).unwrap().into_stores();
@@ -316,7 +316,7 @@ fn shutdown_transfers_leadership_even_to_a_learner() {
 }
 
 #[test]
-fn deposed_leader_rejects_its_queue_and_learns_the_outcome_of_its_entry() {
+fn deposed_leader_rejects_queued_requests_and_learns_the_outcome_of_its_entry() {
     let mut group = Group::converged(3);
     let last = group.members[&1].core().last_index();
     group.isolated.insert(1);
@@ -393,7 +393,7 @@ fn queued_request_is_rejected_before_its_deadline() {
 #[test]
 fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
     let mut group = Group::converged(2);
-    // Member 2 takes over, but never learns that member 1 has received the end of the joint configuration.
+    // Member 2 takes over, but never learns that member 1 has received the entry that ends the joint configuration.
     group.lose = |members, message| {
         let log = members[&1].core().log();
         let last = log.entries(log.last_index(), log.last_index() + 1, 1 << 20).unwrap();
@@ -418,7 +418,7 @@ fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
     assert!(matches!(group.response(9), Some(Ok(_))));
 }
 
-fn line_of(message: &Message) -> Option<String> {
+fn describe_message(message: &Message) -> Option<String> {
     let Message { from, to, term, index, commit, msg_type, reject, .. } = message;
     let entries: String =
         message.entries.iter().map(|entry| format!(" entry {}@{}", entry.index, entry.term)).collect();
