@@ -11,15 +11,15 @@ use futures_util::FutureExt as _;
 use std::pin::pin;
 
 impl Router {
-    /// Executes a command that has a [`Command::block_timeout_ms`], and waits for that long if it finds nothing.
-    /// The reply is then [`Reply::NilArray`].
+    /// Executes a command that has a [`Command::block_timeout_ms`], and waits up to that long for data to become
+    /// available. If the wait times out, the reply is [`Reply::NilArray`].
     ///
     /// When `interrupt` completes, the wait ends as if it had timed out, and no element is lost. Dropping the
-    /// future also ends it, but loses an element that has been popped already.
+    /// future also ends the wait, but any element that has already been popped is lost.
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`].
+    /// Returns the same errors as [`Router::execute`].
     pub async fn execute_blocking(
         &self,
         caller: &Caller,

@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 
 /// The size of the pieces that a stream returns. A connection holds a copy of one or two.
 const PIECE_BYTES: usize = 32 << 10;
-/// The size of the pieces while memory is plentiful. It still fits the CPU cache.
+/// The size of the pieces while memory is plentiful. A piece of this size still fits in the CPU cache.
 const IDLE_PIECE_BYTES: usize = 128 << 10;
 /// How long a read waits for a corrupt chunk to be fetched from another member.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Bytes of a value, and the memory that they are charged to.
+/// Part of a value, together with its memory reservation.
 type Buffer = (Bytes, Reservation);
 
 /// A range of a chunked value that is being read. Created by [`Router::open_chunks`].
@@ -68,7 +68,7 @@ impl ChunkStream {
 
     async fn refill(&mut self) -> Result<()> {
         let prefetched = match self.prefetch.take() {
-            // It may have timed out merely because the client was slow, so a failed prefetch is repeated.
+            // A failed prefetch is retried, because it may have timed out only because the client was slow.
             Some(prefetch) => prefetch.await.ok(),
             None => None,
         };
@@ -176,8 +176,8 @@ impl Router {
         Ok((bytes, reservation))
     }
 
-    /// `unbuffered_for` is set to the tenant if no memory budget covers the read. Such a read must wait for a
-    /// permit.
+    /// Reads `range` of a chunk from the local replica. `unbuffered_for` is set to the tenant if no memory budget
+    /// covers the read. Such a read must wait for a permit.
     async fn read_local_range(
         &self,
         value: Arc<ChunkedValue>,

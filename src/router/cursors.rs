@@ -26,10 +26,10 @@ use std::time::{Duration, Instant};
 const CURSOR_TTL: Duration = Duration::from_secs(600);
 /// How often expired cursors are freed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Memory for the cursors of one token. Scans in progress may use twice as much, so that they can finish
+/// The memory quota for the cursors of one token. Scans in progress may use twice as much, so that they can finish
 /// while new ones are rejected.
 const QUOTA_BYTES: usize = 8 << 20;
-/// Approximate memory of a cursor, excluding its key.
+/// The approximate memory usage of a cursor, excluding its key.
 const CURSOR_OVERHEAD: usize = 256;
 /// A connection with at most this many unused cursors never loses one to eviction.
 const PROTECTED_CURSORS: usize = 4;
@@ -40,14 +40,14 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1900);
 type TokenId = Option<u64>;
 /// The ID of a client connection, starting at 1.
 type Connection = i64;
-/// The holder of cursors that were already used.
+/// The placeholder connection that holds cursors once they have been used.
 const USED: Connection = 0;
 
 /// The cursors that this node issued.
 #[derive(Debug, Default)]
 pub(super) struct Cursors {
     tables: HashMap<TokenId, CursorTable>,
-    /// Like all times here, measured from the start of the node.
+    /// When expired cursors are next freed. Like all times in this module, it is measured from node startup.
     next_expiry: Duration,
 }
 

@@ -34,7 +34,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`] if nothing was deleted, and otherwise `UnknownOutcome`.
+    /// Returns the same errors as [`Router::execute`] if nothing was deleted, and `UnknownOutcome` otherwise.
     pub async fn delete_prefix(
         &self,
         caller: &Caller,
@@ -63,7 +63,7 @@ impl Router {
             let (page, _) = self.list(caller, query.clone(), options).await?;
             let keys = page.keys.into_iter().map(|listed| Key::from_stored(listed.key.0.into()));
             let keys = keys.collect::<Result<Vec<Key>>>()?;
-            // Concurrent deletions are not limited, so their pages are charged to the memory budget.
+            // The number of concurrent deletions is not limited, so their pages are charged to the memory budget.
             let mut reservation = self.config.requests.for_token(caller.token_id).reserve();
             reservation.grow(keys.iter().map(|key| size_of::<Key>() + key.len()).sum())?;
             for batch in keys.chunks(BATCH_KEYS) {

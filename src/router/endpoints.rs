@@ -40,7 +40,7 @@ impl Endpoint for Execute {
     type Response = ExecuteResponse;
 }
 
-/// [`Execute`] for a blocking command, on a connection where it holds up no other request.
+/// Like [`Execute`], but for blocking commands. Uses a separate connection so that other requests are not delayed.
 pub(super) struct ExecuteBlocking;
 
 impl Endpoint for ExecuteBlocking {
@@ -61,7 +61,7 @@ pub(super) struct ReadChunkRequest {
     pub tenant: Tenant,
     pub value: ChunkedValue,
     pub number: u32,
-    /// The bytes within the chunk.
+    /// The byte range to read within the chunk.
     pub range: Range<usize>,
 }
 

@@ -1,7 +1,7 @@
 //! Operations on the keys of all groups: listing, counting and flushing.
 //!
-//! Groups reply at different moments, and slots may migrate in between. Every reply therefore names the slots
-//! that it covers, and the groups are queried again until every slot is covered exactly once.
+//! Groups reply at different times, and slots may migrate in between. Every reply therefore lists the slots that it
+//! covers, and the groups are queried again until every slot is covered exactly once.
 
 use super::dispatcher::REPLY_MARGIN;
 use super::merge::{Coverage, merge_pages};
@@ -25,19 +25,18 @@ use std::time::{Duration, Instant};
 const CONCURRENT_PAGES: usize = 3;
 /// The backoff before the groups are queried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// The number of keys that a flush lists, and that it deletes, per request.
+/// The number of keys per list request and per delete request during a flush.
 const FLUSH_PAGE_KEYS: usize = 10_000;
 const FLUSH_BATCH_KEYS: usize = 1000;
 /// How long a flush may keep listing and deleting keys.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Router {
-    /// Returns one page of the keys of all groups, and how many milliseconds it may lag behind, if that is
-    /// known.
+    /// Returns one page of the keys of all groups, along with its maximum staleness in milliseconds, if known.
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`]. `Migrating` if slots kept moving until the timeout.
+    /// Returns the same errors as [`Router::execute`], or `Migrating` if slots kept migrating until the timeout.
     pub async fn list(
         &self,
         caller: &Caller,
@@ -53,7 +52,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `Overloaded` after `timeout`.
+    /// Returns `Overloaded` if no permit becomes available within `timeout`.
     pub async fn list_permit(&self, caller: &Caller, timeout: Duration) -> Result<FairPermit> {
         tokio::time::timeout(timeout, self.lists.acquire_for(caller.tenant())).await.map_err(|_| {
             Error::new(ErrorCode::Overloaded, "too many list requests are in progress on this node")
@@ -65,7 +64,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::list`].
+    /// Returns the same errors as [`Router::list`].
     pub async fn count(&self, caller: &Caller, options: Options) -> Result<DatabaseCounts> {
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
@@ -84,7 +83,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`].
+    /// Returns the same errors as [`Router::execute`].
     pub async fn clear(
         &self,
         caller: &Caller,
@@ -100,7 +99,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`]. `UnknownOutcome` if some keys were removed.
+    /// Returns the same errors as [`Router::execute`], or `UnknownOutcome` if only some keys were removed.
     pub async fn flush(&self, caller: &Caller, database: Option<u8>, options: Options) -> Result<()> {
         let mut has_progressed = false;
         match self.remove_keys(caller, database, options, &mut has_progressed).await {
@@ -137,8 +136,9 @@ impl Router {
             .await
     }
 
-    /// Sends a read to every group and folds the replies with `add`, until they cover every slot exactly
-    /// once. Also returns their largest lag. `moving` is the error message if that does not happen in time.
+    /// Sends a read to every group and folds the replies with `add`, until they cover every slot exactly once. Also
+    /// returns the maximum lag among the replies. `moving` is the error message to use if the slots are not covered
+    /// before the timeout.
     async fn read_all_groups<T: Default>(
         &self,
         caller: &Caller,

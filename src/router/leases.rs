@@ -1,9 +1,8 @@
 //! Keeps chunked values readable for the node that forwarded a request.
 //!
-//! Evaluation pins a chunked value, but a pin cannot cross the network. The serving node therefore keeps the
-//! pins of a response under a *lease*. The forwarding node releases the lease when it drops the last of those
-//! values. If it fails to, the lease expires. Chunks can still be read afterwards, unless their value has
-//! been replaced.
+//! Evaluation pins a chunked value, but a pin cannot cross the network. The serving node therefore keeps the pins
+//! of a response under a *lease*. The forwarding node releases the lease when it drops the last of those values. If
+//! it never does, the lease expires. Chunks can still be read afterwards, unless their value has been replaced.
 
 use super::Router;
 use super::endpoints::ReleaseChunks;
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 /// How long a lease lasts without a read.
 const LEASE_TTL: Duration = Duration::from_secs(120);
-/// Above this number of pinned values, the oldest leases end early.
+/// Maximum number of pinned values. When it is exceeded, the oldest leases are released early.
 const MAX_LEASED_VALUES: usize = 100_000;
 
 /// The leases that this node has granted.
@@ -28,7 +27,7 @@ pub(super) struct Leases {
 }
 
 struct Lease {
-    /// Holding the values holds their pins, or the leader's lease if the request was relayed.
+    /// Keeps the values pinned. If the request was relayed, this keeps the lease on the leader alive instead.
     values: Vec<ChunkedValue>,
     expires: Duration,
 }
@@ -50,7 +49,7 @@ impl Leases {
         self.next_id
     }
 
-    /// Extends a lease. If the request was relayed, returns the lease at the leader.
+    /// Extends a lease. If the request was relayed, returns the corresponding lease on the leader.
     pub(super) fn renew(&mut self, id: u64, now: Duration) -> Option<ChunkLease> {
         let lease = self.by_id.get_mut(&id)?;
         lease.expires = now + LEASE_TTL;
@@ -69,7 +68,7 @@ impl Leases {
     }
 }
 
-/// Releases a lease at another node when it is dropped.
+/// A guard that releases a lease on another node when dropped.
 struct HeldLease {
     client: rpc::Client,
     lease: ChunkLease,

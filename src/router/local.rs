@@ -1,8 +1,8 @@
 //! Executes requests on this node's own replica.
 //!
-//! Reads run on a snapshot: on the calling thread while they are small, and otherwise on the blocking pool.
-//! Read-only scripts have [threads of their own](super::script_threads). Everything else is submitted to the
-//! replica, which evaluates it and commits its effects.
+//! Reads run on a snapshot: on the calling thread if they are small, and otherwise on the blocking pool. Read-only
+//! scripts have [threads of their own](super::script_threads). Everything else is submitted to the replica, which
+//! evaluates it and commits its effects.
 
 use super::dispatcher::result_size;
 use super::{Router, UNCHARGED_BYTES};
@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 /// How often a large read checks whether memory has become available.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A pipeline of read-only scripts gives up its thread after this time.
+/// A pipeline of read-only scripts releases its thread after running for this long.
 const SCRIPT_TURN: Duration = Duration::from_millis(10);
 
 impl Router {
-    /// Returns the results of the leading read-only transactions that can be served without waiting. There
-    /// are none unless this node is the leader and holds its lease.
+    /// Returns the results of the leading read-only transactions that can be served without waiting. The result is
+    /// empty unless this node is the leader and holds its lease.
     pub fn read_now(&self, request: &Request) -> Vec<Result<Outcome>> {
         let try_read = || {
             let replica = self.host.replica()?.ok()?;
@@ -96,7 +96,7 @@ impl Router {
         if budget == ReadBudget::Script { self.script_threads.run(work).await } else { blocking(work).await }
     }
 
-    /// Waits until the caller has memory left for replies, and then for a permit.
+    /// Waits until the caller's reply budget has room, and then acquires a permit.
     async fn admit_large_read(&self, request: &Request, deadline: Instant) -> Result<FairPermit> {
         let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
         let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
@@ -118,9 +118,9 @@ impl Router {
 
     /// Charges the replies of `response` to the memory budget, unless they are small.
     ///
-    /// The replies to writes are charged regardless of the limit, because they cannot be produced again. They
-    /// were admitted before the commit; see [`Request::small_replies_only`]. Those of a read-only request are cut
-    /// short instead. Fails with `Overloaded` if not even the first one fits.
+    /// The replies to writes are charged regardless of the limit, because they cannot be produced again. They were
+    /// admitted before the commit; see [`Request::small_replies_only`]. The response to a read-only request is
+    /// truncated instead. Fails with `Overloaded` if not even the first reply fits.
     pub(super) fn charge_response(
         &self,
         token_id: Option<u64>,

@@ -1,4 +1,4 @@
-//! Merges the replies of several groups to a listing.
+//! Merges the pages that several groups return for a list request.
 
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::SLOT_COUNT;
@@ -32,8 +32,8 @@ impl Coverage {
     }
 }
 
-/// Merges two pages into one of at most `max_keys` keys and `max_bytes`, but at least one key if there is
-/// any.
+/// Merges two pages into one that is limited to `max_keys` keys and `max_bytes` bytes. The first key is included
+/// even if it exceeds these limits.
 ///
 /// A page holds every key of its group up to its `after`, and says nothing about later ones. The merged page
 /// therefore ends at the smaller `after`, and has the same property for both groups together.
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_page_ends_at_the_first_cut_or_limit() {
+    fn merged_page_ends_at_the_earlier_page_boundary_or_at_the_limit() {
         let weight = entry(0).weight();
         for (left, right, max_keys, max_bytes, expected) in [
             (page("ac", None), page("bd", None), 4, usize::MAX, page("abcd", None)),

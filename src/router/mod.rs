@@ -63,7 +63,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The timeout that lets every request end within ten seconds, including its error reply.
+/// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
 /// The upper bound for [`Config::max_pending_forwards`].
 pub const MAX_PENDING_FORWARDS: usize = 2048;
@@ -74,7 +74,7 @@ const MAX_LISTS: usize = 4;
 const MAX_LARGE_READS: usize = 4;
 /// The number of threads for read-only scripts, on a node with plenty of memory.
 const SCRIPT_THREADS: usize = 2;
-/// Maximum number of concurrent chunk reads for downloads that get no share of [`Config::replies`].
+/// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`Config::replies`].
 const MAX_UNBUFFERED_READS: usize = 8;
 /// Requests and replies of up to this many bytes are never rejected for lack of memory.
 const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
@@ -83,15 +83,15 @@ const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
 pub trait Host: Send + Sync + 'static {
     /// Returns the latest routing table.
     fn view(&self) -> Arc<ClusterView>;
-    /// Returns the worker's replica, or why it is unavailable. `None` on a master.
+    /// Returns the worker's replica, or an error if it is unavailable. Returns `None` on a master.
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>>;
-    /// Returns the worker's index and group. `None` on a master, and before the worker has registered.
+    /// Returns the worker's index and group, or `None` on a master or if the worker has not registered yet.
     fn identity(&self) -> Option<WorkerIdentity>;
     /// Returns the address at which other nodes reach this one.
     fn address(&self) -> &str;
     /// Reports that the routing table is stale. Must not block.
     fn request_route_refresh(&self);
-    /// Returns whether the routing table is at least as new as a master's was at `since`.
+    /// Returns whether the routing table is at least as recent as the one that a master had at time `since`.
     fn has_routes_since(&self, since: Instant) -> bool;
     /// Returns the error for a cluster in which no group owns slots.
     fn no_workers(&self) -> Error;
@@ -171,9 +171,10 @@ pub struct Router {
     started: Instant,
     hints: PeerHints,
     pending_forwards: Arc<Quota>,
-    /// Listings that this node merges.
+    /// Limits the number of listings that this node merges concurrently.
     lists: FairSemaphore,
-    /// Pages that this node reads. They have permits of their own, so that two listing nodes cannot deadlock.
+    /// Limits concurrent page reads on this node. It is separate from `lists` so that two nodes that are both
+    /// serving a listing cannot deadlock.
     pages: FairSemaphore,
     large_reads: FairSemaphore,
     script_threads: script_threads::ScriptThreads,
@@ -234,11 +235,11 @@ impl Router {
         self.config.max_value
     }
 
-    /// Returns the groups that own slots, at least one.
+    /// Returns the groups that own slots. The set is never empty.
     ///
     /// # Errors
     ///
-    /// `NoWorkers`, or the reason why this worker's replica is unavailable.
+    /// Returns `NoWorkers`, or the replica's error if this worker's replica is unavailable.
     pub fn groups_with_slots(&self) -> Result<BTreeSet<u32>> {
         self.with_routes(&self.host.view(), |routes, unavailable| {
             let groups = routes.groups_with_slots();
@@ -266,7 +267,8 @@ impl Router {
         self.started.elapsed()
     }
 
-    /// Calls `use_routes` with the current routes and, on a worker that cannot serve, the reason.
+    /// Calls `use_routes` with the current routes. If this worker cannot serve requests, also passes an error that
+    /// explains why.
     fn with_routes<T>(
         &self,
         view: &ClusterView,

@@ -17,12 +17,12 @@ use std::time::Instant;
 
 /// Transactions that are being executed in order. Created by [`Router::pipeline`].
 ///
-/// Work happens only inside [`Pipeline::next`], so a client that does not read its replies holds only a
-/// bounded amount of memory. Dropping the pipeline cancels what has not been proposed.
+/// Work happens only inside [`Pipeline::next`], so a client that does not read its replies holds only a bounded
+/// amount of memory. Dropping the pipeline cancels any transactions that have not been proposed yet.
 pub struct Pipeline<'a> {
     router: &'a Router,
     options: DispatchOptions,
-    /// Holds the transactions until a dispatcher takes them. Short local reads never need one.
+    /// Holds the transactions until a dispatcher takes them. Short local reads never need a dispatcher.
     request: Request,
     dispatcher: Option<Dispatcher>,
     has_started: bool,
@@ -36,8 +36,9 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// An error means that nothing was written, unless its code is `UnknownOutcome`. Besides the errors of
-    /// the transaction itself: `CrossSlot`, `NoQuorum`, `NoWorkers`, `Migrating`, `Moved` and `Overloaded`.
+    /// An error means that nothing was written, unless its code is `UnknownOutcome`. In addition to errors from the
+    /// transaction itself, this may return `CrossSlot`, `NoQuorum`, `NoWorkers`, `Migrating`, `Moved` and
+    /// `Overloaded`.
     pub async fn execute(
         &self,
         caller: &Caller,
@@ -47,12 +48,11 @@ impl Router {
         self.pipeline(caller, vec![transaction], options).only_result().await
     }
 
-    /// Like [`Router::execute`], but also returns how many milliseconds a stale read may lag behind, if
-    /// known.
+    /// Like [`Router::execute`], but also returns the maximum staleness of the result in milliseconds, if known.
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`].
+    /// Returns the same errors as [`Router::execute`].
     pub async fn execute_with_lag(
         &self,
         caller: &Caller,
@@ -67,7 +67,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`].
+    /// Returns the same errors as [`Router::execute`].
     pub async fn execute_on(
         &self,
         caller: &Caller,
@@ -80,7 +80,7 @@ impl Router {
         Ok((pipeline.only_result().await?, pipeline.lag_ms()))
     }
 
-    /// Prepares to execute `transactions`. Those that share a key take effect in order.
+    /// Prepares to execute `transactions`. Transactions that share a key take effect in order.
     pub fn pipeline(
         &self,
         caller: &Caller,
@@ -103,7 +103,8 @@ impl Router {
         }
     }
 
-    /// Rejects what the leader would reject without reading any data, before it costs memory or bandwidth.
+    /// Performs the leader's checks that do not depend on stored data, so that an invalid transaction is rejected
+    /// before it consumes memory or bandwidth.
     pub(super) fn check_transaction(&self, caller: &Caller, transaction: &Transaction) -> Result<()> {
         if !transaction.is_read_only() {
             caller.check_role(Role::Write)?;
@@ -145,8 +146,8 @@ impl Router {
 }
 
 impl Pipeline<'_> {
-    /// Returns the results of the next transactions, or `None` when all have been returned. The results hold
-    /// about 1 MiB of replies, unless a single one is larger; the caller must account for that memory.
+    /// Returns the results of the next transactions, or `None` when all have been returned. The results hold about
+    /// 1 MiB of replies, unless a single reply is larger; the caller must account for that memory.
     ///
     /// The pipeline must not be used again if this future is dropped before it completes.
     pub async fn next(&mut self) -> Option<Vec<Result<Outcome>>> {
@@ -233,8 +234,8 @@ impl Pipeline<'_> {
     }
 }
 
-/// Polls `dispatcher`. Aborts it if this worker cannot serve, or if it would have to wait and too many requests are
-/// already waiting. `pending` holds its share of the quota for waiting requests.
+/// Polls `dispatcher`. Aborts it if this worker cannot serve requests, or if it would have to wait and too many
+/// requests are already waiting. `pending` holds its share of the quota for waiting requests.
 fn poll(
     router: &Router,
     dispatcher: &mut Dispatcher,

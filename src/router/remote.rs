@@ -1,4 +1,4 @@
-//! Sends a request to another node, once.
+//! Sends a request to another node without retrying.
 
 use super::Router;
 use super::dispatcher::AttemptResult;

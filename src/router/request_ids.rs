@@ -1,17 +1,18 @@
-//! Request IDs that the router adds to writes automatically, so that it can repeat them after a failover.
+//! Request IDs that the router adds to writes automatically, so that it can retry the writes after a failover.
 //!
 //! Job queues treat an error reply as a failed job, and the Redis protocol gives them no way to retry safely. The
-//! router therefore does it for them, for the writes that they depend on: blocking pops, scripts and `MULTI`. Other
-//! writes get no ID, because remembering a reply costs about as much as a small write.
+//! router therefore retries the writes that they depend on: blocking pops, scripts and `MULTI`. Other writes get no
+//! ID, because remembering a reply costs about as much as a small write.
 
 use super::Router;
 use crate::kv::{Atomicity, Transaction};
 use crate::replica::Leader;
 use parking_lot::Mutex;
 
-/// A longer pipeline gets no IDs, because each of its transactions would need a session.
+/// Pipelines longer than this get no request IDs, because each transaction would need its own session.
 const MAX_PIPELINE_LEN: usize = 128;
-/// Beyond this many sessions in use, only blocking pops get one. Each counts against a quota in every group.
+/// Once this many sessions are in use, only blocking pops are given a session. Each session counts against a quota
+/// in every group.
 const MAX_BUSY_SESSIONS: u64 = 4096;
 
 /// A pool of numbered sessions. A session serves one transaction at a time and is then reused, so short-lived
@@ -72,7 +73,8 @@ impl Router {
     /// Adds request IDs to a pipeline of scripts and multi-command transactions that will be forwarded to a
     /// replicated group. The caller must keep the returned IDs until the pipeline has finished.
     ///
-    /// A pipeline is repeated as a whole or not at all, so one with any other transaction is left unchanged.
+    /// A pipeline is retried as a whole or not at all, so it is left unchanged if it contains any other kind of
+    /// transaction.
     pub(super) fn add_request_ids(&self, transactions: &mut [Transaction]) -> Vec<RequestId<'_>> {
         let is_eligible = |transaction: &Transaction| {
             (transaction.commands.len() > 1 || transaction.has_script())
@@ -82,7 +84,7 @@ impl Router {
         };
         if transactions.len() > MAX_PIPELINE_LEN
             || !transactions.iter().all(is_eligible)
-            || !transactions.iter().any(|transaction| self.can_outlive_leader_of(transaction))
+            || !transactions.iter().any(|transaction| self.is_forwarded_to_replicated_group(transaction))
             || self.sessions.busy() >= MAX_BUSY_SESSIONS
         {
             return Vec::new();
@@ -96,7 +98,7 @@ impl Router {
     }
 
     /// Returns whether `transaction` will be forwarded to a group that can fail over to another member.
-    fn can_outlive_leader_of(&self, transaction: &Transaction) -> bool {
+    fn is_forwarded_to_replicated_group(&self, transaction: &Transaction) -> bool {
         self.with_routes(&self.host.view(), |routes, _| {
             let Some(group) = routes.owner(transaction.slots().next().unwrap_or(0)) else { return false };
             routes.view.group(group).is_some_and(|group| group.members.len() > 1)

@@ -12,8 +12,8 @@ use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a member that did not reply is avoided, even if it is the leader: other members may still reach
-/// it.
+/// How long to avoid a member that did not reply. This also applies to the leader, because other members may still
+/// be able to relay requests to it.
 const AVOID_SILENT_FOR: Duration = Duration::from_secs(3);
 
 /// What a node knows about the cluster at one moment.
@@ -23,7 +23,7 @@ pub struct Routes<'a> {
     pub view: &'a ClusterView,
     /// The node's own replica; `None` on a master.
     pub local: Option<LocalMember<'a>>,
-    /// What earlier requests have found out.
+    /// Hints collected from earlier requests.
     pub hints: &'a PeerHints,
 }
 
@@ -34,7 +34,7 @@ pub struct LocalMember<'a> {
     pub identity: WorkerIdentity,
     /// The leader of the group, according to the replica.
     pub leader: Leader,
-    /// Whether the replica's thread is stuck, so that `leader` may be out of date.
+    /// Whether the replica's thread is stuck, in which case `leader` may be out of date.
     pub is_stuck: bool,
     /// The replica's slots; `None` while they are not authoritative, as after a forced promotion.
     pub published: Option<&'a Published>,
@@ -54,7 +54,8 @@ struct Hints {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LeaderHint {
     leader: u32,
-    /// The leader that the view named at the time. The hint is obsolete once the view names another one.
+    /// The leader according to the view when the hint was recorded. The hint is obsolete once the view reports a
+    /// different leader.
     overrides: Option<u32>,
 }
 
@@ -91,7 +92,7 @@ impl PeerHints {
 pub(super) struct Candidate<'a> {
     pub member: &'a MemberView,
     pub is_silent: bool,
-    /// Whether this node cannot reach the presumed leader, so that the member should relay the request.
+    /// Whether this node cannot reach the presumed leader, in which case the member should relay the request.
     pub relay: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The threads that run read-only scripts.
 //!
-//! A virtual machine belongs to its thread and outlives the call, so the blocking pool, whose threads are many and
-//! short-lived, would neither reuse the machines nor bound their memory.
+//! A virtual machine belongs to its thread and outlives the call. The blocking pool has many short-lived threads,
+//! so running scripts there would prevent reuse of the virtual machines and leave their memory unbounded.
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};

@@ -17,7 +17,8 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `BadRequest` for a malformed request or any other method; otherwise the error for the requesting node.
+    /// Returns `BadRequest` for a malformed request or any other method. Errors from handling the request are
+    /// returned so that they can be sent to the requesting node.
     pub async fn serve(&self, request: rpc::Request) -> Result<rpc::Reply> {
         let deadline = request.deadline.checked_sub(REPLY_MARGIN).unwrap_or(request.deadline);
         match request.method {

@@ -1,8 +1,8 @@
 //! Stores values of any size.
 //!
-//! The node that receives a large value cuts it into chunks and writes a few at a time. Each chunk is an
-//! ordinary write, so it follows leader changes and migrations, and a last command turns the chunks into the
-//! value. An upload needs a few MiB of memory, and the body is read no faster than it is stored.
+//! The node that receives a large value splits it into chunks and writes a few at a time. Each chunk is an ordinary
+//! write, so it follows leader changes and migrations, and a final command assembles the chunks into the value. An
+//! upload needs a few MiB of memory, and the body is read no faster than it is stored.
 
 use super::{Options, Router, UNCHARGED_BYTES};
 use crate::access::{Caller, Tenant};
@@ -40,7 +40,7 @@ pub struct Put {
     pub id: Option<String>,
 }
 
-/// Cuts a body into chunks.
+/// Splits a body into chunks.
 struct ChunkReader<'a, S> {
     body: Pin<&'a mut S>,
     /// Bytes that were received but are not in a chunk yet.
@@ -50,7 +50,7 @@ struct ChunkReader<'a, S> {
 }
 
 impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
-    /// Waits for more bytes, and returns whether there are none.
+    /// Waits until more bytes arrive or the body ends. Returns `true` if no bytes are left.
     async fn is_at_end(&mut self) -> Result<bool> {
         while self.unread.is_empty() && !self.has_ended {
             match self.body.next().await {
@@ -97,13 +97,12 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
 }
 
 impl Router {
-    /// Stores `body` as the value of a key. `length` is its size, if that was announced. The stream must
-    /// enforce its own timeouts. Returns [`Reply::Stored`] or [`Reply::ConditionFailed`], and the size of the
-    /// value.
+    /// Stores `body` as the value of a key. `length` is its size, if known in advance. The stream must enforce its
+    /// own timeouts. Returns [`Reply::Stored`] or [`Reply::ConditionFailed`], and the size of the value.
     ///
     /// # Errors
     ///
-    /// Those of `body`, [`Router::execute`] and [`Router::upload_step`].
+    /// Returns any error from `body`, [`Router::execute`] or [`Router::upload_step`].
     pub async fn upload(
         &self,
         caller: &Caller,
@@ -131,8 +130,8 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`Router::execute`], except that an unknown outcome becomes `Interrupted`: whatever happened
-    /// to the step, the value was not stored.
+    /// Returns the same errors as [`Router::execute`], except that an unknown outcome becomes `Interrupted`:
+    /// whatever happened to the step, the value was not stored.
     pub async fn upload_step(
         &self,
         caller: &Caller,
@@ -192,7 +191,8 @@ impl Router {
         Ok((result?.into_reply(), size))
     }
 
-    /// Retries while the group is overloaded, because the client cannot send a single chunk again.
+    /// Writes one chunk. Retries while the group is overloaded, because the client cannot send a single chunk
+    /// again.
     async fn write_chunk(&self, caller: &Caller, command: UploadCommand, options: Options) -> Result<()> {
         let give_up_at = Instant::now() + OVERLOAD_TIMEOUT;
         loop {

@@ -21,7 +21,8 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Replaces each command that can scatter with one command per key. They form a single share.
+    /// Replaces each command that can be scattered with one command per key. Initially, all commands belong to a
+    /// single share.
     pub(super) fn scatter(commands: &mut Vec<Command>) -> Gathering {
         let mut merges = Vec::with_capacity(commands.len());
         for command in std::mem::take(commands) {

@@ -127,8 +127,8 @@ impl Lane {
             }
         }
         let candidate = routes.next_member(self.group, &self.tried, now)?;
-        // A write to a silent member would probably end with an unknown outcome. Members that reply can relay
-        // to it, or will elect another leader.
+        // A write to an unresponsive member would probably end with an unknown outcome. Responsive members can
+        // relay to it, or will elect another leader.
         if candidate.is_silent && self.has_reply && !stale {
             return None;
         }

@@ -35,11 +35,11 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// The time that a reply needs to travel back. The serving node's deadline is this much earlier than the sender's,
-/// and a request with less time left is not forwarded.
+/// The time allowed for a reply to reach the sender. The serving node's deadline is this much earlier than the
+/// sender's, and a request with less time left is not forwarded.
 pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
-/// Other groups are paused while this many portions of replies are buffered behind the oldest unfinished
-/// transaction.
+/// Once more than this many portions' worth of replies are buffered, requests are sent only to the group that has
+/// the oldest unfinished transaction.
 const MAX_BUFFERED_PORTIONS: usize = 4;
 
 /// Bounds the work of one round. A single transaction may exceed the byte limits.
@@ -155,9 +155,9 @@ struct Part {
     transaction: Transaction,
     /// For a share, where each command's reply belongs in the [`Gathering`].
     reply_indices: Vec<usize>,
-    /// Whether an attempt without a reply may have applied it.
+    /// Whether this part may have been applied by an attempt that received no reply.
     maybe_applied: bool,
-    /// Whether it was last sent according to [`Placement::Assumed`].
+    /// Whether this part was last sent according to [`Placement::Assumed`].
     is_assumed: bool,
     /// Whether a group has confirmed that only some of the keys were redirected to it.
     spans_groups: bool,
@@ -186,7 +186,7 @@ enum ResultSlot {
     Ready { result: Result<Outcome>, bytes: usize },
 }
 
-/// Where the keys of a part are.
+/// The location of a part's keys.
 enum Placement {
     Group(u32),
     /// Some keys were redirected to this group. The others have probably moved with them.
@@ -225,7 +225,8 @@ pub struct Dispatcher {
     /// New owners of slots, as reported by their previous owners since the view last changed.
     redirects: BTreeMap<u16, u32>,
     view_version: (u64, u64),
-    /// Cleared by progress and set by the next round, so that the caller's time between polls does not count.
+    /// Cleared when a transaction finishes and set again by the next round, so that the time the caller spends
+    /// between polls does not count toward the timeout.
     deadline: Option<Duration>,
     lag_ms: Option<u64>,
     needs_route_refresh: bool,
@@ -379,7 +380,8 @@ impl Dispatcher {
             }
         }
         if !attempts.is_empty() {
-            // Failures while planning have cleared the deadline, but the attempts were sized for this one.
+            // A failure during planning may have cleared the deadline. Restore it, because the attempts' timeouts
+            // were derived from it.
             self.deadline = Some(deadline);
             return Some(Action::Send(attempts));
         }
@@ -629,14 +631,14 @@ impl Dispatcher {
                     }
                 }
             }
-            // Progress in another group restarts the timeout, which must not give this group a second one.
+            // Progress in another group restarts the timeout, but that must not extend this group's deadline.
             if now + REPLY_MARGIN >= deadline
                 && let Some(lane) = self.lanes.iter_mut().find(|lane| lane.group() == group)
             {
                 lane.expire_if_failing();
             }
         }
-        // Deferred until now, when it is known which parts the other groups have executed.
+        // This is done last, because it depends on which parts the other groups have executed.
         for (group, portion) in overloaded {
             let detail = "an earlier command of the pipeline was rejected; nothing was written";
             let error = Error::new(ErrorCode::Overloaded, detail).hint("retry from that command");
@@ -719,7 +721,8 @@ impl Dispatcher {
                 lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
                 self.settle_unknown(attempt, error);
             }
-            // The other half is left for the write itself, so that overload does not cause unknown outcomes.
+            // The second half of the timeout is reserved for the write itself, so that overload does not cause
+            // unknown outcomes.
             ErrorCode::Overloaded if now + timeout / 2 < deadline => lane.back_off(error, now, deadline),
             _ if code.is_data_in_transit() => lane.back_off(error, now, deadline),
             _ if code.is_misdirected() => {
@@ -760,7 +763,7 @@ pub(super) fn result_size(result: &Result<Outcome>) -> usize {
     result.as_ref().map_or(0, Outcome::size)
 }
 
-/// Shares what an attempt has shown about its destination with the node's other requests.
+/// Updates the routing hints with the result of an attempt, so that other requests on this node can use it.
 fn record_hints(attempt: &InFlight, result: &AttemptResult, stale: bool, now: Duration, routes: &Routes<'_>) {
     let Destination::Remote(index) = attempt.destination else { return };
     let leader = match result {

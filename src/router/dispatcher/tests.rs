@@ -74,7 +74,7 @@ fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptR
         transaction.keys().find(|key| owner(key) != attempt.group).map(|key| (count, key))
     });
     let Some((count, key)) = foreign else { return executed(attempt) };
-    // Only the group that the view names, 0, has given slots away.
+    // Only group 0, the owner according to the view, has migrated slots to other groups.
     let new_owner = (attempt.group == 0).then(|| owner(key));
     executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), new_owner }))
 }
@@ -95,7 +95,7 @@ struct TestNode {
 }
 
 impl TestNode {
-    /// Creates a master. Group 3 owns the slots of the keys in `in_group_3`.
+    /// Creates a node that acts as a master. Group 3 owns the slots of the keys in `in_group_3`.
     fn new(in_group_3: &[&str]) -> TestNode {
         let member = |index| {
             let address = format!("w{index}:1");
@@ -130,8 +130,8 @@ impl TestNode {
         dispatcher.poll(self.now, &Routes { view: &self.view, local, hints: &self.hints })
     }
 
-    /// Runs a pipeline. `reply` gets each attempt and its member. An attempt without a reply advances the clock by
-    /// its timeout.
+    /// Runs a pipeline. `reply` is called with each attempt and the index of the member it is sent to. An attempt
+    /// without a reply advances the clock by its timeout.
     fn run(
         &mut self,
         transactions: Vec<Transaction>,
@@ -166,7 +166,7 @@ impl TestNode {
                 }
             }
         }
-        panic!("the dispatcher does not finish");
+        panic!("the dispatcher did not finish");
     }
 }
 
@@ -182,7 +182,7 @@ fn unreachable_member_is_skipped_and_remembered() {
 }
 
 #[test]
-fn overloaded_transaction_rejects_the_rest_of_the_pipeline_in_its_group() {
+fn overload_error_fails_the_remaining_transactions_for_that_group() {
     let overloaded = || error(ErrorCode::Overloaded);
     for fails_whole_attempt in [false, true] {
         let mut node = TestNode::new(&["b"]);
@@ -398,7 +398,7 @@ fn long_pipeline_is_sent_in_portions_and_times_out_once() {
 }
 
 #[test]
-fn time_between_polls_does_not_count_and_replies_stay_bounded() {
+fn slow_consumer_does_not_time_out_and_buffered_replies_stay_bounded() {
     let mut node = TestNode::new(&["b"]);
     node.options.limits.reply_bytes = 1;
     let transactions = std::iter::once(get("a")).chain((0..50).map(|_| get("b"))).collect();

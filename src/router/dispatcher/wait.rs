@@ -1,11 +1,11 @@
-//! The policy for a blocking command.
+//! The retry and timeout policy for blocking commands.
 //!
 //! The wait is divided into attempts of at most [`MAX_ATTEMPT_WAIT`], so a leader that hangs is noticed, and a
-//! waiter whose router is gone does not stay parked. Each attempt carries the rank that the leader gave the first
-//! one, which keeps its place in line.
+//! waiter whose router is gone does not stay parked. Each attempt carries the rank that the leader assigned to the
+//! first attempt, so the command keeps its place in the queue.
 //!
 //! An attempt without a reply may have popped an element, or may still do so. All attempts have the same request
-//! ID, so a later one returns that element. If the wait ends after such an attempt, a last one that does not wait
+//! ID, so a later one returns that element. If the wait ends after such an attempt, a final, non-blocking attempt
 //! records the outcome under the ID, after which the lost attempt can have no effect.
 
 use super::{DispatchOptions, Dispatcher, REPLY_MARGIN};
@@ -14,21 +14,22 @@ use crate::kv::{Command, Outcome, Reply, Transaction, Wait};
 use smallvec::smallvec;
 use std::time::Duration;
 
-/// The longest time for which one attempt stays parked.
+/// Maximum time that a single attempt stays parked.
 const MAX_ATTEMPT_WAIT: Duration = Duration::from_secs(5);
-/// The limit after a failed attempt. It is short so that a response soon confirms that the group has recovered.
+/// Maximum time that an attempt stays parked if the previous one failed. It is short so that a response soon
+/// confirms that the group has recovered.
 const MAX_RETRY_WAIT: Duration = Duration::from_millis(250);
 /// How long an unavailable group is retried, if the command's own timeout permits.
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
-/// The backoff before a group in which no member replies is tried again.
+/// The backoff before retrying a group when none of its members replies.
 pub(super) const OUTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The progress of a wait.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// `None` stands for no limit.
+    /// The command's timeout, or `None` to wait indefinitely.
     timeout: Option<Duration>,
-    /// The time of the first round.
+    /// When the first attempt was prepared.
     started: Option<Duration>,
     /// See [`Wait::rank`].
     rank: u64,
@@ -42,8 +43,9 @@ impl Waiting {
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher for a transaction whose only command has a [`Command::block_timeout_ms`]. It needs a
-    /// request ID unless it is read-only. A wait that times out delivers [`Reply::NilArray`].
+    /// Creates a dispatcher for a transaction whose only command has a [`Command::block_timeout_ms`]. The
+    /// transaction must have a request ID unless it is read-only. A wait that times out delivers
+    /// [`Reply::NilArray`].
     pub fn blocking(caller: Caller, transaction: Transaction, options: DispatchOptions) -> Dispatcher {
         let timeout_ms = transaction.commands.first().and_then(Command::block_timeout_ms);
         let timeout = timeout_ms.filter(|timeout| *timeout != 0).map(Duration::from_millis);
@@ -75,7 +77,7 @@ impl Dispatcher {
         // The leader's clock counts whole milliseconds, and must not end the wait early.
         let timeout_ms = remaining.min(limit).as_millis() as u32 + 2 * u32::from(!remaining.is_zero());
         part.transaction.wait = Some(Wait { timeout_ms, rank: waiting.rank });
-        // One timeout is for the attempt that hangs, and one for its successor.
+        // Allow for two timeouts: one for an attempt that hangs, and one for the retry.
         self.deadline.get_or_insert(now + remaining.min(MAX_OUTAGE) + 2 * self.options.timeout);
         true
     }

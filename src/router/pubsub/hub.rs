@@ -19,14 +19,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// A subscriber with a larger backlog is disconnected. This limit and the next two are scaled down on machines with
 /// little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
-/// When all backlogs together are larger, the subscribers with the largest ones are disconnected.
+/// When the total size of all backlogs exceeds this limit, the subscribers with the largest backlogs are
+/// disconnected.
 const MAX_TOTAL_BACKLOG_BYTES: usize = 128 << 20;
 /// The memory quota for subscriptions.
 const MAX_SUBSCRIPTION_BYTES: usize = 64 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
-/// The quota for distinct patterns. A pattern's weight is its length after the literal prefix plus one, so
-/// matching all of them takes about this many steps per byte of the channel at worst.
+/// The quota for distinct patterns. A pattern's weight is its length after the literal prefix plus one, so matching
+/// all patterns takes at most about this many steps per byte of the channel name.
 const MAX_PATTERN_WEIGHT: usize = 8192;
 const MAX_PATTERN_LEN: usize = 256;
 /// The limits of a [`Listing`].
@@ -52,7 +53,7 @@ pub(super) struct Listing {
 
 /// The subscribers of one channel or pattern.
 struct Audience {
-    /// By subscriber ID. Never empty.
+    /// Keyed by subscriber ID. Never empty.
     mailboxes: BTreeMap<u64, Arc<Mailbox>>,
     /// The length of a pattern's literal prefix.
     literal_len: usize,
@@ -83,7 +84,7 @@ impl Hub {
         }
     }
 
-    /// Queues each message for its subscribers, and returns the number of receivers of each.
+    /// Queues each message for its subscribers, and returns the number of receivers per message.
     pub(super) fn publish(&self, messages: &[Message]) -> Vec<u64> {
         let [channels, patterns] = &*self.topics.read();
         let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
@@ -162,7 +163,7 @@ impl Hub {
     }
 }
 
-/// The subscriptions of one client. Dropping it ends them.
+/// The subscriptions of one client. Dropping this value cancels all of them.
 pub struct Subscriber {
     hub: Arc<Hub>,
     id: u64,
@@ -180,31 +181,32 @@ impl Subscriber {
         Subscriber { hub, id, caller, mailbox, subscriptions: Default::default() }
     }
 
-    /// The permissions that the subscriptions were checked against.
+    /// Returns the permissions that the subscriptions were checked against.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// The messages for this subscriber.
+    /// Returns the queue of messages for this subscriber.
     pub fn mailbox(&self) -> &Mailbox {
         &self.mailbox
     }
 
-    /// The number of subscriptions to channels and patterns.
+    /// Returns the number of subscriptions to channels and patterns.
     pub fn count(&self) -> usize {
         self.subscriptions.iter().map(BTreeMap::len).sum()
     }
 
-    /// The subscribed channels or patterns.
+    /// Returns the subscribed channels or patterns.
     pub fn names(&self, topic: Topic) -> Vec<Blob> {
         self.subscriptions[topic as usize].keys().cloned().collect()
     }
 
-    /// Checks that the caller may subscribe to `name`. A pattern must begin with the caller's prefix, literally.
+    /// Checks that the caller may subscribe to `name`. The literal part of a pattern must begin with the caller's
+    /// prefix.
     ///
     /// # Errors
     ///
-    /// `Forbidden`, or `RequestTooLarge` if the name is too long.
+    /// Returns `Forbidden` if the caller lacks permission, or `RequestTooLarge` if the name is too long.
     pub fn check(&self, topic: Topic, name: &[u8]) -> Result<()> {
         match topic {
             Topic::Channel => check_channel(&self.caller, name),
@@ -222,7 +224,7 @@ impl Subscriber {
     ///
     /// # Errors
     ///
-    /// Those of [`Subscriber::check`], and `Overloaded` if the caller's quota is used up.
+    /// Returns the same errors as [`Subscriber::check`], or `Overloaded` if the caller's quota is used up.
     pub fn subscribe(&mut self, topic: Topic, name: &[u8]) -> Result<()> {
         self.check(topic, name)?;
         if self.subscriptions[topic as usize].contains_key(name) {
@@ -244,7 +246,7 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Ends the subscription to `name`, if there is one. Its earlier messages stay in the mailbox.
+    /// Ends the subscription to `name`, if there is one. Messages that are already queued stay in the mailbox.
     pub fn unsubscribe(&mut self, topic: Topic, name: &[u8]) {
         if self.subscriptions[topic as usize].remove(name).is_some() {
             self.hub.remove(topic, name, self.id);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// An empty queue keeps the capacity for at most this many messages.
+/// The maximum capacity, in messages, that an empty queue retains.
 const IDLE_CAPACITY: usize = 16;
 
 /// A message for one subscription.
@@ -20,7 +20,8 @@ pub struct Delivery {
     pub message: Message,
 }
 
-/// The memory used by all mailboxes of a node, in bytes. A message counts once, however many of them hold it.
+/// The memory used by all mailboxes of a node, in bytes. A message is counted once, even if several mailboxes hold
+/// it.
 pub(super) type Usage = Arc<AtomicUsize>;
 
 /// A delivery that several mailboxes share. It counts toward their [`Usage`] until the last one drops it.
@@ -83,12 +84,13 @@ impl Mailbox {
         }
     }
 
-    /// The number of deliveries that are waiting.
+    /// Returns the number of queued deliveries.
     pub fn pending(&self) -> usize {
         self.queue.lock().deliveries.len()
     }
 
-    /// Whether messages were dropped because the subscriber was too slow. It must then be disconnected.
+    /// Returns whether messages were dropped because the subscriber was too slow. If so, the subscriber must be
+    /// disconnected.
     pub fn is_closed(&self) -> bool {
         self.queue.lock().is_closed
     }
@@ -124,12 +126,12 @@ impl Mailbox {
         true
     }
 
-    /// The size of the waiting deliveries in bytes.
+    /// Returns the total size of the queued deliveries in bytes.
     pub(super) fn backlog(&self) -> usize {
         self.queue.lock().bytes
     }
 
-    /// Drops the waiting deliveries and all later ones.
+    /// Closes the mailbox, dropping the queued deliveries and rejecting any further ones.
     pub(super) fn close(&self) {
         let former =
             std::mem::replace(&mut *self.queue.lock(), Queue { is_closed: true, ..Queue::default() });

@@ -1,10 +1,11 @@
 //! Pub/sub across the cluster.
 //!
-//! A subscription is known only to the node of its client, in the [`Hub`]. A publisher's node sends each message
-//! to every other node, and adds up the receivers that they report. Delivery is at most once.
+//! A subscription is stored only in the [`Hub`] of the node that its client is connected to. A publisher's node
+//! sends each message to every other node, and adds up the receivers that they report. Delivery is at most once.
 //!
 //! A publisher waits for all nodes before it continues, which keeps its messages in order. The exception is a node
-//! that has failed recently: it is still sent every message, but is neither awaited nor counted.
+//! that has failed recently: every message is still sent to it, but the publisher does not wait for it or count its
+//! receivers.
 
 mod hub;
 mod mailbox;
@@ -30,10 +31,10 @@ use std::time::{Duration, Instant};
 
 /// How long a publisher waits for a node.
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
-/// After a failed call, the node is not awaited for the duration of that call multiplied by this factor.
+/// After a call to a node fails, publishers stop waiting for that node for this multiple of the call's duration.
 const PENALTY_FACTOR: u32 = 20;
-/// The limits of one batch, which bound the time that a node needs to match and deliver it. They exceed
-/// those of a single message.
+/// The limits of one batch, which bound the time that a node needs to match and deliver it. They are large enough
+/// for any single message.
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_CHANNEL_BYTES: usize = 2048;
 const MAX_BATCH_BYTES: usize = 5 << 20;
@@ -74,7 +75,7 @@ enum Operation {
     List(Listing),
 }
 
-/// One node's result of an [`Operation`].
+/// The result of an [`Operation`] on one node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Answer {
     /// The number of subscribers for each message or channel.
@@ -83,13 +84,13 @@ struct Answer {
     names: Vec<Blob>,
 }
 
-/// What this node knows about its connection to another one.
+/// The state of this node's connection to a peer.
 #[derive(Default)]
 struct Link {
     /// Incremented on each failure. The receiver drops messages of an earlier epoch, which may arrive on an
-    /// abandoned connection after their successors.
+    /// abandoned connection after newer messages.
     epoch: u64,
-    /// The node is not awaited until this time.
+    /// Until this time, publishers do not wait for the peer's replies.
     suspect_until: Option<Instant>,
     penalty: Duration,
 }
@@ -105,14 +106,14 @@ impl Link {
 pub(super) struct PubSub {
     id: u64,
     hub: Arc<Hub>,
-    /// By address.
+    /// Keyed by peer address.
     links: Mutex<HashMap<String, Arc<Mutex<Link>>>>,
     /// The latest epoch of each sender that has had a failure.
     epochs: Mutex<HashMap<u64, u64>>,
 }
 
 impl PubSub {
-    /// `id` must be unique to this process.
+    /// Creates the pub/sub state. `id` must be unique to this process.
     pub(super) fn new(id: u64) -> PubSub {
         PubSub { id, hub: Arc::new(Hub::new()), links: Mutex::default(), epochs: Mutex::default() }
     }
@@ -147,8 +148,8 @@ impl Router {
         Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
     }
 
-    /// Publishes `messages` in order, and returns the number of receivers of each. A message fails, and is not
-    /// sent, with `Forbidden`, `RequestTooLarge` or `Overloaded`.
+    /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with
+    /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent.
     pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
         // Each connection gets its own copy.
         let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
@@ -170,7 +171,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Those of [`check_channel`].
+    /// Returns the same errors as [`check_channel`].
     pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
         Ok(self.count_everywhere(channels.len(), Operation::CountSubscribers(channels)).await)
@@ -181,7 +182,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `RequestTooLarge` if there are too many, or if the filter is too expensive.
+    /// Returns `RequestTooLarge` if there are too many results, or if the filter is too expensive.
     pub async fn list_topics(
         &self,
         caller: &Caller,
@@ -196,7 +197,7 @@ impl Router {
         Ok(names)
     }
 
-    /// Sends the messages of committed transactions, and completes the replies that count their receivers.
+    /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
     pub(super) async fn publish_committed(&self, response: &mut Response) {
         let Publications { messages, replies } = std::mem::take(&mut response.publications);
         let channels: Vec<Blob> = messages.iter().map(|message| message.channel.clone()).collect();
@@ -214,7 +215,7 @@ impl Router {
     pub(super) fn serve_pubsub(&self, request: &rpc::Request) -> Result<rpc::Reply> {
         let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
         let mut response = BroadcastResponse::default();
-        // A node does not recognize all of its own addresses.
+        // A node may send a request to itself, because it does not know all of its own addresses.
         if request.sender != self.pubsub.id && !self.pubsub.is_superseded(&request) {
             response.answer = self.pubsub.run(&request.operation)?;
         }
@@ -258,7 +259,7 @@ impl Router {
         let mut answers = vec![self.pubsub.run(&operation)];
         let mut asked = BTreeSet::from([self.host.address().to_owned()]);
         let mut addresses: Vec<String> = nodes_of(&view).cloned().collect();
-        // A node that has just joined is missing from the view, but the masters name it in their replies.
+        // A node that has just joined is missing from the view, but the masters include it in their replies.
         while !addresses.is_empty() {
             addresses.retain(|address| asked.insert(address.clone()));
             let calls = addresses.iter().map(|address| self.send_to(address, view.version(), &operation));
@@ -314,7 +315,7 @@ impl Router {
     }
 }
 
-/// The addresses of all masters and workers.
+/// Returns the addresses of all masters and workers.
 fn nodes_of(view: &ClusterView) -> impl Iterator<Item = &String> {
     let workers = view.groups.iter().flat_map(|group| &group.members);
     view.masters.iter().chain(workers.map(|member| &member.address))

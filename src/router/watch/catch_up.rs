@@ -1,7 +1,7 @@
 //! A watcher's direct request to a group, for data that the feed does not have.
 //!
-//! It runs as a task, so that an unresponsive group does not delay the other groups of the watcher, and so that a
-//! client that has stopped reading does not keep a permit.
+//! It runs as a task, so that an unresponsive group does not delay the watcher's progress in other groups, and so
+//! that a client that has stopped reading does not hold on to a permit.
 
 use super::feed::Feed;
 use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};

@@ -12,20 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The weight of the records that are kept per group, on a node with plenty of memory.
+/// Maximum total weight of the records that are kept per group, on a node with plenty of memory.
 const RING_BYTES: usize = 4 << 20;
-/// Maximum number of watchers that read a group's log on their own at a time.
+/// Maximum number of watchers that can read a group's log directly at the same time.
 const MAX_CATCH_UPS: usize = 4;
 /// The backoff while a group has no leader.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What the watchers of one group share.
+/// The state shared by the watchers of one group.
 pub(super) struct Feed {
     pub ring: Mutex<Ring>,
     pub catch_ups: FairSemaphore,
 }
 
-/// A watcher's use of a [`Feed`], which ends when it is dropped.
+/// A watcher's subscription to a [`Feed`]. Dropping it unsubscribes the watcher.
 pub(super) struct Subscription {
     pub feed: Arc<Feed>,
     id: u64,

@@ -12,7 +12,7 @@ use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// How long a leader holds a request for which it has no entry yet.
+/// How long a leader waits for a new log entry before it replies with an empty batch.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to reply, including [`POLL_TIMEOUT`].
 pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,7 +54,8 @@ pub(super) enum Fetched {
 }
 
 impl Router {
-    /// Queries the members of a group in turn, until one has records or the leader has none.
+    /// Queries the members of a group in turn, until one returns records or the leader confirms that there are
+    /// none.
     pub(super) async fn fetch_changes(&self, request: &ChangesRequest) -> Result<Fetched> {
         let (view, from) = (self.host.view(), request.query.from);
         let (members, mut truncated, mut is_lost) = (self.change_sources(request), 0, false);
@@ -110,7 +111,7 @@ impl Router {
         Ok(rpc::Reply::new::<ReadChanges>(&self.read_changes(request).await?))
     }
 
-    /// Returns the members to query, in order. `None` is this node.
+    /// Returns the members to query, in order. `None` represents this node.
     fn change_sources(&self, request: &ChangesRequest) -> Vec<Option<Peer>> {
         let mut members: Vec<_> = self.members_by_preference(request.group).into_iter().map(Some).collect();
         if self.host.identity().is_some_and(|identity| identity.group == request.group) {

@@ -41,7 +41,8 @@ const MAX_UNSENT_BYTES: usize = 32 << 20;
 const MAX_LOG_READS: usize = 4;
 /// Maximum number of concurrent reads that check a cursor, on a node with plenty of memory.
 const MAX_PROBES: usize = 16;
-/// How long the groups may take to check a cursor. Clients wait three seconds for the response on their first attempt.
+/// How long the groups may take to check a cursor. Clients wait three seconds for the response on their first
+/// attempt.
 const RESUME_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for a newer routing table when a cursor contradicts the current one.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +52,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// What to watch.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// The keys. A prefix is narrowed to that of the caller.
+    /// The keys to watch. A prefix filter is narrowed to the keys that the caller may read.
     pub filter: Filter,
     /// Resumes after the event with this cursor, instead of starting now.
     pub since: Option<Cursor>,
@@ -83,7 +84,7 @@ impl Watches {
         }
     }
 
-    /// The number of watchers.
+    /// Returns the number of watchers.
     pub(super) fn count(&self) -> usize {
         self.watchers.held()
     }
@@ -98,9 +99,9 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `Forbidden` for keys outside the caller's prefix, `BadRequest` for a cursor that this cluster cannot have
-    /// issued, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
-    /// watchers, and those of [`Router::list`].
+    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a cursor that this cluster cannot
+    /// have issued, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
+    /// watchers, or any error that [`Router::list`] can return.
     pub async fn watch(
         self: &Arc<Self>,
         caller: &Caller,
@@ -125,7 +126,7 @@ impl Router {
                 let needs = merge.needs().into_iter();
                 let checks =
                     needs.map(|(group, need)| self.check_resumable(caller, &merge, &filter, group, need));
-                // The watcher finds out later what an unresponsive group would have reported.
+                // If a group does not respond in time, the watcher will detect any problem with it later.
                 if let Ok(result) = tokio::time::timeout(RESUME_CHECK_TIMEOUT, try_join_all(checks)).await {
                     result?;
                 }
@@ -170,8 +171,8 @@ impl Router {
         }
     }
 
-    /// Fails unless every group in the cursor exists, and those that it marks as removed are dissolved. This also
-    /// limits the size of the cursor, which every event copies.
+    /// Fails unless every group in the cursor exists, and every group that it marks as removed is dissolved. This
+    /// also limits the size of the cursor, which is copied into every event.
     async fn check_groups(&self, merge: &Merge) -> Result<()> {
         let find_mismatch = || {
             let view = self.host.view();
@@ -202,8 +203,8 @@ impl Router {
         }
     }
 
-    /// Fails if `group` shows that `merge` cannot continue. If the group is unavailable, the check is left to the
-    /// watcher.
+    /// Checks that `merge` can be resumed from the log of `group`. If the group is unavailable, the check is left
+    /// to the watcher.
     async fn check_resumable(
         &self,
         caller: &Caller,

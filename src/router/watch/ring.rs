@@ -1,8 +1,9 @@
-//! The recent records of one group, shared by all watchers on a node. No I/O.
+//! The recent records of one group, shared by all watchers on a node. This module performs no I/O.
 //!
-//! Watchers read from the ring at their own pace, so nothing is queued for them. One that has read everything is
-//! *armed*: it is entered in an index by prefix. The first record that concerns it wakes it and removes it from the
-//! index. A record therefore costs nothing for watchers of other keys, nor for those that have stopped reading.
+//! Watchers read from the ring at their own pace, so nothing is queued for them. A watcher that has read everything
+//! is *armed*, that is, added to an index keyed by prefix. The first matching record wakes the watcher and removes
+//! it from the index. A record therefore costs nothing for watchers of other keys, nor for those that have stopped
+//! reading.
 
 use crate::codec::Blob;
 use crate::kv::changes::{Batch, Filter, MAX_VALUE_BYTES, Position, Record};
@@ -12,9 +13,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The size of the largest value in the ring. Watchers read larger ones from the log.
+/// Maximum size of a value that is stored in the ring. Watchers read larger ones from the log.
 pub(super) const MAX_SHARED_VALUE: usize = 4 << 10;
-/// The limits of one read, which holds the lock of the ring.
+/// The limits of a single read, which bound how long the ring's lock is held.
 const MAX_SCANNED_RECORDS: usize = 2048;
 const MAX_READ_BYTES: usize = 128 << 10;
 
@@ -32,7 +33,8 @@ pub(super) enum Read {
 struct Subscriber {
     filter: Filter,
     wake: Arc<Notify>,
-    /// No record from this position on concerns the watcher, up to `woken_at` or else the end of the ring.
+    /// No record between this position and `woken_at` (or the end of the ring, if that is `None`) matches the
+    /// watcher's filter.
     armed_at: Option<Position>,
     woken_at: Option<Position>,
 }
@@ -80,7 +82,7 @@ pub(super) struct Ring {
     weight: usize,
     subscribers: HashMap<u64, Subscriber>,
     armed: Index,
-    /// The subscribers to wake when the ring passes an entry, and the index of that entry.
+    /// Maps subscriber IDs to log indexes. A subscriber is woken when the ring advances past its index.
     awaited: HashMap<u64, u64>,
 }
 
@@ -102,7 +104,8 @@ impl Ring {
         }
     }
 
-    /// Wakes subscriber `id` when an append passes the entry at `index`, even if no record concerns it.
+    /// Wakes subscriber `id` when the ring advances past the entry at `index`, even if no record matches its
+    /// filter.
     pub(super) fn wake_after(&mut self, id: u64, index: u64) {
         self.awaited.insert(id, index);
     }
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_other_keys_wake_a_watcher_once_they_pass_the_awaited_entry() {
+    fn watcher_is_woken_after_the_awaited_entry_even_if_no_record_matches() {
         let (mut ring, wake) = (Ring::new(1 << 20), Arc::new(Notify::new()));
         ring.restart(1, Position::default());
         ring.subscribe(0, Filter { prefix: b"a".to_vec().into(), exact: false }, wake.clone());

@@ -1,4 +1,4 @@
-//! One client's watch: drives its listing and its merge.
+//! A single client's watch. Delivers the initial listing, and then merges the changes of all groups.
 
 use super::catch_up::{CatchUp, Outcome, Request};
 use super::feed::Subscription;
@@ -49,7 +49,7 @@ enum Next {
 
 /// How much of a batch or page may be delivered.
 enum Admitted {
-    /// This many of its elements.
+    /// The given number of leading elements.
     First(usize),
     /// The first element, without its value.
     WithoutValue,
@@ -57,7 +57,7 @@ enum Admitted {
     Nothing,
 }
 
-/// The feed of one client, created by [`Router::watch`]. It must be used within a Tokio `LocalSet`.
+/// The event stream of one client, created by [`Router::watch`]. It must be used within a Tokio `LocalSet`.
 pub struct Watcher {
     router: Arc<Router>,
     id: u64,
@@ -72,7 +72,7 @@ pub struct Watcher {
     turn: usize,
     wake: Arc<Notify>,
     progress_due: Instant,
-    /// Covers the events that were returned last, which the client may not have received yet.
+    /// The memory reserved for the most recently returned events, which the client may not have received yet.
     memory: Option<QuotaShare>,
     value_attempts: u32,
     _admission: QuotaShare,
@@ -106,13 +106,13 @@ impl Watcher {
         }
     }
 
-    /// Waits for the next events. There is at least one, and nothing follows a reset. If the future is dropped,
-    /// the watcher must not be used again.
+    /// Waits for the next events. Returns at least one event. A reset is always the last event. If the future is
+    /// dropped, the watcher must not be used again.
     ///
     /// # Errors
     ///
-    /// `Closed` if the node is stopping, `CursorExpired` after a reset, and errors of the initial listing that
-    /// would recur. An unavailable group is not an error: its events arrive when it has recovered.
+    /// Returns `Closed` if the node is stopping, `CursorExpired` after a reset, or any non-retryable error from the
+    /// initial listing. An unavailable group is not an error: its events arrive when it has recovered.
     pub async fn next(&mut self) -> Result<Vec<Event>> {
         self.memory = None;
         if let Some(reason) = self.merge.ended() {
@@ -226,7 +226,7 @@ impl Watcher {
         })
     }
 
-    /// Reads from the feed, and cancels the watcher's own request if that makes it unnecessary.
+    /// Reads from the feed, and cancels the watcher's own request if it is no longer needed.
     fn read_ring(&mut self, at: usize, need: Need, values: bool) -> Read {
         let Need::Changes { incarnation, from } = need else { return Read::Missing };
         let followed = &mut self.followed[at];
@@ -244,7 +244,8 @@ impl Watcher {
         read
     }
 
-    /// Requests what the feed does not have directly from the group, or handles the outcome of that request.
+    /// Sends a direct request to the group for data that the feed does not have, or handles the outcome of such a
+    /// request.
     fn catch_up(&mut self, at: usize, need: Need, events: &mut Vec<Event>) -> Next {
         let followed = &self.followed[at];
         let group = followed.group;
@@ -268,7 +269,7 @@ impl Watcher {
         let is_gone =
             matches!(outcome, Outcome::Fetched(Fetched::Lost(ResetReason::TooOld) | Fetched::Removed));
         if is_gone && let Read::Batch(mut batch) = self.read_ring(at, need, false) {
-            // Only the value of the next change is gone. Those of later changes may still be available.
+            // Only the value of the next change is gone. The values of later changes may still be available.
             batch.truncate(1);
             return self.deliver_batch(group, batch, events);
         }
@@ -310,8 +311,8 @@ impl Watcher {
         Next::Continue
     }
 
-    /// Reserves memory for elements of these weights, and for their cursors. If stalled watchers have exhausted the
-    /// quota, the others continue in small steps.
+    /// Reserves memory for elements with the given weights, and for their cursors. If stalled watchers have
+    /// exhausted the quota, the others continue in small steps.
     fn admit(&mut self, weights: impl Iterator<Item = usize>) -> Admitted {
         let (mut count, mut uncharged, mut first, mut total) = (0, 0, None, 0);
         let cursor = self.merge.cursor_weight().max(1);
