@@ -1,4 +1,4 @@
-//! Makes calls, and decides which connection carries them.
+//! The RPC client, which makes calls and manages the connection pools.
 
 use super::connect::connect;
 use super::connection::{Completion, Connection, Observer};
@@ -22,7 +22,8 @@ use tokio_rustls::TlsConnector;
 
 /// Maximum time between connection attempts on a Raft channel.
 const MAX_RAFT_BACKOFF: Duration = Duration::from_millis(160);
-/// The same for other channels. It is short because a caller is waiting to try another node.
+/// Maximum time between connection attempts on other channels. It is short because a caller is waiting to try
+/// another node.
 const MAX_CALL_BACKOFF: Duration = Duration::from_millis(10);
 /// A retired connection stays in the pool for this long after it was opened, to preserve its backoff.
 const RETENTION: Duration = Duration::from_secs(10);
@@ -37,8 +38,8 @@ thread_local! {
 /// A node's handle for calling other nodes. Clones share their connections.
 ///
 /// Connections are opened on demand. [`Channel::Forward`] and [`Channel::Wait`] connections belong to the calling
-/// thread, so that a forwarded request stays on one thread. All others run on a background thread, which ends with
-/// the last clone.
+/// thread, so that a forwarded request stays on one thread. All others run on a background thread, which exits when
+/// the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -127,7 +128,7 @@ impl Client {
         Client { shared: Arc::clone(&self.shared), sends_cluster: false }
     }
 
-    /// Sets this node's cluster ID. Nodes of other clusters reject all later requests.
+    /// Sets this node's cluster ID. All subsequent requests carry it, and are rejected by nodes of other clusters.
     pub fn set_cluster(&self, cluster: &str) {
         self.update_identity(|identity| identity.cluster = Some(cluster.to_owned()));
     }
@@ -168,11 +169,11 @@ impl Client {
         self.call_on::<E>(placement, address, request, deadline).await
     }
 
-    /// Like [`Client::call`], but blocks the calling thread, which needs no runtime.
+    /// Like [`Client::call`], but blocks the calling thread. Does not require a Tokio runtime.
     ///
     /// # Errors
     ///
-    /// As [`Client::call`].
+    /// Returns the same errors as [`Client::call`].
     pub fn call_blocking<E: Endpoint>(
         &self,
         address: &str,
@@ -182,8 +183,8 @@ impl Client {
         block_on(self.call_on::<E>(Placement::Background, address, request, deadline))
     }
 
-    /// Sends `request` without waiting for anything. Notifications on one connection arrive in order, but any
-    /// may be lost, which is reported to `observer`.
+    /// Sends `request` as a notification, without waiting for a reply. Notifications on one connection arrive in
+    /// order, but may be lost. Losses are reported to `observer`.
     pub fn notify<E: Endpoint>(&self, address: &str, request: &E::Request, observer: Option<&Observer>) {
         let queued = encode::<E>(request).and_then(|body| {
             self.connection(Placement::Background, address, E::CHANNEL).notify(E::METHOD, body, observer)
@@ -283,7 +284,7 @@ impl Client {
     }
 }
 
-/// Adds `entry` in place of its predecessor, and forgets peers that are no longer called.
+/// Adds `entry` in place of its predecessor, and removes peers that are no longer in use.
 fn insert(pool: &mut Pool, address: &str, entry: PoolEntry) {
     pool.retain(|_, entries| {
         entries.retain(|entry| !entry.connection.is_retired() || entry.started.elapsed() < RETENTION);

@@ -17,15 +17,15 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Applies to each IP address. A new attempt notices a healed partition sooner than the kernel's SYN
-/// retransmissions, whose interval doubles from one second.
+/// The TCP connect timeout for each IP address. A new attempt detects a healed partition sooner than the kernel's
+/// SYN retransmissions, whose interval doubles from one second.
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of IP addresses that are tried for one name.
 const MAX_ADDRESSES: usize = 16;
-/// How a node that requires TLS starts its reply to a plaintext connection.
+/// The start of the reply that a node sends to a plaintext connection if it requires TLS.
 const TLS_REQUIRED: &[u8] = b"-ERR this node r";
-/// How a stopping node turns a connection away before it knows the protocol.
+/// The start of the reply that a stopping node sends to reject a connection before detecting its protocol.
 const UNAVAILABLE: &[u8] = b"HTTP/1.1 503";
 
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -34,7 +34,7 @@ pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 ///
 /// # Errors
 ///
-/// The reason why the node rejected the handshake, or [`ErrorCode::Unreachable`].
+/// Returns the node's error if it rejected the handshake, and otherwise [`ErrorCode::Unreachable`].
 pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -> Result<Wire<Stream>> {
     let failed = |error: io::Error| match error.downcast::<rustls::Error>() {
         Ok(error) => handshake_error(&error).context(address),
@@ -46,7 +46,7 @@ pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -
             Some(tls) => Either::Right(Box::new(connect_tls(tls, address, tcp).await?)),
             None => Either::Left(tcp),
         };
-        shake_hands(address, stream, hello).await
+        perform_handshake(address, stream, hello).await
     };
     with_timeout(HANDSHAKE_TIMEOUT, "the handshake timed out", handshake).await.map_err(failed)?
 }
@@ -87,7 +87,7 @@ async fn connect_tls(tls: &TlsConnector, address: &str, tcp: TcpStream) -> io::R
 }
 
 /// Performs the handshake. The inner error means that the server rejected it.
-async fn shake_hands(address: &str, stream: Stream, hello: &Hello) -> io::Result<Result<Wire<Stream>>> {
+async fn perform_handshake(address: &str, stream: Stream, hello: &Hello) -> io::Result<Result<Wire<Stream>>> {
     let mut wire = Wire::new(stream, MAX_HANDSHAKE_BYTES);
     wire.push_raw(PREAMBLE);
     wire.push(Frame::new(
@@ -111,7 +111,8 @@ async fn shake_hands(address: &str, stream: Stream, hello: &Hello) -> io::Result
     }
 }
 
-/// Reads no further than necessary, because another kind of server may send less than a preamble and then wait.
+/// Reads the server's preamble. Stops as early as possible, because another kind of server may send less than a
+/// preamble and then wait.
 async fn read_preamble(address: &str, stream: &mut Stream) -> io::Result<Result<()>> {
     let (mut buffer, mut length) = ([0; PREAMBLE.len()], 0);
     let is_incomplete = |received: &[u8]| {

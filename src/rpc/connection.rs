@@ -29,8 +29,8 @@ const MAX_QUEUED_NOTIFICATION_BYTES: usize = 48 << 20;
 const MAX_BACKLOG_BYTES: usize = 128 << 10;
 
 const TICK: Duration = Duration::from_millis(100);
-/// A connection is retired after this many ticks without an expected sign of life. Ticks are counted instead of
-/// time, so that a pause of this process is not blamed on the peer.
+/// A connection is retired after this many ticks without input while a response is expected. Ticks are counted
+/// instead of time, so that a pause of this process is not mistaken for a peer failure.
 const SILENCE_TICKS: u32 = 10;
 /// An unused connection is closed after this many ticks.
 const IDLE_TICKS: u32 = 200;
@@ -67,7 +67,7 @@ struct State {
     next_deadline: Option<Instant>,
     observer: Option<Observer>,
     established: bool,
-    /// Why the connection takes no more requests.
+    /// The reason why the connection no longer accepts requests, if it is retired.
     retired: Option<Error>,
 }
 
@@ -125,8 +125,8 @@ impl State {
         Some(frame)
     }
 
-    /// Forgets a call, and notifies the peer if it may have received the request. A queued request is skipped when
-    /// its turn comes.
+    /// Removes a call, and notifies the peer if it may have received the request. A queued request is skipped when
+    /// it is dequeued.
     fn cancel(&mut self, id: u64) -> Option<Call> {
         let call = self.calls.remove(&id)?;
         if call.end.is_some() {
@@ -213,7 +213,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Stops taking requests and fails those in the queue. The connection closes once no call is in flight.
+    /// Stops accepting requests and fails those in the queue. The connection closes once no call is in flight.
     fn retire(&self, reason: &Error) {
         self.retire_with(reason, |_, call| call.end.is_none());
     }
@@ -296,7 +296,7 @@ impl Connection {
         }
     }
 
-    /// Fails calls at their deadlines. One timer serves all of them.
+    /// Fails calls at their deadlines. All calls share a single timer.
     async fn enforce_deadlines(&self) -> Infallible {
         let mut timer = pin!(sleep_until(Instant::now().into()));
         poll_fn(|cx| {

@@ -10,15 +10,15 @@ use std::fmt;
 pub trait Endpoint {
     /// Identifies the procedure on the wire.
     const METHOD: Method;
-    /// The connection that carries it.
+    /// The channel that carries calls to this procedure.
     const CHANNEL: Channel;
-    /// The argument.
+    /// The request type.
     type Request: Serialize + DeserializeOwned;
-    /// The result; `()` for a notification.
+    /// The response type, or `()` for a notification.
     type Response: Serialize + DeserializeOwned;
 }
 
-/// A class of traffic. Each has its own connection to a peer, and its own size limits.
+/// A class of traffic. Each class has its own connection to a peer and its own size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Channel {
     /// Raft heartbeats, votes and acknowledgements.
@@ -31,9 +31,9 @@ pub enum Channel {
     Bulk,
     /// Registration, heartbeats to the masters, and administration.
     Control,
-    /// Blocking commands and reads of the change feed. They are long-lived, and safe to repeat.
+    /// Blocking commands and reads of the change feed. These calls are long-lived and safe to retry.
     Wait,
-    /// Pub/sub messages. All threads share the connection, so they arrive in order.
+    /// Pub/sub messages. All threads share the connection, so messages arrive in order.
     PubSub,
 }
 
@@ -60,14 +60,14 @@ impl Channel {
     /// Returns the maximum number of calls that are queued or in flight on one connection.
     pub const fn max_calls(self) -> usize {
         match self {
-            // Exceeds the number of requests that a leader can park.
+            // This is higher than the number of requests that can be blocked on a leader.
             Channel::Wait => 128 << 10,
             _ => 8192,
         }
     }
 }
 
-/// The wire identifier of an [`Endpoint`]. The position of a variant is its number, so add new ones at the end.
+/// The wire identifier of an [`Endpoint`]. Variants are numbered by position, so add new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Method {
     /// Delivers Raft messages other than appends.

@@ -19,15 +19,15 @@ pub const HEADER_BYTES: usize = 18;
 /// Usual capacity of a read buffer.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
-/// The meaning of a frame.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The client's first frame. `id` is its protocol version, and the body holds its credentials.
     Hello,
     /// The server has accepted the connection.
     Welcome,
-    /// The server ignores all calls after `id`, and closes the connection once it has answered the others. The
-    /// body is the reason, an [`Error`].
+    /// The server ignores all calls after `id`, and closes the connection once it has answered the earlier ones.
+    /// The body is the reason, an [`Error`].
     Goodbye,
     /// The server is receiving or executing requests.
     KeepAlive,
@@ -60,12 +60,12 @@ impl Kind {
     ];
 }
 
-/// One message.
+/// A single protocol message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What the frame means.
+    /// The frame type.
     pub kind: Kind,
-    /// The number of a request's [`Method`](super::Method).
+    /// The numeric ID of a request's [`Method`](super::Method).
     pub method: u8,
     /// How long the caller will wait for the reply.
     pub timeout_ms: u32,
@@ -180,7 +180,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_announced_length_allocates_nothing() {
+    fn announced_length_is_not_preallocated() {
         let mut header = Frame::new(Kind::Call, 1, Bytes::new()).header();
         header[..4].copy_from_slice(&(64u32 << 20).to_be_bytes());
         let mut buffer = BytesMut::from(&header[..]);

@@ -1,7 +1,7 @@
 //! The node-to-node transport: typed calls and one-way notifications over persistent, multiplexed connections.
 //!
-//! A user of this module declares an [`Endpoint`], calls it through a [`Client`], and answers it in a
-//! [`Service`]. The transport knows nothing about what it carries.
+//! A user of this module declares an [`Endpoint`], calls it through a [`Client`], and implements it in a
+//! [`Service`]. Payloads are opaque to the transport.
 //!
 //! # Connections
 //!
@@ -11,16 +11,17 @@
 //!
 //! # Failures
 //!
-//! A failed call reports whether the peer may have executed it ([`CallError`]). It certainly has not if
+//! A failed call reports whether the peer may have executed it ([`CallError`]). The call is guaranteed not to have
+//! been executed if
 //!
 //! - the last byte of the request was never written, or
-//! - the peer said *goodbye*, naming the last request that it accepted, and the request came after that one.
+//! - the request came after the last accepted request, which the peer identifies in its `Goodbye` frame.
 //!
 //! # Liveness
 //!
 //! A server that is receiving or executing requests sends a keepalive five times a second. A client that
 //! expects one and receives nothing for a second *retires* the connection: calls in flight keep waiting for their
-//! replies, because the peer may only be slow, but new ones use a new connection. After a partition, traffic
+//! replies, because the peer may only be slow, but new calls use a new connection. After a partition, traffic
 //! therefore resumes without waiting for TCP's retransmission backoff.
 
 mod client;

@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to close the connection after the server's last frame.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The deadline that the handler of a notification sees.
+/// The timeout used to compute the deadline of a notification.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between keepalives.
@@ -35,14 +35,16 @@ const IDLE_TICKS: u64 = 300;
 /// A connection whose client reads nothing for this many ticks is dropped.
 const STALLED_TICKS: u64 = 150;
 
-/// Reading pauses while the requests in flight are this large, on a machine with plenty of memory.
+/// Reading pauses once the total size of in-flight requests reaches this limit. Scaled down on machines with little
+/// memory.
 const MAX_IN_FLIGHT_BYTES: usize = 128 << 20;
-/// Reading pauses while this much output is waiting for the socket.
+/// Reading pauses while this much output is waiting to be written to the socket.
 const PAUSE_READING_BYTES: usize = 4 << 20;
-/// Requests in flight pause too while this much output is waiting, on a machine with plenty of memory. They run
-/// for longer than reading does, because they may hold resources that other connections need.
+/// In-flight handlers are also paused while this much output is waiting to be written. The limit is higher than the
+/// one for reading because handlers may hold resources that other connections need. Scaled down on machines with
+/// little memory.
 const PAUSE_HANDLERS_BYTES: usize = 64 << 20;
-/// After this many frames, the replies so far are written and other tasks get a turn.
+/// After this many frames, the session flushes its pending replies and yields to other tasks.
 const FRAMES_PER_TURN: usize = 128;
 
 /// The authenticated client of a connection.
@@ -62,7 +64,8 @@ pub trait Service {
     /// as soon as this returns an ID.
     fn cluster(&self) -> Option<String>;
 
-    /// Checks that `token` may act as a node. Called every second, so that revoking a token closes its connections.
+    /// Checks that `token` is authorized for node-to-node requests. Called every second, so that revoking a token
+    /// closes its connections.
     ///
     /// # Errors
     ///
@@ -72,8 +75,8 @@ pub trait Service {
     /// Completes when connections on `channel` should stop taking requests.
     fn stopping(&self, channel: Channel) -> impl Future<Output = ()>;
 
-    /// Handles a call or a notification. The future is first polled in the order of arrival, and is dropped if the
-    /// client cancels the call or disconnects.
+    /// Handles a call or a notification. The returned futures are first polled in the order in which the requests
+    /// arrived. A future is dropped if the client cancels the call or disconnects.
     fn handle(&self, peer: &Peer, request: Request) -> impl Future<Output = Result<Reply>>;
 }
 
@@ -97,7 +100,7 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::BadRequest`] if it is not an argument of `E`.
+    /// Returns [`ErrorCode::BadRequest`] if the body is not a valid request for `E`.
     pub fn decode<E: Endpoint>(&self) -> Result<E::Request> {
         codec::decode(&self.body).map_err(|error| {
             Error::new(ErrorCode::BadRequest, format!("malformed {:?} request", self.method)).cause(error)
@@ -108,7 +111,7 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// Those of [`Request::decode`] and of `handler`.
+    /// Returns any error from [`Request::decode`] or `handler`.
     pub async fn answer<E: Endpoint>(
         self,
         handler: impl AsyncFnOnce(E::Request) -> Result<E::Response>,
@@ -243,7 +246,7 @@ fn accept(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<String>
     Ok((peer, token))
 }
 
-/// Returns `false` if the client has named a cluster, but this node does not know its own yet.
+/// Checks the client's cluster ID. Returns `false` if the client sent one but this node does not know its own yet.
 fn check_cluster(service: &impl Service, peer: &Peer) -> Result<bool> {
     let Some(expected) = &peer.cluster else { return Ok(true) };
     match service.cluster() {
@@ -262,7 +265,7 @@ fn stopping_error() -> Error {
 }
 
 /// Writes the remaining output and waits for the client to close. Closing a socket that has unread input resets
-/// the connection, which could destroy the last frames.
+/// the connection, which could cause the last frames to be lost.
 async fn linger<T: AsyncRead + AsyncWrite + Unpin>(wire: &mut Wire<T>) {
     let closing = async {
         wire.flush().await?;
@@ -294,7 +297,8 @@ impl<F: Future<Output = Result<Reply>>> Future for Handler<F> {
     }
 }
 
-/// Notifications count down from here, and calls use their IDs, which are smaller.
+/// Handler keys for notifications count down from this value. Calls use their IDs as keys, which are always
+/// smaller.
 const FIRST_NOTIFICATION_KEY: u64 = u64::MAX;
 const MAX_CALL_ID: u64 = u64::MAX / 2;
 
@@ -307,7 +311,7 @@ struct Session<'a, T, S, H, F> {
     /// [`Service::handle`], whose future type cannot be named otherwise.
     handle: H,
     handlers: FuturesUnordered<Abortable<Handler<F>>>,
-    /// How to cancel each of `handlers`, and the size of its request.
+    /// The abort handle and request size for each entry in `handlers`.
     in_flight: foldhash::HashMap<u64, (AbortHandle, usize)>,
     in_flight_bytes: usize,
     spare: Option<Pin<Box<Option<F>>>>,
@@ -350,7 +354,8 @@ where
         }
     }
 
-    /// Makes all possible progress. Completes after a goodbye, once every accepted request has been answered.
+    /// Makes all possible progress. Completes once `Goodbye` has been sent and every accepted request has been
+    /// answered.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let drained_input = self.read_requests(cx)?;
         let drained_handlers = self.poll_handlers(cx);
@@ -376,7 +381,7 @@ where
         self.wire.backlog() < scale_to_memory(PAUSE_HANDLERS_BYTES)
     }
 
-    /// Returns `true` if it stopped because there is no more input.
+    /// Reads and dispatches incoming frames. Returns `true` if all available input was consumed.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let mut now = None;
         for _ in 0..FRAMES_PER_TURN {
@@ -393,7 +398,7 @@ where
         Ok(false)
     }
 
-    /// Returns `true` if it stopped because no more handlers are ready.
+    /// Polls the handlers and queues their replies. Returns `true` if no more handlers are ready.
     fn poll_handlers(&mut self, cx: &mut Context<'_>) -> bool {
         while self.may_run_handlers() {
             let Poll::Ready(Some(completed)) = self.handlers.poll_next_unpin(cx) else { return true };
@@ -463,7 +468,7 @@ where
         }
     }
 
-    /// Repeats those checks of the handshake whose outcome can change.
+    /// Repeats the handshake checks whose outcome can change over time.
     fn recheck(&mut self) {
         let authenticated = self.service.authenticate(self.token.as_deref());
         match authenticated.and_then(|()| check_cluster(self.service, self.peer)) {

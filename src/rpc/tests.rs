@@ -1,4 +1,4 @@
-//! A client and a server over loopback TCP.
+//! Tests that run a client and a server over loopback TCP.
 
 use super::frame::{Frame, Kind};
 use super::handshake::{Hello, PREAMBLE, PROTOCOL_VERSION};
@@ -139,8 +139,8 @@ fn not_sent(result: Result<Blob, CallError>) -> Error {
     error
 }
 
-/// Opens a connection by hand, and returns it with the server's first frame.
-async fn shake_hands(address: &str, version: u64) -> (Wire<TcpStream>, Frame) {
+/// Connects and performs the handshake manually. Returns the connection and the server's first frame.
+async fn raw_connect(address: &str, version: u64) -> (Wire<TcpStream>, Frame) {
     let mut wire = Wire::new(TcpStream::connect(address).await.unwrap(), 80 << 20);
     let hello =
         Hello { channel: Channel::Forward, token: Some("secret".into()), cluster: None, address: None };
@@ -152,7 +152,7 @@ async fn shake_hands(address: &str, version: u64) -> (Wire<TcpStream>, Frame) {
     (wire, frame)
 }
 
-/// Accepts a connection by hand.
+/// Accepts a connection and performs the server side of the handshake manually.
 async fn welcome(listener: &TcpListener) -> Wire<TcpStream> {
     let mut wire = Wire::new(listener.accept().await.unwrap().0, 12 << 20);
     wire.stream().read_exact(&mut [0; PREAMBLE.len()]).await.unwrap();
@@ -237,7 +237,7 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
     run(async |server, client| {
         let intruder = Client::new(None, || None).unwrap();
         assert_eq!(not_sent(ping(&intruder, &server.address).await).code(), ErrorCode::Unauthorized);
-        let (_, rejection) = shake_hands(&server.address, 2).await;
+        let (_, rejection) = raw_connect(&server.address, 2).await;
         assert!(rejection.error().unwrap().detail().contains("uses node protocol 4, not 2"));
 
         client.set_cluster("ours");
@@ -255,7 +255,7 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
 }
 
 #[test]
-fn a_foreign_server_gets_no_request() {
+fn request_is_not_sent_to_an_incompatible_server() {
     run(async |_, client| {
         for (reply, expected) in [
             ("HTTP/1.1 400", "not a catstore node"),
@@ -282,13 +282,13 @@ fn a_malformed_frame_closes_only_its_connection() {
         for bytes in
             [[0xFF; 18], unknown_method.header(), Frame::new(Kind::Reply, 1, Default::default()).header()]
         {
-            let (mut wire, _) = shake_hands(&server.address, PROTOCOL_VERSION).await;
+            let (mut wire, _) = raw_connect(&server.address, PROTOCOL_VERSION).await;
             wire.stream().write_all(&bytes).await.unwrap();
             while let Ok(frame) = wire.read_frame().await {
                 assert_eq!(frame.kind, Kind::KeepAlive);
             }
         }
-        // Before authentication, the header of a large frame is enough to be disconnected.
+        // Before authentication, the server disconnects as soon as it receives the header of a large frame.
         let mut stream = TcpStream::connect(&server.address).await.unwrap();
         let header = Frame::new(Kind::Hello, 3, vec![0; 5000].into()).header();
         stream.write_all(&[&PREAMBLE[..], &header].concat()).await.unwrap();
@@ -364,7 +364,7 @@ fn a_silent_connection_is_replaced_but_its_calls_can_still_complete() {
 #[test]
 fn the_server_stops_reading_from_a_client_that_does_not_read() {
     run(async |server, _| {
-        let (mut wire, _) = shake_hands(&server.address, PROTOCOL_VERSION).await;
+        let (mut wire, _) = raw_connect(&server.address, PROTOCOL_VERSION).await;
         let body = bytes::Bytes::from(codec::encode(&Task::Echo(vec![0; 1 << 20].into())).unwrap());
         for id in 1..=100 {
             wire.push(Frame { method: Run::METHOD as u8, ..Frame::new(Kind::Call, id, body.clone()) });

@@ -11,9 +11,10 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::FramedRead;
 
-/// Bodies up to this size are copied into a shared buffer, so that many frames take one system call.
+/// Bodies up to this size are copied into a shared buffer, so that many frames can be written with one system call.
 const MAX_COPIED_BYTES: usize = 32 << 10;
-/// A shared buffer of this size is closed and a new one is started, so that a burst does not leave a large one behind.
+/// Once the shared buffer reaches this size, a new one is started, so that a burst of output does not leave a large
+/// allocation behind.
 const SEGMENT_BYTES: usize = 256 << 10;
 
 pub struct Wire<S> {
@@ -76,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.queued
     }
 
-    /// Returns an upper bound on the number of bytes that the peer can ever receive, unless more are written.
+    /// Returns the number of bytes written to the stream so far. The peer cannot have received more than this.
     pub fn written(&self) -> u64 {
         self.written
     }
