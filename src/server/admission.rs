@@ -3,13 +3,13 @@
 //! A new connection is *pending*. Its first authenticated request *admits* it (without a token file, every
 //! request is authenticated). An admitted connection owns a slot and is never closed to make room.
 //!
-//! Clients can take only part of the slots. The rest is reserved for the rpc connections of other nodes and for
+//! Clients can use only some of the slots. The rest are reserved for RPC connections from other nodes and for
 //! pending connections, so the node can always read one more request and authenticate its sender. Health checks
 //! are answered without a slot.
 //!
 //! Pending connections are closed when they miss the authentication deadline, and evicted when there are too
-//! many or they buffer too much. The victim is the oldest one from the address that has the most, so a client
-//! that reconnects in a loop mainly displaces itself.
+//! many or they buffer too much. Eviction picks the oldest connection from the address with the most pending
+//! connections, so a client that reconnects in a loop mostly evicts its own connections.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
@@ -25,9 +25,10 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Memory for all pending connections together, on a machine with plenty of it.
+/// Total memory limit for pending connections. Scaled down on machines with little memory.
 const PENDING_MEMORY: usize = 128 << 20;
-/// Maximum charge of one pending connection. No protocol buffers more before authentication.
+/// Maximum number of bytes charged to one pending connection. None of the protocols buffers more than this before
+/// authentication.
 const MAX_PENDING_CHARGE: usize = 256 << 10;
 /// A pending connection is not evicted before it has had this long to send its first request. New connections
 /// wait in the listen backlog meanwhile.
@@ -38,7 +39,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A node is unhealthy once no client slot has been free for this long.
 const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
-/// A read or write token may hold this many slots for each one that is still free: 7/8 of them if it is alone.
+/// A read or write token may hold this many slots per free slot. If no other token is in use, it can therefore hold
+/// 7/8 of all client slots.
 const TOKEN_SLOT_RATIO: usize = 7;
 
 /// The kinds of slots, which are counted separately.
@@ -79,7 +81,7 @@ enum State {
     Admitted { pool: Pool, token: Option<u64> },
 }
 
-/// One accepted connection, shared by the task that serves it and those that may end it.
+/// One accepted connection, shared by the task that serves it and the tasks that may close it.
 pub struct Connection {
     /// Unique within this process.
     pub id: u64,
@@ -113,7 +115,7 @@ impl Admission {
         }
     }
 
-    /// The number of open connections above which pending ones are evicted.
+    /// Returns the limit on open connections. Pending connections are evicted when it is exceeded.
     pub fn capacity(&self) -> usize {
         self.client_slots * 12 / 10 + self.peer_slots()
     }
@@ -177,7 +179,8 @@ impl Admission {
         let clients: Vec<_> = clients.map(|(connection, _)| Arc::clone(connection)).collect();
         drop(table);
         for connection in clients {
-            // Locked throughout, so that a connection that is switching to a valid token keeps its slot.
+            // Hold the lock until after the demotion, so that a connection that is switching to a valid token keeps
+            // its slot.
             let token = connection.token.lock();
             if !is_valid(&token) {
                 connection.demote();
@@ -195,10 +198,11 @@ impl Admission {
         }
     }
 
-    /// Evicts until the limits hold. Returns when to continue if the next victim is still too young.
+    /// Evicts pending connections until usage is within the limits. If the next candidate is still in its grace
+    /// period, returns the time at which to retry.
     fn evict(&self, now: Instant) -> Option<Instant> {
         loop {
-            // Locked once per victim, so that the network threads are not kept waiting.
+            // Release the lock after each eviction, so that the network threads are not kept waiting.
             let mut table = self.table.lock();
             if !self.is_over_limit(&table) {
                 return None;
@@ -278,7 +282,7 @@ impl Table {
 }
 
 impl Connection {
-    /// Whether the connection owns a slot.
+    /// Returns `true` if the connection owns a slot.
     pub fn is_admitted(&self) -> bool {
         self.admitted.load(Relaxed)
     }
@@ -302,7 +306,7 @@ impl Connection {
         if self.is_admitted() { Ok(()) } else { self.admit(Pool::Clients, token_id) }
     }
 
-    /// Takes a slot for an authenticated rpc connection: a reserved one if possible, otherwise a client's.
+    /// Takes a slot for an authenticated RPC connection: a reserved slot if possible, otherwise a client slot.
     ///
     /// # Errors
     ///
@@ -358,7 +362,7 @@ impl Connection {
             if let Some(connection) = table.remove(self.id) {
                 table.insert_pending(connection);
             }
-            // An idle watch must end now.
+            // Wake the task so that an idle watch ends immediately.
             self.task.wake();
         }
     }
@@ -382,7 +386,7 @@ impl Connection {
         self.requests_without_slot.fetch_add(1, Relaxed) + 1
     }
 
-    /// Frees whatever the connection holds.
+    /// Unregisters the connection, releasing its slot or the memory charged to it.
     pub fn release(&self) {
         self.admission.table.lock().remove(self.id);
     }
@@ -393,7 +397,7 @@ impl Connection {
         self.used.store(true, Relaxed);
     }
 
-    /// Ends the input if no request is in flight and, unless `force` is set, none arrived since the last
+    /// Closes the read side if no request is in flight and, unless `force` is set, none arrived since the last
     /// call. Requests that have already arrived are still answered.
     pub fn close_if_idle(&self, force: bool) {
         let used = self.used.swap(false, Relaxed) && !force;
@@ -403,7 +407,7 @@ impl Connection {
         }
     }
 
-    /// Whether reads must report the end of the stream instead of waiting.
+    /// Returns `true` if reads must report the end of the stream instead of waiting.
     pub fn is_input_closed(&self) -> bool {
         self.input_closed.load(Relaxed)
     }
@@ -414,7 +418,8 @@ impl Connection {
         self.task.wake();
     }
 
-    /// Completes after [`Connection::abort`]. The task that serves the connection must poll this throughout.
+    /// Completes after [`Connection::abort`]. The task that serves the connection must poll this for as long as the
+    /// connection is open.
     pub async fn aborted(&self) {
         poll_fn(|context| {
             self.task.register(context.waker());

@@ -8,7 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use std::borrow::Cow;
 
-/// Authenticates `connection` with `token`, or logs a failed login over `protocol`. Does not take a slot.
+/// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
+/// not acquire a connection slot.
 pub fn login(node: &Node, connection: &Connection, protocol: &'static str, token: &[u8]) -> Option<Caller> {
     let caller = node.authenticate(token);
     match caller {

@@ -1,6 +1,6 @@
 //! The node's port: accepts connections and hands each one to the protocol that its first bytes indicate.
 //!
-//! actix provides the acceptor and the network threads. A connection stays on the thread that it was given to.
+//! actix provides the acceptor and the network threads. A connection stays on the thread it was assigned to.
 
 use super::admission::{Admission, Connection};
 use super::socket::{Duplex, Socket};
@@ -42,18 +42,19 @@ const BACKLOG: i32 = 4096;
 const MAX_CLIENT_SLOTS: usize = 50_000;
 /// Memory per client slot. A connection can hold about half of this in buffers that no budget covers.
 const MEMORY_PER_SLOT: usize = 512 << 10;
-/// Connections that are accepted beyond the capacity. Each of them causes an eviction.
+/// The number of connections that may be accepted beyond capacity. Each one causes an eviction.
 const ACCEPT_HEADROOM: usize = 8;
 /// Estimated size of the TLS and protocol buffers of a connection that has started to send.
 const BUFFER_OVERHEAD: usize = 32 << 10;
 
 /// Time limit for the TLS handshake, and for the first HTTP request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// An HTTP connection without requests is closed after between one and two of these periods.
+/// An idle HTTP connection is closed after at least this long, and at most twice this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a client may take to close its side after the final response.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection may take to authenticate. A slow HTTP head gets its 408 first.
+/// How long a connection may take to authenticate. This exceeds `HEAD_TIMEOUT`, so that a client that is slow to
+/// send its HTTP request head receives a 408 response before it is disconnected.
 const AUTH_TIMEOUT: Duration = HEAD_TIMEOUT.saturating_add(DISCONNECT_TIMEOUT);
 /// How long an idle connection is kept at shutdown, so that a request that is already in transit is answered.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
@@ -62,11 +63,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time for a paused acceptor to pass on the connections that it has already accepted.
 const ACCEPTOR_DELAY: Duration = Duration::from_millis(10);
 
-/// The kernel drops a connection whose output stays unacknowledged for this long, which includes a client that does
-/// not read (`TCP_USER_TIMEOUT`).
+/// The kernel drops a connection whose output stays unacknowledged for this long (`TCP_USER_TIMEOUT`). This also
+/// applies when a client stops reading.
 const USER_TIMEOUT_MS: u32 = 30_000;
-/// TCP keepalive probes start after this much silence. A peer that answers none is dropped once it has been
-/// silent for [`USER_TIMEOUT_MS`], which takes the place of the probe count (tcp(7)).
+/// TCP keepalive probes start after a connection has been idle for this long. An unresponsive peer is dropped once
+/// it has been silent for [`USER_TIMEOUT_MS`], which overrides the probe count (see tcp(7)).
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
@@ -135,8 +136,9 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
     last_error.filter(|_| sockets.is_empty()).map_or(Ok(sockets), Err)
 }
 
-/// The number of client slots, given the limits on open files and memory. Clients get a third of the files, and
-/// reserved slots another 27%. The rest is for the store and for outgoing connections.
+/// Computes the number of client slots from the limits on open files and memory. Client slots may use a third of
+/// the file descriptors, and reserved slots another 27%. The rest are left for the store and for outgoing
+/// connections.
 fn client_slots(open_files: Option<u64>, memory: usize) -> usize {
     let by_files = open_files.and_then(|files| usize::try_from(files / 3).ok()).unwrap_or(usize::MAX);
     by_files.min(memory / MEMORY_PER_SLOT).min(MAX_CLIENT_SLOTS)
@@ -191,8 +193,8 @@ impl node::Listener for Listener {
     }
 }
 
-/// The connections of one thread that are closed when idle: HTTP, and those whose protocol is not known yet. One
-/// task checks all of them periodically, which is cheaper than actix's timer per request.
+/// A thread's connections that are subject to the idle timeout: HTTP connections, and those whose protocol is not
+/// known yet. One task checks all of them periodically, which is cheaper than actix's per-request timer.
 type IdleTracked = RefCell<HashMap<u64, Arc<Connection>>>;
 
 /// The state of one network thread.
@@ -240,7 +242,7 @@ fn service(
     })
 }
 
-/// Unregisters a connection when its task ends, even by a panic.
+/// Unregisters a connection when its task ends, even if the task panics.
 struct Registration<'a> {
     connection: &'a Connection,
     idle_tracked: &'a IdleTracked,
@@ -280,7 +282,7 @@ where
         if let Err(error) = configure(&tcp) {
             log::debug!("cannot set the TCP options of a connection: {error}");
         }
-        // Needs no waker of its own: closing the input wakes this task.
+        // No waker needs to be registered, because closing the input wakes this task.
         let input_closed =
             poll_fn(|_| if connection.is_input_closed() { Poll::Ready(()) } else { Poll::Pending });
         let (stream, protocol) = tokio::select! {
@@ -296,7 +298,8 @@ where
             Protocol::Http => self.http.call((socket.with_backpressure(), Some(connection.address))).await?,
             Protocol::Resp => Box::pin(resp::serve(Arc::clone(&self.node), socket)).await,
             Protocol::Rpc => {
-                // The gauge counts clients, for which shutdown waits. The node drains its peers itself.
+                // Shutdown waits for the client connections in this gauge. Peer connections are excluded, because
+                // the node drains them separately.
                 drop(counted);
                 let admit = |_: &rpc::Peer| connection.admit_peer();
                 Box::pin(self.node.serve_rpc(socket, Some(connection.address), admit)).await;
@@ -361,8 +364,8 @@ fn detect(first: &[u8]) -> Protocol {
     if is_http { Protocol::Http } else { Protocol::Resp }
 }
 
-/// Closes connections after [`IDLE_TIMEOUT`], and at shutdown all that have no request in flight. Only their input
-/// is closed, so requests that have arrived are still answered.
+/// Closes connections that have been idle for [`IDLE_TIMEOUT`]. At shutdown, closes every connection that has no
+/// request in flight. Only the read side is closed, so requests that have already arrived are still answered.
 async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
     let mut stopping = node.stopping.subscribe();
     loop {
@@ -376,8 +379,8 @@ async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
     }
 }
 
-/// Keeps one thread of this runtime's blocking pool alive. Tokio retires them after ten idle seconds, and panics if
-/// the pool is empty and the system cannot create a thread.
+/// Keeps one thread of this runtime's blocking pool alive. Tokio stops blocking threads that have been idle for ten
+/// seconds, and panics if the pool is empty and the system cannot create a thread.
 async fn keep_blocking_thread() {
     loop {
         let _ = spawn_blocking(|| ()).await;

@@ -4,8 +4,8 @@
 //! bytes whether a connection speaks [`http`], [`resp`] or the node-to-node protocol, which it hands to the node.
 //! `admission` decides which connections are kept at the connection limit, and `auth` maps a token to its caller.
 //!
-//! The adapters only parse and format. Finding a leader, forwarding and retrying belong to the
-//! [router](crate::router), and the meaning of commands to [`kv`](crate::kv).
+//! The adapters only parse requests and format replies. The [router](crate::router) handles leader discovery,
+//! forwarding and retries, and [`kv`](crate::kv) implements the commands.
 
 mod admission;
 mod auth;

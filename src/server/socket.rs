@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// Maximum bytes that are read in one step between requests. actix parses every request that it has read, and
-/// allocates several KiB for each, so small steps keep a connection within the memory allowance of its slot.
+/// Maximum number of bytes to read in one step between requests. actix parses every request that it has read, and
+/// allocates several KiB for each, so small steps keep a connection within its fixed memory allowance.
 const HEAD_STEP: usize = 1 << 10;
-/// Bytes that are read each time a handler waits for a body of unknown length.
+/// Number of bytes to read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
 
 /// A bidirectional byte stream.
@@ -38,7 +38,7 @@ impl Socket {
     }
 
     /// Limits reading with a [`ReadAhead`], and pauses it while the client is not accepting output. HTTP needs
-    /// this because actix buffers any number of pipelined requests, and of responses that have no body.
+    /// this because actix buffers an unlimited number of pipelined requests and bodyless responses.
     pub fn with_backpressure(self) -> Socket {
         Socket { read_ahead: Some(Rc::default()), ..self }
     }
@@ -47,7 +47,7 @@ impl Socket {
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context, to: &mut ReadBuf) -> Poll<io::Result<()>> {
         if self.write_blocked {
-            // `poll_write` wakes the task when output flows again.
+            // `poll_write` wakes the task when the stream becomes writable again.
             return Poll::Pending;
         }
         let before = to.filled().len();
@@ -99,8 +99,9 @@ impl AsyncWrite for Socket {
 
 /// Limits how far an HTTP connection is read beyond the request that is being served.
 ///
-/// actix reads and parses pipelined requests while an earlier one is in progress, and no budget covers them. So
-/// while a request is served only its body may be read, and between requests the input is read in small steps.
+/// actix reads and parses pipelined requests while an earlier one is in progress, and their memory is not charged
+/// to any budget. Therefore, only the body of a request may be read while it is being served. Between requests,
+/// input is read in small steps.
 #[derive(Default)]
 pub struct ReadAhead {
     /// Bytes that may still be read.
@@ -114,7 +115,7 @@ pub struct ReadAhead {
 pub struct ServingGuard(Rc<ReadAhead>);
 
 impl ReadAhead {
-    /// Starts to serve a request whose body has `content_length` bytes.
+    /// Starts serving a request whose body has `content_length` bytes.
     pub fn begin_request(self: &Rc<ReadAhead>, content_length: usize) -> ServingGuard {
         self.serving.set(true);
         // Allow one extra byte, so that the socket is still polled and a connection reset is detected.
@@ -127,12 +128,13 @@ impl ReadAhead {
         self.allow(BODY_STEP);
     }
 
-    /// Whether the client has closed its side of the connection. actix does not report this to a response body.
+    /// Returns whether the client has closed its side of the connection. actix does not report this to a response
+    /// body.
     pub fn is_at_end(&self) -> bool {
         self.at_end.get()
     }
 
-    /// Returns how many bytes may be read now, at least one.
+    /// Polls for the number of bytes that may be read now, which is always at least one.
     fn poll_allowance(&self, context: &Context<'_>) -> Poll<usize> {
         match self.allowance.get() {
             0 => self.paused.register(context.waker()),
@@ -158,7 +160,8 @@ impl ReadAhead {
 impl Drop for ServingGuard {
     fn drop(&mut self) {
         self.0.serving.set(false);
-        // A larger allowance is the rest of a rejected body, which actix discards.
+        // Keep a larger allowance if there is one, so that actix can read and discard the rest of a rejected
+        // body.
         self.0.allow(self.0.allowance.get().max(HEAD_STEP));
     }
 }

@@ -13,11 +13,12 @@ use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderName};
 use serde::de::DeserializeOwned;
 
-/// `Catstore-Node`: the address of the node that a request is about. A client that cannot reach that node, for
-/// example behind a mapped port, sends the request to another one, which relays it.
+/// `Catstore-Node`: the address of the node that a request targets. A client that cannot reach that node, for
+/// example behind a mapped port, sends the request to another node, which relays it.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// The position of an export can hold the names of a consumer group and a consumer, in Base64.
+/// Maximum body size of an export request. The export position can contain the names of a consumer group and a
+/// consumer, in Base64.
 const MAX_EXPORT_RANGE_BYTES: usize = 1 << 20;
 /// The web page. `NONCE` is a placeholder for the nonce of its content security policy.
 const PAGE: &str = include_str!("page.html");
@@ -54,7 +55,7 @@ async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {
     serde_json::from_slice(&bytes).map_err(|error| bad_request("malformed request body").cause(error))
 }
 
-/// The address of the node that the request is about, if that is another one.
+/// Returns the address of the node that the request targets, or `None` if it targets this node.
 fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
     str::from_utf8(call.header(NODE)?).ok().filter(|address| *address != call.node.address())
 }
@@ -71,7 +72,7 @@ async fn send(call: &Call<'_>, request: AdminRequest) -> Result<HttpResponse> {
     })
 }
 
-/// `GET /`: the web page for browsers, and the routing table for other clients.
+/// Handles `GET /`. Serves the web page to browsers and the routing table to other clients.
 pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
     if memchr::memmem::find(call.header(ACCEPT).unwrap_or_default(), b"text/html").is_none() {
         return send(&call, AdminRequest::Cluster).await;
@@ -87,7 +88,7 @@ pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
     Ok(response.body(PAGE.replace("NONCE", &nonce)))
 }
 
-/// `GET /health`: whether the node can serve requests and accepts new clients, or else the reason.
+/// Handles `GET /health`. Reports whether the node can serve requests and accept new clients, and if not, why.
 pub async fn health(call: Call<'_>, connection: &Connection) -> Result<HttpResponse> {
     let response = send(&call, AdminRequest::Health).await?;
     if target(&call).is_none() {
@@ -96,12 +97,13 @@ pub async fn health(call: Call<'_>, connection: &Connection) -> Result<HttpRespo
     Ok(response)
 }
 
-/// `GET /livez`: the process responds. This ignores the disk and other nodes, which a restart would not repair.
+/// Handles `GET /livez`, which succeeds as long as the process is responsive. It does not check the disk or other
+/// nodes, because a restart would not fix them.
 pub fn live() -> HttpResponse {
     respond::text("ok".to_owned())
 }
 
-/// `GET /readyz`: like [`health`] but without the reason, because the caller may have no token.
+/// Handles `GET /readyz`. Like [`health`], but omits the reason for a failure because the caller may have no token.
 pub fn ready(call: &Call<'_>, connection: &Connection) -> Result<HttpResponse> {
     let checked = call.node.check_health().and_then(|()| connection.check_client_slots());
     checked.map(|()| live()).map_err(|_| Error::new(ErrorCode::NotReady, "not ready"))

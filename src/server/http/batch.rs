@@ -1,4 +1,4 @@
-//! `POST /batch`: several operations on keys of one slot, as one transaction.
+//! `POST /batch`: executes several operations on keys in the same slot as one transaction.
 
 use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
@@ -18,7 +18,8 @@ const MAX_BODY_BYTES: usize = 8 << 20;
 /// Approximate memory usage of a parsed operation, excluding its key and value.
 const OPERATION_BYTES: usize = 256;
 
-/// A parsed batch. Its checks are the transaction's preconditions, and its other operations the commands.
+/// A parsed batch. Check operations become the transaction's preconditions, and all other operations become its
+/// commands.
 #[derive(Debug, Default)]
 pub struct Batch {
     transaction: Transaction,
@@ -35,7 +36,7 @@ pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Resu
         Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
             .hint("send fewer batches concurrently")
     })?;
-    // Parsing a large batch takes milliseconds, which would delay the other connections of this thread.
+    // Parsing a large batch takes milliseconds, which would delay the other connections on this thread.
     let parsed = blocking(move || {
         let _permit = permit;
         let batch = parse(&bytes, max_value)?;
@@ -66,7 +67,7 @@ pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Resu
     }
 }
 
-/// Parses and validates the JSON body of a batch, whose values may have at most `max_value` bytes.
+/// Parses and validates the JSON body of a batch. Each value may be at most `max_value` bytes long.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Reads request bodies within limits on size, time and memory.
 //!
-//! An oversized body is rejected by its `Content-Length` before it is read. A client that stalls or sends too slowly is
-//! cut off, and a truncated body is an error, so it never changes anything.
+//! An oversized body is rejected by its `Content-Length` before it is read. A client that stalls or sends too
+//! slowly is disconnected. A truncated body is treated as an error, so an incomplete request never modifies data.
 
 use super::call::{Call, content_length};
 use super::params::bad_request;
@@ -23,7 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time, a body must have averaged at least [`MIN_BYTES_PER_SECOND`].
 const RATE_GRACE: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 4096;
-/// How long a body is awaited at shutdown. This is enough for data that is already in transit.
+/// How long to wait for a body during shutdown. This is enough for data that is already in transit.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(400);
 
 /// An incoming body.
@@ -46,7 +46,7 @@ impl<'a> BodyReader<'a> {
         BodyReader { read_ahead: call.request.conn_data(), ..reader }
     }
 
-    /// Reads `payload` from another source under the same rules.
+    /// Creates a reader that applies the same limits to a `payload` from another source, such as a local file.
     pub fn new(node: &'a Node, payload: Payload, length: Option<u64>) -> BodyReader<'a> {
         BodyReader { node, payload, read_ahead: None, length, started: Instant::now(), received: 0 }
     }

@@ -34,22 +34,22 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// The first value of a request header.
+    /// Returns the first value of a request header.
     pub fn header(&self, name: HeaderName) -> Option<&'a [u8]> {
         header(self.request, name)
     }
 
-    /// The caller's share of the memory for request bodies.
+    /// Returns the caller's share of the memory budget for request bodies.
     pub fn request_memory(&self) -> Arc<MemoryBudget> {
         self.node.request_memory.for_token(self.caller.token_id)
     }
 
-    /// The routing options. The timeout starts when the router is called, so it excludes reading the body.
+    /// Returns the routing options. The timeout starts when the router is called, so it excludes reading the body.
     pub fn options(&self) -> Result<Options> {
         self.timeout().map(Options::new)
     }
 
-    /// How long the request may take, which the client can shorten with `Catstore-Deadline`.
+    /// Returns the request timeout, which the client can shorten with `Catstore-Deadline`.
     pub fn timeout(&self) -> Result<Duration> {
         let Some(remaining) = self.request.headers().get(DEADLINE) else {
             return Ok(DEFAULT_TIMEOUT);
@@ -68,18 +68,18 @@ impl<'a> Call<'a> {
         self.caller.check_key(&key).map(|()| key)
     }
 
-    /// The index of a worker or group at the end of the path.
+    /// Parses the worker or group index at the end of the path.
     pub fn index(&self) -> Result<u32> {
         number(self.rest.strip_suffix('/').unwrap_or(self.rest))
             .map_err(|error| error.hint("an index must be a number such as 0; /cluster lists the indexes"))
     }
 
-    /// Like [`Call::index`], for a path that may omit it.
+    /// Like [`Call::index`], but returns `None` if the path has no index.
     pub fn optional_index(&self) -> Result<Option<u32>> {
         if self.rest.is_empty() { Ok(None) } else { self.index().map(Some) }
     }
 
-    /// The condition and the request id of a write.
+    /// Parses the condition and the request ID from the headers of a write.
     pub fn write_headers(&self) -> Result<(Condition, Option<String>)> {
         if self.header(CONTENT_RANGE).is_some() {
             // `curl -C` sends this. Ignoring it would replace the value with the fragment (RFC 9110, section 14.5).
@@ -97,7 +97,8 @@ impl<'a> Call<'a> {
         Ok((condition, Some(String::from_utf8_lossy(id).into_owned())))
     }
 
-    /// The request id of a write that does not support conditions. `hint` explains what to do instead.
+    /// Returns the request ID of a write that does not support conditions. If the request has a condition, returns
+    /// an error with the given `hint`.
     pub fn unconditional_request_id(&self, hint: &str) -> Result<Option<String>> {
         match self.write_headers()? {
             (Condition::Any, id) => Ok(id),
@@ -106,12 +107,12 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The first value of a header of `request`.
+/// Returns the first value of the header `name` in `request`.
 pub fn header(request: &HttpRequest, name: HeaderName) -> Option<&[u8]> {
     request.headers().get(name).map(HeaderValue::as_bytes)
 }
 
-/// The `Content-Length` of `request`.
+/// Returns the `Content-Length` of `request`.
 pub fn content_length(request: &HttpRequest) -> Option<u64> {
     request.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }

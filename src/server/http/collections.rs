@@ -1,4 +1,4 @@
-//! `GET` and `HEAD /kv/KEY` of a hash, list, set, sorted set or stream.
+//! `GET` and `HEAD /kv/KEY` for a hash, list, set, sorted set or stream.
 
 use super::call::Call;
 use super::respond;
@@ -7,7 +7,8 @@ use crate::kv::export::PageQuery;
 use crate::kv::{KeyCommand, Outcome, Reply, Transaction};
 use actix_web::HttpResponse;
 
-/// Returns a page of a key that the preceding read found to be a collection, and the lag of a stale read.
+/// Reads one page of a collection, after an earlier read has determined the key's type. Returns the response and,
+/// for a stale read, the replication lag.
 pub async fn read(call: &Call<'_>, query: PageQuery, stale: bool) -> Result<(HttpResponse, Option<u64>)> {
     let mut transaction = Transaction::single(KeyCommand::Stat(query.key.clone()));
     transaction.commands.push(KeyCommand::Page(Box::new(query)).into());

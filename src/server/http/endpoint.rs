@@ -35,7 +35,7 @@ pub enum Operation {
     OtherMethod,
 }
 
-/// An operation that the node carries out, and whose response is passed on unchanged.
+/// An operation that is delegated to the node. The node's response is returned to the client unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminOperation {
     Close,
@@ -82,7 +82,7 @@ pub enum Shape {
 
 /// A path and the methods that share one handler.
 pub struct Endpoint {
-    /// Separated by spaces.
+    /// The supported HTTP methods, separated by spaces.
     pub methods: &'static str,
     /// The path in OpenAPI notation, such as `/kv/{key}`.
     pub template: &'static str,
@@ -95,7 +95,7 @@ pub struct Endpoint {
     pub role: Role,
     /// The description in the OpenAPI document; empty if the endpoint is not a stable interface.
     pub summary: &'static str,
-    /// The statuses that it returns in addition to the common ones.
+    /// The status codes that the endpoint returns in addition to the common ones.
     pub statuses: &'static [u16],
     /// The bodies of the request and of a successful response.
     pub bodies: (Shape, Shape),
@@ -244,7 +244,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
-    // The interface of the CLI.
+    // Endpoints used by the CLI.
     unstable("POST", "/admin/promote", &[], Control, AdminOperation::Promote),
     unstable("POST", "/admin/rebalance", &[], Control, AdminOperation::Rebalance),
     unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
@@ -254,7 +254,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
 ];
 
-/// Stands in for the endpoint of a request that matches no row.
+/// The placeholder endpoint for requests that match no row in the table.
 pub static OTHER: Endpoint = on("", "", &[], Inspect, "other", Op::OtherMethod);
 
 const fn on(
@@ -326,7 +326,7 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
         .hint(format!("available paths: {}", paths.join(" "))))
 }
 
-/// Finds the endpoint of a request if it needs no token.
+/// Returns the endpoint for a request, if that endpoint does not require a token.
 pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
     // Avoids searching the table for all other requests.
     if !path.starts_with("/livez") && !path.starts_with("/readyz") {
@@ -335,7 +335,7 @@ pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
     find(method, path).ok().map(|(endpoint, _)| endpoint).filter(|endpoint| endpoint.is_public())
 }
 
-/// The value of the `Allow` header for `path`.
+/// Returns the value of the `Allow` header for `path`.
 pub fn allowed_methods(path: &str) -> String {
     let matching = ENDPOINTS.iter().filter(|endpoint| endpoint.strip_path(path).is_some());
     let methods = matching.flat_map(|endpoint| endpoint.methods.split(' '));
@@ -352,22 +352,24 @@ impl Endpoint {
         Endpoint { role, ..self }
     }
 
-    /// Whether anyone may call it. Such an endpoint reveals nothing and is never relayed to another node.
+    /// Returns `true` if the endpoint can be called without a token. Such an endpoint reveals nothing sensitive and
+    /// is never relayed to another node.
     pub fn is_public(&self) -> bool {
         matches!(self.operation, Op::Live | Op::Ready)
     }
 
-    /// Whether it is part of the stable API.
+    /// Returns `true` if the endpoint is part of the stable API.
     pub fn is_documented(&self) -> bool {
         !self.summary.is_empty()
     }
 
-    /// Whether a request may modify data, the node or the cluster.
+    /// Returns `true` if a request may modify data, the node or the cluster.
     pub fn modifies(&self) -> bool {
         matches!(self.access, Write | Control)
     }
 
-    /// Whether caches may store its responses. All other paths can have side effects on `GET`.
+    /// Returns `true` if caches may store the endpoint's responses. Paths outside `/kv` can have side effects on
+    /// `GET`.
     pub fn is_cacheable(&self) -> bool {
         self.path.starts_with("/kv")
     }
@@ -395,7 +397,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn requests_match_their_rows() {
+    fn requests_match_the_expected_endpoints() {
         for (method, path, expected) in [
             ("GET", "/put/A/x/y/", (Op::ShorthandPut, "A/x/y/")),
             ("HEAD", "/kv/a/b%2Fc/", (Op::Get, "a/b%2Fc/")),

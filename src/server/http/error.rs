@@ -1,7 +1,7 @@
 //! Maps errors to HTTP responses.
 //!
 //! Every error is a problem document (RFC 9457) with a stable error code. A 4xx, 503 or 507 status means that
-//! nothing was written; only 504 leaves the outcome open.
+//! nothing was written; only 504 means that the outcome is unknown.
 
 use crate::cluster::view::Problem;
 use crate::error::{Error, ErrorCode, RetryAdvice};
@@ -63,7 +63,7 @@ pub fn raw_response(error: &Error) -> String {
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
-/// The response to a failed request.
+/// Builds the response to a failed request.
 pub fn respond(error: &Error) -> HttpResponse {
     let mut response = HttpResponse::build(status(error.code()));
     response.insert_header((CONTENT_TYPE, PROBLEM)).insert_header((ERROR, error.code().as_str()));

@@ -4,7 +4,7 @@
 //! the shorthand paths modify data even on GET. Browsers often do not reveal who caused a request: `Sec-Fetch-Site` is
 //! omitted on plain HTTP except to localhost and stays `none` across redirects, `Origin` is omitted on GET, and
 //! `Referer` can be suppressed. A browser must therefore prove that a request comes from this node's own page.
-//! Checking `Host` defeats DNS rebinding, after which a foreign page would have such proof.
+//! Checking `Host` defeats DNS rebinding, which would otherwise let a page on another site pass as same-origin.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::address::host_of;
@@ -36,8 +36,8 @@ impl Guard {
         Guard { requires_token, names }
     }
 
-    /// Rejects a read under a foreign host name, which a page could have rebound to this node's address. A node
-    /// that requires a token accepts any name, because that page does not have the token.
+    /// Rejects a read that uses an unknown host name, which a malicious page could have rebound to this node's
+    /// address. A node that requires a token accepts any name, because that page does not have the token.
     pub fn check_reader(&self, host: Option<&[u8]>) -> Result<()> {
         if self.requires_token { Ok(()) } else { self.check_host(host).map(drop) }
     }
@@ -79,8 +79,9 @@ impl Guard {
         }
     }
 
-    /// An IP address is accepted because it cannot be rebound. The exceptions are `0.0.0.0` and IPv4-mapped
-    /// addresses: they reach this machine too, but browsers omit the `Sec-Fetch-*` headers that they send to localhost.
+    /// Returns `true` if `host` refers to this node. An IP address is accepted because it cannot be rebound. The
+    /// exceptions are `0.0.0.0` and IPv4-mapped addresses: they reach this machine too, but browsers omit the
+    /// `Sec-Fetch-*` headers that they send to localhost.
     fn is_own_host(&self, host: &str) -> bool {
         let name = host_of(host);
         let name = name.strip_suffix('.').unwrap_or(name);
@@ -91,8 +92,8 @@ impl Guard {
     }
 }
 
-/// Rejects a request that another site may have caused: one from a browser, without proof of the same origin.
-/// `host` is as for [`Guard::check_site`].
+/// Rejects a browser request that cannot be shown to be same-origin, because another site may have triggered it.
+/// `host` has the same meaning as in [`Guard::check_site`].
 ///
 /// # Errors
 ///
@@ -122,7 +123,7 @@ pub fn check_browser(method: &Method, headers: &HeaderMap, host: Option<&[u8]>) 
 /// `Accept-Language` are not among them, because Node's `fetch` sends both.
 fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
-    // PowerShell's HTTP client also calls itself Mozilla.
+    // PowerShell's HTTP client also identifies itself as Mozilla.
     agent.is_some_and(|agent| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/"))
         || [FETCH_DEST, REFERER, UPGRADE_INSECURE_REQUESTS].iter().any(|name| headers.contains_key(name))
 }

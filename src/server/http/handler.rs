@@ -22,12 +22,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// `Catstore-Cluster`: the id of the cluster that a request is meant for, or that a response comes from.
+/// `Catstore-Cluster`: the ID of the cluster that a request is meant for, or that a response comes from.
 const CLUSTER: HeaderName = HeaderName::from_static("catstore-cluster");
-/// `Catstore-Epoch`: the epoch of this node's routes, returned to requests that name their cluster.
+/// `Catstore-Epoch`: the epoch of this node's routes, returned if the request specifies a cluster ID.
 const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
 
-/// After a request that took longer than this, the other connections of the thread run first.
+/// After a request that takes longer than this, the task yields to the other connections on its thread.
 const YIELD_AFTER: Duration = Duration::from_micros(100);
 /// A connection without a slot is closed after one response. This limits the requests pipelined behind it.
 const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
@@ -35,7 +35,7 @@ const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
 const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
 /// Maximum length of a conditional or range header.
 const MAX_CONDITION_BYTES: usize = 8 << 10;
-/// Maximum number of batches that a node with plenty of memory parses concurrently.
+/// Maximum number of batches that are parsed concurrently. Scaled down on machines with little memory.
 const MAX_BATCH_PARSERS: usize = 4;
 
 /// The state that all HTTP connections of a node share.
@@ -60,13 +60,14 @@ pub fn on_connect(socket: &Socket, data: &mut Extensions) {
 }
 
 impl Handler {
-    /// Creates the handler of `node`.
+    /// Creates a handler for `node`.
     pub fn new(node: Arc<Node>) -> Handler {
         let guard = Guard::new(node.tokens.is_some(), node.host_names.iter().cloned());
         Handler { node, guard, batch_parsers: FairSemaphore::new(scale_to_memory(MAX_BATCH_PARSERS)) }
     }
 
-    /// Serves a request on a connection that [`on_connect`] has seen. Never fails: errors become responses.
+    /// Serves a request on a connection that was initialized by [`on_connect`]. Never fails: errors become
+    /// responses.
     pub async fn serve(&self, request: ServiceRequest) -> actix_web::Result<ServiceResponse> {
         let (started, node) = (Instant::now(), &self.node);
         let (request, payload) = request.into_parts();
@@ -162,8 +163,8 @@ impl Handler {
             .hint("refresh your routes from a node of your cluster, for example with catstore status"))
     }
 
-    /// Calls the endpoint's function. The future of every request has the size of the largest arm, so all but the
-    /// single-key read are boxed.
+    /// Calls the endpoint's function. The returned future is as large as the largest match arm, so all futures
+    /// except the single-key read are boxed.
     async fn dispatch(
         &self,
         request: &HttpRequest,

@@ -1,7 +1,7 @@
 //! Reads files from a worker's disk for `/put_file`.
 //!
-//! Only regular files below `--files` may be read. The requested path is checked component by component, and
-//! then the resolved path of the open file, so that a symbolic link cannot escape.
+//! Only regular files below `--files` may be read. The requested path is checked component by component, and the
+//! resolved path is checked again after the file is opened, so that a symbolic link cannot escape the directory.
 
 use super::params::content_type_of_path;
 use super::secret_files;
@@ -47,7 +47,7 @@ impl LocalFile {
     }
 }
 
-/// Opens `path`, which is relative to `root` and must not resolve into the `data` directory. Blocks.
+/// Opens `path`, which is relative to `root` and must not resolve into the `data` directory. Performs blocking I/O.
 ///
 /// # Errors
 ///
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_does_not_hang() {
+    fn opening_a_fifo_does_not_block() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().canonicalize().unwrap();
         let made = std::process::Command::new("mkfifo").arg(root.join("pipe")).status();

@@ -1,9 +1,9 @@
 //! The HTTP API, as an adapter between actix and the node.
 //!
-//! `handler` authenticates a request, looks it up in the table of `endpoint`, applies the browser checks of
-//! `guard`, and calls one function of `values`, `batch`, `delete_prefix`, `watch`, `shorthand` or `admin`. That
-//! function builds a transaction for the router or an admin request for the node, and formats the result with
-//! `respond`. `error` maps error codes to statuses.
+//! `handler` authenticates a request, looks it up in the `endpoint` table, applies the browser checks in `guard`,
+//! and calls a function in `values`, `batch`, `delete_prefix`, `watch`, `shorthand` or `admin`. That function
+//! builds a transaction for the router or an admin request for the node, and formats the result with `respond`.
+//! `error` maps error codes to statuses.
 //!
 //! Paths are split before they are percent-decoded, so keys and values can be arbitrary bytes. Request bodies and
 //! large responses are charged to the node's memory budgets, and nothing waits without a deadline.

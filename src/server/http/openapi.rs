@@ -82,7 +82,8 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
     operation
 }
 
-/// Refers to a parameter. One that has a special meaning for an endpoint is described as `LABEL.NAME`.
+/// Returns a reference to a parameter's definition. Parameters with an endpoint-specific meaning are defined under
+/// the name `LABEL.NAME`.
 fn parameter(endpoint: &Endpoint, name: &str) -> Value {
     match (endpoint.operation, name) {
         (Operation::Watch, "key") | (Operation::DeletePrefix, "prefix" | "limit") => {
@@ -92,7 +93,7 @@ fn parameter(endpoint: &Endpoint, name: &str) -> Value {
     }
 }
 
-/// `any` is the media type to use for [`Shape::Any`].
+/// Returns the OpenAPI `content` object for `shape`. `any` is the media type to use for [`Shape::Any`].
 fn content(shape: Shape, any: &str) -> Value {
     match shape {
         Shape::Empty => json!({}),

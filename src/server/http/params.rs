@@ -19,7 +19,7 @@ pub fn bad_request(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::BadRequest, detail)
 }
 
-/// The start of `text`, escaped for an error message.
+/// Truncates and escapes `text` for use in an error message.
 fn excerpt(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(60)]).escape_debug().to_string()
 }
@@ -93,7 +93,8 @@ pub fn write_condition(if_match: Option<&[u8]>, if_none_match: Option<&[u8]>) ->
     }
 }
 
-/// Whether a read's conditional header names version `current` or is `*`. Caches send lists and weak tags.
+/// Returns `true` if a read's conditional header matches version `current` or is `*`. Lists and weak tags are
+/// accepted because caches send them.
 pub fn etag_matches(header: &[u8], current: u64) -> bool {
     header.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).any(|tag| {
         let tag = tag.strip_prefix(b"W/").unwrap_or(tag);
@@ -158,7 +159,7 @@ impl Query {
         number(&self.text(name)?.unwrap_or_default())
     }
 
-    /// Whether the request has `consistency=stale`.
+    /// Returns `true` if the request has `consistency=stale`.
     pub fn is_stale(&mut self) -> Result<bool> {
         self.choice("consistency", ["linearizable", "stale"])
     }
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_of_writes_and_reads() {
+    fn conditional_headers_are_parsed_for_writes_and_reads() {
         assert_eq!(write_condition(None, None).unwrap(), Condition::Any);
         assert_eq!(write_condition(Some(b"\"7\""), None).unwrap(), Condition::Version(7));
         assert_eq!(write_condition(Some(b" * "), None).unwrap(), Condition::Exists);

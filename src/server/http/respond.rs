@@ -38,7 +38,7 @@ const LENGTH: HeaderName = HeaderName::from_static("catstore-length");
 const SIZE: HeaderName = HeaderName::from_static("catstore-size");
 /// Bodies up to this size are not charged to the memory budget.
 const UNCHARGED_BYTES: u64 = 64 << 10;
-/// Larger bodies are passed to actix in pieces of this size. A connection buffers a copy of up to two.
+/// Larger bodies are passed to actix in pieces of this size. Each connection buffers copies of up to two pieces.
 const PIECE_BYTES: usize = 32 << 10;
 
 /// Adds the headers that every response carries. They keep a stored value from acting as a page of this origin.
@@ -55,25 +55,25 @@ pub fn add_security_headers(response: &mut HttpResponse, cacheable: bool) {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(if cacheable { "no-cache" } else { "no-store" }));
 }
 
-/// A response with one line of text.
+/// Builds a response with one line of text.
 pub fn text(line: String) -> HttpResponse {
     HttpResponse::Ok().content_type(TEXT_CONTENT_TYPE).body(line + "\n")
 }
 
-/// A JSON response, indented if `pretty` is set.
+/// Builds a JSON response, indented if `pretty` is set.
 pub fn json<T: Serialize>(document: &T, pretty: bool) -> HttpResponse {
     let body = if pretty { serde_json::to_vec_pretty(document) } else { serde_json::to_vec(document) };
     // The API's types always serialize.
     json_bytes(body.unwrap_or_default())
 }
 
-/// A response with JSON that is already serialized.
+/// Builds a response from JSON that is already serialized.
 pub fn json_bytes(mut body: Vec<u8>) -> HttpResponse {
     body.push(b'\n');
     HttpResponse::Ok().content_type("application/json").body(body)
 }
 
-/// Sets a header. `text` must be printable ASCII, or it is omitted.
+/// Sets a header. The header is omitted unless `text` is printable ASCII.
 pub fn set_header(response: &mut HttpResponse, name: HeaderName, text: &str) {
     if let Ok(value) = HeaderValue::try_from(text) {
         response.headers_mut().insert(name, value);
@@ -90,16 +90,16 @@ pub fn set_lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
     response.headers_mut().insert(LAG, milliseconds.map_or(HeaderValue::from_static("unknown"), Into::into));
 }
 
-/// Evaluates the conditions and the range of a read against `meta`. Returns the response, and the bytes of the
+/// Evaluates a read's conditional and range headers against `meta`. Returns the response, and the bytes of the
 /// value that the caller must set as its body, if any.
 pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse, Option<Range<u64>>) {
     let (version, size) = (meta.version, meta.size);
-    let names_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
-    if names_version(IF_MATCH) == Some(false) {
+    let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
+    if matches_version(IF_MATCH) == Some(false) {
         return (version_mismatch(version), None);
     }
     let (mut response, body) = match requested_range(headers, meta) {
-        _ if names_version(IF_NONE_MATCH) == Some(true) => {
+        _ if matches_version(IF_NONE_MATCH) == Some(true) => {
             (HttpResponse::new(StatusCode::NOT_MODIFIED), None)
         }
         _ if method == Method::HEAD => {
@@ -137,10 +137,11 @@ pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse
     (response, body)
 }
 
-/// Evaluates the conditions of a read of a collection, and returns `page` if they hold. Ranges are ignored.
+/// Evaluates the conditional headers of a collection read, and returns `page` if the conditions are met. Ranges are
+/// ignored.
 pub fn collection(meta: &Meta, page: &[u8], headers: &HeaderMap) -> HttpResponse {
-    let names_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), meta.version));
-    let mut response = match (names_version(IF_MATCH), names_version(IF_NONE_MATCH)) {
+    let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), meta.version));
+    let mut response = match (matches_version(IF_MATCH), matches_version(IF_NONE_MATCH)) {
         (Some(false), _) => return version_mismatch(meta.version),
         (_, Some(true)) => HttpResponse::new(StatusCode::NOT_MODIFIED),
         _ => json_bytes(page.to_vec()),
@@ -158,15 +159,16 @@ fn version_mismatch(version: u64) -> HttpResponse {
     response
 }
 
-/// Sets the headers that keys of all types have.
+/// Sets the headers that are common to all key types.
 fn describe_key(response: &mut HttpResponse, meta: &Meta) {
     set_etag(response, meta.version);
     set_header(response, LAST_MODIFIED, &last_modified(meta));
     response.headers_mut().insert(TYPE, HeaderValue::from_static(meta.value_type.as_str()));
 }
 
-/// The bytes that `Range` and `If-Range` select (RFC 9110, sections 13.1.5 and 14); empty if they lie outside the
-/// value. `None` selects the whole value, which is also the result for multiple or malformed ranges.
+/// Returns the byte range that `Range` and `If-Range` select (RFC 9110, sections 13.1.5 and 14). The range is empty
+/// if it lies outside the value. `None` selects the whole value, which is also the result for multiple or malformed
+/// ranges.
 fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
     let (first, last) = range_header(headers)?;
     if let Some(validator) = headers.get(IF_RANGE)
@@ -183,7 +185,7 @@ fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
     Some(range).filter(|_| meta.size > 0)
 }
 
-/// The two numbers of a `Range` header with one well-formed range.
+/// Parses the bounds of a `Range` header that contains a single well-formed range.
 fn range_header(headers: &HeaderMap) -> Option<(Option<u64>, Option<u64>)> {
     let (first, last) = headers.get(RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?.split_once('-')?;
     let number = |text: &str| if text.is_empty() { Some(None) } else { text.parse::<u64>().ok().map(Some) };
@@ -191,7 +193,7 @@ fn range_header(headers: &HeaderMap) -> Option<(Option<u64>, Option<u64>)> {
     first.zip(last).is_none_or(|(first, last)| first <= last).then_some((first, last))
 }
 
-/// The `Range` header as the offsets of `GETRANGE`.
+/// Converts the `Range` header to `GETRANGE` offsets.
 pub fn range_offsets(headers: &HeaderMap) -> Option<(i64, i64)> {
     let offset = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     match range_header(headers)? {

@@ -1,4 +1,4 @@
-//! Files that `/put_file` must not read although they are below `--files`.
+//! Files that `/put_file` must not read even though they are below `--files`.
 //!
 //! `--files` defaults to the current directory, which is where `catstore token` writes its secrets and where other
 //! nodes often keep their data. A stored file is readable with any read token. The checks use the open file rather
@@ -17,11 +17,12 @@ use std::path::{Path, PathBuf};
 const SCAN_LEN: u64 = 1 << 20;
 /// Text that occurs in PEM, OpenSSH, PGP and PuTTY private keys.
 const KEY_MARKERS: [&[u8]; 3] = [b"PRIVATE KEY-----", b"PRIVATE KEY BLOCK-----", b"PuTTY-User-Key-File-"];
-/// Extensions of key stores, whose contents are not recognized.
+/// File extensions of key stores, which are detected by name rather than by content.
 const KEY_STORE_EXTENSIONS: [&str; 3] = ["p12", "pfx", "jks"];
 
-/// Returns why the regular file `file` must not be stored, if there is a reason. `path` is its resolved path, and
-/// `token_files` are the node's own. Blocks, and leaves `file` positioned at its start.
+/// Returns the reason why the regular file `file` must not be stored, or `None` if it may be stored. `path` is its
+/// resolved path, and `token_files` are the node's own token files. Performs blocking I/O, and leaves `file`
+/// positioned at its start.
 pub fn reason_to_reject(
     mut file: &File,
     path: &Path,
@@ -31,7 +32,7 @@ pub fn reason_to_reject(
     let is_at = |path: &Path| {
         fs::metadata(path).is_ok_and(|other| (other.dev(), other.ino()) == (metadata.dev(), metadata.ino()))
     };
-    // A link in /proc can lead to a deleted file or into another mount namespace, where `path` means nothing.
+    // A link in /proc can lead to a deleted file or into another mount namespace, where `path` is meaningless.
     if rustix::fs::fstatfs(file)?.f_type == rustix::fs::PROC_SUPER_MAGIC || !is_at(path) {
         return Ok(Some("it is in /proc, or is no longer at its path"));
     }

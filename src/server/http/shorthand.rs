@@ -38,7 +38,7 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
         return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
             .hint("send the request to a worker; catstore status lists them"));
     }
-    // The data directory is known once the store is open.
+    // The data directory is not known until the store is open.
     node.check_open()?;
     let Some(root) = node.files_dir().map(ToOwned::to_owned) else {
         let detail = "this worker does not read local files because it was started without --files";
@@ -78,7 +78,7 @@ pub async fn delete(call: Call<'_>) -> Result<HttpResponse> {
 
 /// `/clear/GROUP`: removes every key of a group.
 pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
-    // The empty key stands for all keys.
+    // Checking the empty key verifies that the caller has access to all keys.
     call.caller.check_key(b"")?;
     let group = call.index()?;
     let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
@@ -92,8 +92,8 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Checks that `index` names a group. A group has the index of the worker that created it, so the
-/// index of a clone does not name a group.
+/// Checks that `index` identifies a group. A group takes its index from the worker that created it, so the index of
+/// a worker that joined later as a replica does not identify a group.
 fn check_group(node: &Node, index: u32) -> Result<()> {
     let view = node.view();
     if view.group(index).is_some() || node.group() == Some(index) {

@@ -1,6 +1,6 @@
 //! The `/kv` endpoints: reading, storing, deleting and listing keys, and resumable uploads.
 //!
-//! A client can send a large value in chunks of its own, and resume after a failure:
+//! A client can split a large value into chunks, upload them separately, and resume after a failure:
 //!
 //! | Request | Effect |
 //! |---|---|
@@ -59,7 +59,7 @@ pub async fn read(call: &mut Call<'_>, key: Key) -> Result<HttpResponse> {
     read_part(call, key, offsets).await
 }
 
-/// Implements [`read`]. With `offsets`, the group may return only those bytes.
+/// Implements [`read`]. If `offsets` is set, the group may return just that byte range instead of the whole value.
 async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -> Result<HttpResponse> {
     let (stale, method) = (call.query.is_stale()?, call.request.method());
     let (cursor, limit) = (call.query.text("cursor")?, page_limit(call)?);
@@ -119,7 +119,7 @@ fn is_collection(reply: &Reply) -> bool {
     }
 }
 
-/// The `limit` parameter of a listing or a collection.
+/// Parses the `limit` parameter, which sets the page size when listing keys or reading a collection.
 fn page_limit(call: &mut Call<'_>) -> Result<usize> {
     match call.query.number("limit")?.unwrap_or(DEFAULT_PAGE_LEN) {
         limit @ 1..=MAX_PAGE_LEN => Ok(limit),
@@ -204,7 +204,7 @@ pub async fn delete(mut call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Deletes `key` under the request's condition. `success` builds the response if the key was deleted.
+/// Deletes `key` if the request's condition holds. `success` builds the response if the key was deleted.
 pub async fn remove(
     call: &Call<'_>,
     key: &Key,
@@ -244,7 +244,7 @@ async fn execute(call: &Call<'_>, command: impl Into<Command>, id: Option<String
     Ok(call.node.router.execute(call.caller, transaction, call.options()?).await?.into_reply())
 }
 
-/// The upload that the `upload` parameter names, if there is one.
+/// Returns the upload ID for the `upload` query parameter, if it is present.
 fn upload_id(call: &mut Call<'_>, key: &Key) -> Result<Option<UploadId>> {
     match call.query.text("upload")? {
         Some(name) if !(1..=MAX_UPLOAD_ID_LEN).contains(&name.len()) => {
@@ -261,14 +261,16 @@ pub fn put_arguments(call: &mut Call<'_>, key: Key, content_type: String) -> Res
     Ok(Put { key, content_type, ttl_ms, condition, id })
 }
 
-/// The request's content type in its stored form: empty if there is none, with the encoding on a second line.
+/// Returns the request's content type in its stored form, which is empty if the request has none. The content
+/// encoding, if any, follows on a second line.
 fn content_type(call: &Call<'_>) -> Result<String> {
     let header = |name| check_content_type(&String::from_utf8_lossy(call.header(name).unwrap_or_default()));
     let (content_type, encoding) = (header(CONTENT_TYPE)?, header(CONTENT_ENCODING)?);
     Ok(if encoding.is_empty() { content_type } else { format!("{content_type}\n{encoding}") })
 }
 
-/// The response to a request that stores a value. `success` gets the new version, and whether the key is new.
+/// Builds the response to a request that stores a value. `success` is called with the new version and a flag that
+/// indicates whether the key was created.
 pub fn stored(
     key: &Key,
     reply: &Reply,
@@ -289,7 +291,7 @@ fn empty_success(_version: u64, created: bool) -> HttpResponse {
     HttpResponse::new(if created { StatusCode::CREATED } else { StatusCode::OK })
 }
 
-/// A 412 response. It carries the current version, so that the client can retry without reading the key.
+/// Builds a 412 response. It includes the current version, so that the client can retry without reading the key.
 fn condition_failed(key: &Key, current: Option<u64>) -> HttpResponse {
     let detail = match current {
         Some(version) => format!("{} has version {version}", printable(key)),

@@ -39,9 +39,10 @@ pub const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Events are encoded and passed to actix in pieces of about this size.
 const PIECE_BYTES: usize = 32 << 10;
-/// A stream may hold this much encoded data without being charged. The memory of its connection slot covers it.
+/// A stream may hold this much encoded data without charging it to a memory budget, because the memory set aside
+/// for each connection slot already covers it.
 const UNCHARGED_BYTES: usize = 128 << 10;
-/// Approximate size of an encoded event in addition to its key and value.
+/// Approximate size of an encoded event, excluding its key and value.
 const EVENT_OVERHEAD: usize = 256;
 
 /// Starts a watch. Every write that begins after the response head was sent is part of the stream.
@@ -87,7 +88,8 @@ fn filter(call: &mut Call<'_>) -> Result<Filter> {
     }
 }
 
-/// The header takes precedence, because an `EventSource` reconnects with its original URL.
+/// Returns the cursor to resume from. The `Last-Event-ID` header takes precedence over the `since` parameter,
+/// because an `EventSource` reconnects with its original URL.
 fn cursor(call: &mut Call<'_>) -> Result<Option<Cursor>> {
     match call.header(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => String::from_utf8_lossy(id).parse().map(Some),
@@ -99,7 +101,7 @@ fn cursor(call: &mut Call<'_>) -> Result<Option<Cursor>> {
 async fn interrupted(node: Arc<Node>, connection: Arc<Connection>, read_ahead: Rc<ReadAhead>) {
     // The handler has returned by now, but the connection must not be closed as idle.
     connection.set_busy(true);
-    // Needs no waker of its own: both conditions wake the connection's task, which polls the body.
+    // No waker needs to be registered, because both conditions wake the connection's task, which polls the body.
     let is_over = || read_ahead.is_at_end() || !connection.is_admitted();
     let mut stopping = node.stopping.subscribe();
     tokio::select! {
@@ -119,7 +121,7 @@ struct Sender {
     events: VecDeque<Event>,
     /// Encoded events that have not been sent.
     encoded: Bytes,
-    /// Covers `encoded` if that is large.
+    /// The memory reserved for `encoded`, if it exceeds `UNCHARGED_BYTES`.
     reservation: Option<Reservation>,
     is_last_batch: bool,
 }
@@ -161,7 +163,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Encodes the next events: one that is large, or as many small ones as fit into a piece.
+    /// Encodes the next piece, which holds either one large event or as many small events as fit.
     async fn encode_piece(&mut self) -> Result<Bytes> {
         let (mut piece, mut total, mut changes) = (Vec::new(), 0, 0);
         while let Some(event) = self.events.pop_front() {
@@ -176,7 +178,7 @@ impl Sender {
                 break;
             }
         }
-        // Escaping can make a value six times as long as what the router has accounted for.
+        // Escaping can expand a value to six times the size that the router has accounted for.
         if piece.len() > UNCHARGED_BYTES {
             piece.shrink_to_fit();
             let budget = self.node.reply_memory.for_token(self.caller.token_id);
@@ -187,7 +189,7 @@ impl Sender {
     }
 }
 
-/// The approximate size of an encoded event, without escapes.
+/// Estimates the encoded size of an event, ignoring JSON escaping.
 fn weight(event: &Event) -> usize {
     let EventKind::Change(change) = &event.kind else { return EVENT_OVERHEAD };
     EVENT_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, |value| value.len())

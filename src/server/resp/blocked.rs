@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// By client ID.
+/// The blocked clients, keyed by client ID.
 static BLOCKED: Mutex<BTreeMap<i64, Entry>> = Mutex::new(BTreeMap::new());
 
 struct Entry {
@@ -46,7 +46,7 @@ pub(super) fn count() -> usize {
     BLOCKED.lock().len()
 }
 
-/// Ends the wait of `client`, if `caller` is an admin or has the same token. Returns whether it was waiting.
+/// Unblocks `client` if `caller` is an admin or uses the same token. Returns whether the client was unblocked.
 pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> bool {
     let mut blocked = BLOCKED.lock();
     let is_allowed = |entry: &Entry| caller.role == Role::Admin || entry.token_id == caller.token_id;

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Bounds the reply to `CLIENT LIST`, and the time that it takes on a network thread.
+/// Limits the size of a `CLIENT LIST` reply, and thus the time spent building it on a network thread.
 const MAX_LISTED_CLIENTS: usize = 10_000;
 
-/// By client ID.
+/// The connected clients, keyed by client ID.
 static CLIENTS: Mutex<BTreeMap<i64, Entry>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, PartialEq, Eq)]
@@ -71,12 +71,12 @@ impl Drop for Listing {
     }
 }
 
-/// The reply to `CLIENT INFO`.
+/// Builds the reply to `CLIENT INFO`.
 pub(super) fn describe(session: &Session) -> String {
     Entry::of(session).describe(session.id)
 }
 
-/// The reply to `CLIENT LIST`: the clients with the same token, or all clients for an admin.
+/// Builds the reply to `CLIENT LIST`. Admins see all clients; other callers see only those that use the same token.
 pub(super) fn list(session: &Session) -> Result<String, CommandError> {
     let caller = session.caller()?;
     let clients: Vec<(i64, Entry)> = CLIENTS

@@ -39,7 +39,7 @@ const YIELD_AFTER: Duration = Duration::from_micros(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that a connection may exchange before it authenticates. They are not charged to the memory budgets.
 const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
-/// Small reads keep the replies to an unauthenticated pipeline small.
+/// Maximum size of a read before authentication. This limits how much reply data pipelined requests can generate.
 const ANONYMOUS_READ_BYTES: u64 = 1024;
 const NO_SLOT: &str = "ERR max number of clients reached";
 const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data in flight";
@@ -109,7 +109,8 @@ impl Client {
         }
     }
 
-    /// Updates the connection's admission slot to match its authentication state, and charges for its buffers.
+    /// Updates the connection's admission slot to match its authentication state, and charges its buffers to the
+    /// memory budgets.
     fn check_limits(&mut self) {
         let Client { session, transport, .. } = self;
         if session.closing {
@@ -125,7 +126,7 @@ impl Client {
                 return self.fail(NO_SLOT);
             }
         } else {
-            // `RESET` or a revoked token ends the authentication.
+            // The client is no longer authenticated after `RESET`, or after its token is revoked.
             if session.connection.is_admitted() {
                 session.connection.demote();
                 transport.traffic = 0;
@@ -164,7 +165,7 @@ impl Client {
         while !self.session.closing {
             match self.transport.parser.next(self.session.caller.is_none() && self.session.token.is_empty()) {
                 Ok(Some(arguments)) => {
-                    // Executing the previous request may have taken any amount of time.
+                    // The token may have changed while the previous request was executing.
                     if self.requests != before && self.pending.is_empty() {
                         self.refresh_caller();
                     }
@@ -183,7 +184,8 @@ impl Client {
         Ok(())
     }
 
-    /// Adds a request to the pending pipeline, or executes it after that pipeline.
+    /// Adds a request to the pending pipeline. If the request cannot be pipelined, executes the pending commands
+    /// first and then the request.
     async fn handle(&mut self, arguments: Arguments) -> io::Result<()> {
         self.requests += 1;
         if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
@@ -280,7 +282,7 @@ impl Client {
             return Err(NO_AUTH);
         }
         let Some(spec) = spec else {
-            // These lines mean that a web page is sending an HTTP request to this port.
+            // A `POST` or `Host:` line indicates that a web page is sending an HTTP request to this port.
             let name = &arguments[0];
             self.session.closing |= name.eq_ignore_ascii_case(b"host:") || name.eq_ignore_ascii_case(b"post");
             let rest = arguments[1..].iter().take(20).map(|argument| format!("'{}' ", excerpt(argument)));

@@ -1,4 +1,4 @@
-//! Encodes replies as RESP2 or RESP3, incrementally, so that a large reply is never held twice.
+//! Incrementally encodes replies as RESP2 or RESP3, so that a large reply is never held in memory twice.
 
 use crate::kv::{ChunkedValue, Reply, ValueData, format_double};
 use bytes::Bytes;
@@ -6,16 +6,16 @@ use bytes::Bytes;
 /// Strings longer than this are handed to the caller rather than copied into the buffer.
 const MAX_COPIED_BYTES: usize = 32 << 10;
 
-/// The part of a reply that the caller of [`Encoder::encode`] has to deal with.
+/// The reason why [`Encoder::encode`] returned, which tells the caller what to do next.
 #[derive(Debug)]
 pub(super) enum Step {
     /// The reply is complete.
     Done,
     /// The buffer has reached its limit.
     Full,
-    /// A long bulk string comes next.
+    /// The next element is a long bulk string, which the caller must write.
     Bulk(Bytes),
-    /// A bulk string comes next whose bytes must be fetched.
+    /// The next element is a chunked value, which the caller must fetch and write as a bulk string.
     Chunked(ChunkedValue),
 }
 

@@ -28,7 +28,7 @@ pub(super) fn wrong_arity(command: &str) -> CommandError {
     format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
-/// Returns the HTTP status under which metrics count `reply`. An array counts as its first error.
+/// Maps `reply` to an HTTP status code for use in metrics. An array takes the status of its first error, if any.
 pub(super) fn status_of(reply: &Reply) -> u16 {
     match reply {
         Reply::Error(error) if error.0.starts_with("ERR outcome unknown") => 504,

@@ -1,6 +1,6 @@
 //! An incremental parser for Redis requests: arrays of bulk strings, and inline commands.
 //!
-//! It follows the Redis serialization protocol specification, and uses the error texts of Redis.
+//! It follows the Redis serialization protocol specification, and uses the same error messages as Redis.
 
 use crate::kv::parse_integer;
 use bytes::{Buf, Bytes, BytesMut};
@@ -13,7 +13,7 @@ const MAX_ARGUMENTS: i64 = 1 << 17;
 /// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not
 /// hold on to the memory.
 const MAX_RETAINED_BYTES: usize = 64 << 10;
-/// The number of argument ranges whose allocation is kept between requests.
+/// Maximum capacity of the argument list that is retained between requests.
 const MAX_RETAINED_ARGUMENTS: usize = 64;
 /// Maximum length of an inline command or a length header, in bytes.
 const MAX_LINE_BYTES: usize = 64 << 10;
@@ -140,7 +140,7 @@ impl Parser {
                 let begin = self.position;
                 self.position += length + 1;
                 let end = begin + length - usize::from(length > 0 && rest[length - 1] == b'\r');
-                // Even for an empty line, `begin` is a valid index: that of the terminator.
+                // `begin` is a valid index even for an empty line, where it points at the terminator.
                 Ok(Some(begin..end))
             }
             None if rest.len() > MAX_LINE_BYTES => Err(format!("too big {what}")),

@@ -29,11 +29,11 @@ pub(super) struct Session {
     pub database: u8,
     /// The token that the client authenticated with, or empty.
     pub token: Vec<u8>,
-    /// What that token allowed when it was last checked. `None` if the client is not authenticated.
+    /// The token's permissions as of the last check, or `None` if the client is not authenticated.
     pub caller: Option<Caller>,
     pub resp3: bool,
     pub reply_mode: ReplyMode,
-    /// Whether the connection closes after the pending replies.
+    /// Whether to close the connection once the pending replies have been sent.
     pub closing: bool,
 }
 
@@ -53,8 +53,8 @@ impl Session {
         }
     }
 
-    /// Fails if the token's permissions have changed since `caller` was set. The connection is then closed, because
-    /// it holds commands that were accepted with the old ones.
+    /// Fails if the token's permissions have changed since `caller` was set. The connection is then closed,
+    /// because it has pending commands that were accepted under the old permissions.
     pub(super) fn check_token_unchanged(&self) -> io::Result<()> {
         if self.node.authenticate(&self.token) == self.caller {
             return Ok(());
@@ -62,7 +62,7 @@ impl Session {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
     }
 
-    /// The authenticated client, or a `NOAUTH` error.
+    /// Returns the authenticated caller, or a `NOAUTH` error if the client has not authenticated.
     pub(super) fn caller(&self) -> Result<&Caller, CommandError> {
         self.caller.as_ref().ok_or(NO_AUTH)
     }

@@ -1,8 +1,8 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! `EXEC` sends the queued commands on keys to the router as one transaction, with the watched keys as its
-//! preconditions. Commands on the whole keyspace cannot be part of a transaction, so they are rejected unless
-//! they are the only data access in the `MULTI`.
+//! `EXEC` sends the queued key commands to the router as one transaction, with the watched keys as its
+//! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
+//! rejected unless they are the only data access in the `MULTI`.
 
 use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
@@ -22,22 +22,22 @@ use std::time::Duration;
 
 /// Clients retry after about two seconds without a reply, so a command must be answered sooner.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
-/// The memory that a queued argument or a watched key takes in addition to its bytes.
+/// Memory overhead of a queued argument or a watched key, in bytes.
 const OVERHEAD_BYTES: usize = 64;
-/// Maximum number of arguments of all queued commands together.
+/// Maximum total number of arguments across all queued commands.
 const MAX_QUEUED_ARGUMENTS: usize = 6 * MAX_TRANSACTION_KEYS;
-/// `EXEC` lets other connections run after parsing this many commands.
+/// Number of commands that `EXEC` parses before yielding to other connections.
 const COMMANDS_PER_TURN: usize = 256;
 
 /// A connection's queued commands and watched keys.
 #[derive(Default)]
 pub(super) struct TransactionState {
-    /// The commands since `MULTI`.
+    /// The commands queued since `MULTI`.
     queue: Option<Queue>,
     watched: BTreeMap<Key, Expected>,
     watched_bytes: usize,
-    /// Whether a `WATCH` returned an error. A client that pipelines it with `EXEC` must not run the
-    /// transaction unguarded.
+    /// Whether a `WATCH` returned an error. If the client pipelined `WATCH` and `EXEC`, the transaction must not
+    /// run without its preconditions.
     watch_failed: bool,
     /// The reservation from the node's budget for open transactions. Small transactions need none.
     memory: Option<Reservation>,
@@ -46,20 +46,20 @@ pub(super) struct TransactionState {
 #[derive(Default)]
 struct Queue {
     commands: Vec<(&'static Spec, Arguments)>,
-    /// The total length and number of their arguments.
+    /// The total length and number of the queued commands' arguments.
     bytes: usize,
     arguments: usize,
-    /// Whether a command was rejected, so that `EXEC` must fail. Nothing more is stored then.
+    /// Whether a command was rejected, in which case `EXEC` must fail and no further commands are stored.
     rejected: bool,
 }
 
 impl TransactionState {
-    /// Whether the connection is between `MULTI` and `EXEC`.
+    /// Returns whether the connection is between `MULTI` and `EXEC`.
     pub(super) fn is_open(&self) -> bool {
         self.queue.is_some()
     }
 
-    /// Whether the command is queued rather than executed.
+    /// Returns whether the command is queued rather than executed.
     pub(super) fn queues(&self, spec: &Spec) -> bool {
         let is_control = matches!(spec.handler, Handler::Control(control) if control != Control::Unwatch);
         self.is_open() && !is_control && !spec.allows_anonymous
@@ -268,7 +268,7 @@ async fn execute_queued(
         return Err(Error::new(ErrorCode::BadRequest, detail).hint("send it outside of MULTI"));
     }
 
-    // `None` stands for the next reply of the transaction.
+    // `None` is a placeholder that is filled in with the corresponding reply once the transaction has run.
     let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
     // A command such as `FLUSHALL` cannot be undone, so it runs only when the transaction can no longer abort.
     let mut deferred = None;

@@ -1,9 +1,9 @@
-//! Buffered input and output of a Redis connection.
+//! Buffered input and output for a Redis connection.
 //!
-//! Commands are executed only while the client accepts their replies. Input is still read meanwhile, because
-//! many clients send a whole pipeline before they read anything. Both buffers are charged to the node's
-//! memory budgets. A client that still does not read once the input buffer is full is disconnected by the TCP
-//! user timeout.
+//! Commands are executed only while the client accepts their replies. Input is still read while execution is
+//! paused, because many clients send a whole pipeline before they read anything. Both buffers are charged to the
+//! node's memory budgets. A client that still does not read once the input buffer is full is disconnected by the
+//! TCP user timeout.
 
 use super::encoder::{Encoder, Step, write_line, write_number};
 use super::parser::Parser;
@@ -20,7 +20,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Buffers up to this size are covered by the connection's slot rather than by the memory budgets.
+/// Buffers up to this size are part of the connection's fixed memory allowance and are not charged to the memory
+/// budgets.
 pub(super) const UNCHARGED_BYTES: usize = 64 << 10;
 /// Execution pauses while this much output is unsent.
 const OUTPUT_HIGH_WATER: usize = 64 << 10;
@@ -48,7 +49,7 @@ pub(super) struct Transport {
     pub end_of_input: bool,
     /// Bytes read and written since this counter was last reset.
     pub traffic: usize,
-    /// The size of the requests that were parsed but are not executed yet, in bytes.
+    /// The size of the requests that were parsed but have not been executed yet, in bytes.
     pub pending_request_bytes: usize,
     /// The size of the replies that are complete but not encoded yet, in bytes.
     pub pending_reply_bytes: usize,
@@ -90,17 +91,17 @@ impl Transport {
         }
     }
 
-    /// The number of bytes of output that have not been written yet.
+    /// Returns the number of bytes of output that have not been written yet.
     pub(super) fn unsent(&self) -> usize {
         self.output.len() - self.sent
     }
 
-    /// Whether [`Transport::transfer`] has anything to write or flush.
+    /// Returns whether [`Transport::transfer`] has anything to write or flush.
     pub(super) fn has_output(&self) -> bool {
         self.unsent() > 0 || self.needs_flush
     }
 
-    /// Updates the charge for input. Returns `false` if the budget cannot cover it.
+    /// Updates the memory reservation for buffered input. Returns `false` if the budget cannot cover it.
     pub(super) fn charge_input(&mut self) -> bool {
         let bytes = self.parser.bytes() + self.pending_request_bytes;
         if bytes <= UNCHARGED_BYTES {
@@ -116,7 +117,8 @@ impl Transport {
         memory.grow_to(bytes).is_ok()
     }
 
-    /// Updates the charge for output, which cannot be rejected. Returns `false` if the budget is exceeded.
+    /// Updates the memory reservation for buffered output. The memory is reserved even if that exceeds the
+    /// budget, in which case this returns `false`.
     pub(super) fn charge_output(&mut self) -> bool {
         let bytes = self.output.len() + self.pending_reply_bytes;
         if bytes <= UNCHARGED_BYTES {
@@ -139,7 +141,7 @@ impl Transport {
     ///
     /// # Errors
     ///
-    /// If the connection has to be closed, because the client is gone or the reply cannot be completed.
+    /// Fails if the client has disconnected or the reply cannot be completed. The connection must then be closed.
     pub(super) async fn write_reply(
         &mut self,
         reply: Reply,
@@ -148,7 +150,7 @@ impl Transport {
     ) -> io::Result<()> {
         let mut encoder = Encoder::new(reply, resp3);
         loop {
-            // The futures that wait are boxed, because they are rarely needed and would otherwise enlarge every
+            // The futures below are boxed because they are rarely needed and would otherwise enlarge every
             // connection's future.
             match encoder.encode(&mut self.output, self.sent + OUTPUT_HIGH_WATER) {
                 Step::Done => return Ok(()),
@@ -166,7 +168,7 @@ impl Transport {
         }
     }
 
-    /// Like [`Transport::write_reply`] for a pub/sub message or confirmation.
+    /// Like [`Transport::write_reply`], but for a pub/sub message or confirmation.
     pub(super) async fn write_push(&mut self, elements: Vec<Reply>, resp3: bool) -> io::Result<()> {
         write_number(&mut self.output, if resp3 { b'>' } else { b'*' }, elements.len() as i64);
         for element in elements {
@@ -206,7 +208,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Sends output until execution may continue, reading ahead meanwhile.
+    /// Sends output until execution may continue, reading ahead in the meantime.
     async fn wait_for_client(&mut self) -> io::Result<()> {
         // Only progress on output resets the deadline. Otherwise, a client could hold on to any amount of memory
         // by trickling input.
@@ -244,8 +246,8 @@ impl Transport {
         Some(written.and_then(|count| self.advance(count)))
     }
 
-    /// Waits until some output is written or up to `max_read` bytes are read. Returns whether input arrived or
-    /// ended. Cancel safe.
+    /// Waits until some output is written or up to `max_read` bytes are read. Returns `true` if input was read or
+    /// the end of input was reached. Cancel safe.
     pub(super) async fn transfer(&mut self, max_read: u64) -> io::Result<bool> {
         let (unsent, may_read) = (&self.output[self.sent..], max_read > 0 && !self.end_of_input);
         let buffer = &mut self.parser.buffer;
@@ -299,7 +301,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Frees the output buffer's excess capacity if it is empty.
+    /// If the output buffer is empty, frees its excess capacity.
     pub(super) fn trim(&mut self) {
         if self.output.is_empty() {
             self.output.shrink_to(UNCHARGED_BYTES);

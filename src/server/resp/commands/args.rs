@@ -17,7 +17,7 @@ pub(in crate::server::resp) struct Args<'a> {
     pub(super) database: u8,
     /// The client's token, which owns the scripts that it loads.
     pub(super) token_id: Option<u64>,
-    /// Whether the arguments may name a script to load or run.
+    /// Whether the request is allowed to load or run a script.
     pub(super) allows_scripts: bool,
 }
 
@@ -41,7 +41,7 @@ impl<'a> Args<'a> {
         Args { arguments, database: session.database, token_id, allows_scripts: session.node.allows_scripts }
     }
 
-    /// The arguments of a command that a script calls.
+    /// Wraps the arguments of a command that is called from a script.
     pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
         Args { arguments, database, token_id: None, allows_scripts: false }
     }
@@ -100,7 +100,7 @@ impl<'a> Args<'a> {
         integer.filter(|integer| *integer >= min).ok_or(CommandError::new(error))
     }
 
-    /// Parses the timeout of a blocking command, which is in seconds, as milliseconds. 0 means no limit.
+    /// Parses the timeout of a blocking command and converts it from seconds to milliseconds. 0 means no limit.
     pub(super) fn timeout_ms(&self, index: usize) -> Result<u64, CommandError> {
         let seconds = parse_double(self.get(index))
             .ok_or(CommandError::new("ERR timeout is not a float or out of range"))?;
@@ -110,7 +110,7 @@ impl<'a> Args<'a> {
         is_valid.then_some(timeout as u64).ok_or(CommandError::new("ERR timeout is negative"))
     }
 
-    /// Parses the argument at `index` as the number of a database.
+    /// Parses the argument at `index` as a database number.
     pub(super) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
         let database = u8::try_from(self.integer(index)?).ok().filter(|database| *database < DATABASE_COUNT);
         database.ok_or(CommandError::new("ERR DB index is out of range"))
@@ -151,7 +151,8 @@ impl<'a> Args<'a> {
         Ok(options)
     }
 
-    /// Parses `[count [with]]`, which follows the key, into the count and whether the option `with` is present.
+    /// Parses the `[count [option]]` arguments that follow the key, where `with` is the name of the option, such as
+    /// `WITHVALUES`. Returns the count and whether the option is present.
     pub(super) fn random_count(&self, with: &str) -> Result<Option<(i64, bool)>, CommandError> {
         if self.len() < 3 {
             return Ok(None);
@@ -180,7 +181,8 @@ impl<'a> Args<'a> {
         format!("ERR unknown subcommand '{}'. Try {} HELP.", excerpt(self.get(1)), self.option(0)).into()
     }
 
-    /// Limits the arguments of commands whose reply or running time grows with their number.
+    /// Rejects a request with too many arguments. Used by commands whose reply size or running time grows with the
+    /// number of arguments.
     pub(super) fn check_count(&self) -> Result<(), CommandError> {
         const MAX_ARGUMENTS: usize = 1024;
         if self.len() - 1 > MAX_ARGUMENTS {

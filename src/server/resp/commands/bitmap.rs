@@ -15,7 +15,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("setbit", 4, "write denyoom", ONE_KEY, bit),
 ];
 
-/// Parses a position that is a multiple of `unit` bits. The longest string has 2^32 bits.
+/// Parses an offset given in units of `unit` bits, and returns it in bits. A string has at most 2^32 bits.
 fn offset(text: &[u8], unit: u8) -> Result<u32, CommandError> {
     let offset = parse_integer(text).and_then(|index| u32::try_from(index).ok()?.checked_mul(unit.into()));
     offset.ok_or(CommandError::new("ERR bit offset is not an integer or out of range"))

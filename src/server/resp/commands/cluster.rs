@@ -14,7 +14,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("readwrite", 1, "loading stale fast", |_, _| Ok(Reply::Ok)),
 ];
 
-/// A node's name in a Redis cluster: 40 hexadecimal digits.
+/// Returns the Redis Cluster ID of a node, which consists of 40 hexadecimal digits.
 fn node_id(view: &ClusterView, index: u32) -> String {
     format!("{:0<32.32}{index:08x}", view.cluster)
 }
@@ -26,17 +26,17 @@ pub(super) fn host_and_port(address: &str) -> (&str, i64) {
 
 /// Whether a majority of the group's voters is up.
 fn has_quorum(group: &GroupView, down: &BTreeSet<u32>) -> bool {
-    // A node that does not know the voters yet assumes that every member is one.
+    // If the voters are not known yet, treat every member as a voter.
     let knows_voters = group.members.iter().any(|member| member.voter);
     let voters = group.members.iter().filter(|member| member.voter || !knows_voters);
     2 * voters.clone().filter(|member| !down.contains(&member.index)).count() > voters.count()
 }
 
-/// The workers of the single shard that cluster clients see, its primary first.
+/// Returns the workers of the single shard that cluster clients see, starting with the primary.
 ///
-/// Every node serves the whole keyspace, so with one primary per group, a client that adds up `DBSIZE`, `KEYS`
-/// or `SCAN` over all primaries would see every key several times. The primary is the first live leader of a
-/// group with slots. It does not depend on which node is asked.
+/// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
+/// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
+/// live leader of a group that owns slots, regardless of which node is queried.
 fn shard_members<'a>(view: &'a ClusterView, down: &BTreeSet<u32>) -> Vec<&'a MemberView> {
     let workers =
         view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));

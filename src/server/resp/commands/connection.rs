@@ -127,7 +127,7 @@ fn log_in(session: &mut Session, token: &[u8]) -> CommandResult {
         return Err(format!("ERR {error}").into());
     }
     session.caller = Some(caller);
-    // Without a token file any password is accepted, and none needs to be checked again.
+    // Without a token file, any password is accepted, so there is no need to keep it for later checks.
     if session.node.tokens.is_some() {
         session.token = token.to_vec();
     }

@@ -40,9 +40,9 @@ const MAX_KEYS_REPLY_BYTES: usize = 64 << 20;
 const KEY_OVERHEAD: usize = 64;
 /// Maximum number of keys that are fetched at a time.
 const MAX_PAGE_KEYS: usize = 10_000;
-/// Enough to escape every byte of the longest key.
+/// Maximum length of a pattern. This is enough to escape every byte of the longest key.
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_LEN;
-/// The matching budget for one page, which holds at most 1 MiB of keys.
+/// Maximum number of pattern matching steps per page. A page holds at most 1 MiB of keys.
 const MAX_MATCH_STEPS: usize = 16 << 20;
 /// How long a command may keep fetching pages.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,7 +155,7 @@ impl<'a> Listing<'a> {
         let random = random_u64()?;
         let mut keys = self.page(b"", Some(vec![random as u8]), 100).await?.keys;
         let mut after = None;
-        // A page that holds only expired keys is empty without being the last one.
+        // A page can be empty even though more pages follow, if all of its keys have expired.
         while keys.is_empty() {
             Page { keys, after } = self.page(b"", after, 100).await?;
             if after.is_none() {
@@ -192,7 +192,7 @@ impl<'a> Listing<'a> {
         if page.keys.is_empty() || &pattern[prefix.len()..] == b"*" {
             return Ok(page);
         }
-        // Matching runs off the network thread, and shares the limit on concurrent listings.
+        // Matching runs off the network thread, and counts toward the limit on concurrent listings.
         let (permit, pattern) =
             (self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?, pattern.to_vec());
         blocking(move || {

@@ -97,7 +97,7 @@ const fn row(
     Spec { name, arity, flags, keys, role, allows_anonymous: has_flag(flags, "no_auth"), handler }
 }
 
-/// A row for a command on keys. It needs the write role unless it has the `readonly` flag.
+/// Creates a row for a command on keys. The command requires the write role unless it has the `readonly` flag.
 const fn data(
     name: &'static str,
     arity: i64,
@@ -108,7 +108,7 @@ const fn data(
     row(name, arity, flags, keys, Handler::Data(parse))
 }
 
-/// A row for a command that the session answers.
+/// Creates a row for a command that is answered from the state of the session or the node.
 const fn session(
     name: &'static str,
     arity: i64,
@@ -187,7 +187,7 @@ pub(super) async fn execute_locally(
     match spec.handler {
         Handler::Session(run) => run(session, &args),
         Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
-        // Only `UNWATCH` gets here, inside a transaction. `EXEC` forgets the watched keys anyway.
+        // This is only reached by `UNWATCH` inside a transaction. `EXEC` clears the watched keys anyway.
         Handler::Control(_) => Ok(Reply::Ok),
         Handler::Data(_) => Err(format!("ERR '{}' cannot be executed here", spec.name).into()),
     }
@@ -200,12 +200,12 @@ impl Spec {
     }
 }
 
-/// A bulk string.
+/// Creates a bulk string reply.
 fn bulk(bytes: impl Into<Vec<u8>>) -> Reply {
     Reply::Bytes(bytes.into().into())
 }
 
-/// A map with constant field names.
+/// Creates a map reply with constant field names.
 fn fields<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect())
 }

@@ -1,4 +1,4 @@
-//! Pub/sub commands. The connection itself executes those that change its subscriptions.
+//! Pub/sub commands. Commands that change subscriptions are executed by the `connection` module instead.
 
 use super::{Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, data, row, session};
 use crate::access::Role;

@@ -1,7 +1,7 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`, and the parser for the commands that scripts call.
 //!
-//! The node that a client is connected to remembers the text of its scripts, and sends it to the leader with each
-//! call. [`crate::kv`] runs it there.
+//! The node that a client is connected to caches the source of the client's scripts, and sends the source to the
+//! leader with each call. The leader then runs the script in [`crate::kv`].
 
 use super::{
     Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// The limits of one token's cache. Beyond them, the least recently used scripts are evicted.
+/// Per-token cache limits. When either is exceeded, the least recently used scripts are evicted.
 const MAX_CACHED_SCRIPTS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
 

@@ -35,10 +35,10 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("wait", 3, "noscript", wait),
 ];
 
-/// Maximum length of a `CONFIG GET` pattern, and the matching budget of one command.
+/// Maximum length of a `CONFIG GET` pattern, and maximum number of pattern matching steps per command.
 const MAX_CONFIG_PATTERN_BYTES: usize = 256;
 const MAX_CONFIG_MATCH_STEPS: usize = 1 << 18;
-/// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must be prompt.
+/// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must reply quickly.
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read-only parameters that clients and monitoring tools query with `CONFIG GET`.
@@ -75,8 +75,8 @@ fn replication_info(node: &Node) -> String {
     format!("role:{role} raft_role:{raft_role} connected_slaves:0")
 }
 
-/// `WAIT REPLICAS TIMEOUT`: the number of followers that are certain to have every acknowledged write. That is
-/// a majority of the voters, less the leader, in the smallest group.
+/// `WAIT REPLICAS TIMEOUT`. Returns the number of followers that are guaranteed to have each acknowledged write,
+/// which is the quorum size of the smallest group minus one for the leader.
 fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
     args.integer(1).and(args.integer(2))?;
     let view = session.node.current_view();
@@ -153,7 +153,7 @@ fn command(_: &mut Session, args: &Args<'_>) -> CommandResult {
     })
 }
 
-/// `INFO [SECTION ...]`. A figure that catstore does not track, or cannot determine now, is omitted.
+/// `INFO [SECTION ...]`. Fields that catstore does not track, or cannot currently determine, are omitted.
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let names: Vec<String> = (1..args.len()).map(|index| args.option(index)).collect();

@@ -106,7 +106,7 @@ struct TrimOptions {
 }
 
 impl TrimOptions {
-    /// Returns the options and the index of the first argument that is not one.
+    /// Parses the options, and returns them with the index of the first non-option argument.
     fn parse(args: &Args<'_>, is_add: bool) -> Result<(TrimOptions, usize), CommandError> {
         let (mut options, mut index) = (TrimOptions::default(), 2);
         while index < args.len() {

@@ -145,7 +145,7 @@ fn time_unit(option: &str) -> Option<TimeUnit> {
     }
 }
 
-/// Parses the TTL of a value that is being stored, which must be positive.
+/// Parses the TTL of a value that is being stored. The TTL must be positive.
 fn ttl(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Ttl, CommandError> {
     if args.integer(index)? <= 0 {
         return Err(args.invalid_expiry());

@@ -1,4 +1,4 @@
-//! Waits for a blocking command while watching the connection.
+//! Waits for a blocking command to complete while monitoring the connection.
 
 use super::Client;
 use super::pubsub::next_delivery;
@@ -26,8 +26,8 @@ enum Interruption {
 }
 
 impl Client {
-    /// Executes a blocking command, and sends the earlier replies meanwhile. Returns `None` if the connection is
-    /// to be closed without a reply.
+    /// Executes a blocking command, and sends the replies to earlier commands while it waits. Returns `None` if the
+    /// connection should be closed without a reply.
     pub(super) async fn block(&mut self, command: Command) -> io::Result<Option<Reply>> {
         let node = Arc::clone(&self.session.node);
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;

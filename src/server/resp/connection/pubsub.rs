@@ -123,7 +123,7 @@ impl Client {
             };
             let count = Reply::Integer(subscriber.count() as i64);
             if !subscribes {
-                // No message may follow the confirmation.
+                // Deliver queued messages first, because none may be sent after the unsubscribe confirmation.
                 self.deliver_messages().await?;
             }
             let resp3 = self.session.resp3;
@@ -149,7 +149,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the connection has to be closed, because the client is too slow or its permissions have changed.
+    /// Fails if the connection must be closed because the client is too slow or its permissions have changed.
     pub(super) async fn deliver_messages(&mut self) -> io::Result<()> {
         let Client { session, transport, subscriber: Some(subscriber), .. } = self else { return Ok(()) };
         let caller = session.node.authenticate(&session.token);
