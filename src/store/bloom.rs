@@ -38,8 +38,8 @@ struct Layer {
 }
 
 impl BloomFilter {
-    /// Creates an empty filter whose layers take at most `max_layer_bytes` each. It reports no row as absent
-    /// until [`BloomFilter::mark_complete`] is called.
+    /// Creates an empty filter whose layers take at most `max_layer_bytes` each. It does not report any row as
+    /// absent until [`BloomFilter::mark_complete`] is called.
     pub(super) fn new(max_layer_bytes: usize) -> BloomFilter {
         BloomFilter {
             layers: Default::default(),
@@ -56,7 +56,7 @@ impl BloomFilter {
         self.complete.store(true, Release);
     }
 
-    /// Whether the filter has overflowed. A full filter reports no row as absent.
+    /// Returns whether the filter has overflowed. A full filter never reports a row as absent.
     pub(super) fn is_full(&self) -> bool {
         self.full.load(Relaxed)
     }

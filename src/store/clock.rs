@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Monotonic time in milliseconds, used for leases. On Linux this is `CLOCK_BOOTTIME`, which keeps running
-/// while the machine is suspended.
+/// Returns the monotonic time in milliseconds, used for leases. On Linux this is `CLOCK_BOOTTIME`, which keeps
+/// running while the machine is suspended.
 pub fn now_ms() -> u64 {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
@@ -13,7 +13,7 @@ pub fn now_ms() -> u64 {
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
 
-/// Wall-clock time in milliseconds since the Unix epoch. It may be inaccurate and can jump in either
+/// Returns the wall-clock time in milliseconds since the Unix epoch. It may be inaccurate and can jump in either
 /// direction.
 pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)

@@ -28,7 +28,7 @@ const BOOT_ID_VARIABLE: &str = "CATSTORE_BOOT_ID";
 
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const STATE_DIR: &str = "state";
-/// How long closing the state waits for readers. Reads are short, so a scan that exceeds this is stuck.
+/// How long to wait for readers when closing the state. Reads are short, so a scan that exceeds this is stuck.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open data directory.
@@ -65,7 +65,7 @@ impl DataDir {
     /// - [`ErrorCode::Io`] if the directory cannot be created or written.
     pub fn open(path: &Path, role: Role) -> Result<DataDir> {
         let path = ensure_dir(path)?;
-        // Starting creates files, so release the inode reserve if the file system is short of inodes.
+        // Startup creates files, so release the inode reserve if the file system is short of inodes.
         fs_util::free_space_with_reserve(&path, fs_util::MIN_FREE_INODES)?;
         // Check before locking, so that no lock file is left in an unrelated directory.
         let identity_path = path.join(identity::FILE_NAME);
@@ -136,7 +136,7 @@ impl DataDir {
         Ok(new_run_id)
     }
 
-    /// Durably increments the start count again after a master has confirmed the current start with a delay.
+    /// Durably increments the start count again when a master's confirmation of the current start was delayed.
     /// Otherwise, a copy of the directory made before the confirmation could register with the same start count.
     ///
     /// Returns the new count, or `None` if no start is pending.
@@ -180,9 +180,9 @@ impl DataDir {
     /// Makes member `id` the only voter and starts `incarnation` of the group from this replica. The data is
     /// not modified.
     ///
-    /// A crash during this call can leave [`Identity::pending_promotion`] set, in which case the node must
-    /// repeat the promotion before it serves. A partial promotion would produce a single voter without
-    /// fencing the old members.
+    /// A crash during this call can leave [`Identity::pending_promotion`] set, in which case the node must repeat
+    /// the promotion before it serves requests. A partial promotion would produce a single voter without fencing
+    /// the old members.
     ///
     /// # Errors
     ///
@@ -327,7 +327,8 @@ impl DataDir {
     }
 
     /// Durably replaces the group's membership with `id` as the only member, to recover a group that has
-    /// permanently lost its quorum. The stores must be closed. Counts as a start unless one is in progress.
+    /// permanently lost its quorum. The stores must be closed. Increments the start count unless the current
+    /// start has already been counted.
     ///
     /// The log entries and the index of the membership entry are unchanged. Any later membership changes in
     /// the log refer to the old membership, and the caller must ensure that they have no effect.

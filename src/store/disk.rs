@@ -1,4 +1,4 @@
-//! The file system interface of the Raft log and the value log.
+//! The file system interface used by the Raft log and the value log.
 //!
 //! Production uses [`SystemDisk`]. The simulator substitutes a disk that injects I/O errors and loses, tears
 //! and reorders unsynced writes.
@@ -26,13 +26,13 @@ pub trait Disk: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Syncs the directory, which makes earlier creations, renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// The full path of a file, for error messages.
+    /// Returns the full path of a file, for error messages.
     fn path(&self, name: &str) -> PathBuf;
 }
 
 /// An open file.
 pub trait DiskFile: Send + Sync {
-    /// The file size in bytes.
+    /// Returns the file size in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Fills `bytes` from `offset` and returns the number of bytes read, which is short only at end of file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;

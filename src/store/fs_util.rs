@@ -92,7 +92,8 @@ pub(super) fn reserve_inodes(dir: &Path) {
     }
 }
 
-/// The file that is locked with `flock` while the directory is in use. It names the process that holds it.
+/// The file that is locked with `flock` while the directory is in use. It contains the ID of the process that
+/// holds the lock.
 pub(super) const LOCK_FILE: &str = "LOCK";
 
 /// The two `flock` locks that a node holds on its data directory.
@@ -141,8 +142,9 @@ pub(super) fn lock_stores(dir: &Path) -> Result<File> {
     }
 }
 
-/// Takes the stores lock of `dir` in shared mode, without modifying the directory. This succeeds if its node
-/// is stopped or closed, and keeps any node from opening the stores until the returned file is closed.
+/// Takes the stores lock of `dir` in shared mode, without modifying the directory. This succeeds if the node that
+/// owns the directory is stopped or closed, and keeps any node from opening the stores until the returned file is
+/// closed.
 ///
 /// # Errors
 ///

@@ -4,8 +4,9 @@
 //! about half of all bytes are still garbage, it *relocates* the live values of the sparsest files to new
 //! files, so that the sparse files can be deleted too.
 //!
-//! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until
-//! the new copy is synced, and a file is deleted only after the rows that stopped referencing it are flushed.
+//! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until the
+//! new copy is synced, and a file is deleted only after the updates that removed all references to it have been
+//! flushed.
 
 use super::record;
 use super::state::{Batch, State, scan_kinds};
@@ -14,7 +15,7 @@ use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// Garbage that is tolerated regardless of the amount of live data, in bytes.
+/// Amount of garbage that is tolerated regardless of the amount of live data, in bytes.
 pub const GARBAGE_ALLOWANCE: u64 = 64 << 20;
 /// Maximum number of rows relocated in one batch.
 const MAX_BATCH_ROWS: usize = 1000;
@@ -22,11 +23,11 @@ const MAX_BATCH_ROWS: usize = 1000;
 const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Estimated memory overhead of a buffered row, in bytes.
 const ROW_OVERHEAD: usize = 96;
-/// Maximum bytes of rows that are buffered in order to read their values in disk order.
+/// Maximum total size, in bytes, of the rows that are buffered in order to read their values in disk order.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Number of values to prefetch ahead of the one being read.
 const PREFETCH_DEPTH: usize = 8;
-/// Bytes to relocate before scanning the index again.
+/// Number of bytes to relocate before scanning the index again.
 const BYTES_PER_ROUND: u64 = 128 << 20;
 /// `COPY` makes rows share a value. A shared value of at least this size is counted and relocated once instead of
 /// once per row.
@@ -105,7 +106,7 @@ pub struct GcOptions {
     /// The value of [`super::value_log::ValueLog::install_count`], read while the `State` being collected was
     /// still the current one.
     pub install_count: u64,
-    /// Garbage that is tolerated regardless of the amount of live data, in bytes.
+    /// Amount of garbage that is tolerated regardless of the amount of live data, in bytes.
     pub garbage_allowance: u64,
     /// Scan the index even if the value log has grown little, for example after a bulk delete.
     pub force_scan: bool,
@@ -147,8 +148,8 @@ pub fn collect(
         }
         // Small values are stored inline, so even recently written files may contain nothing live.
         let (total, (last_total, last_live)) = (files.values().sum::<u64>(), values.last_gc_scan());
-        // Assume that everything written since the last scan is garbage, but require some growth so that a
-        // fruitless scan is not repeated immediately.
+        // Assume that everything written since the last scan is garbage, but require some growth so that a scan
+        // that found no garbage is not repeated immediately.
         let scan_threshold = (last_live + allowed_garbage(last_live))
             .clamp(last_total + last_total / 16, last_total + last_total / 4)
             .max(last_total + garbage_allowance);

@@ -142,7 +142,7 @@ impl Generations for LevelDbGenerations {
     }
 }
 
-/// The directory of generation `number`.
+/// Returns the directory of generation `number`.
 pub(super) fn generation_path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{number:06}"))
 }
@@ -157,8 +157,8 @@ fn make_durable(state: &LevelDbState) -> Result<()> {
 /// Closes and deletes a generation once its last reader is gone.
 ///
 /// The cache is cleared first, because an in-flight snapshot transfer may keep the generation open for a long
-/// time. Closing waits for compaction and deleting is slow, so both run on a dedicated thread rather than on
-/// the last reader's.
+/// time. Closing waits for compaction and deleting is slow, so both run on a dedicated thread rather than on the
+/// thread of the last reader.
 fn retire(mut state: Arc<LevelDbState>) {
     spawn("remove-generation", move || {
         state.clear_cache();

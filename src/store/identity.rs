@@ -60,12 +60,12 @@ pub struct Identity {
     /// The incarnation that an unfinished promotion is starting. Set before the membership is changed and
     /// cleared when the promotion completes.
     pub pending_promotion: Option<u64>,
-    /// The incarnation that was started from this directory, with or without existing data. The node does not
-    /// serve until the masters have told it which slots it owns.
+    /// The incarnation that was started by promoting this node, whether or not it had any data. The node does not
+    /// serve requests until the masters have told it which slots it owns.
     pub promoted_incarnation: Option<u64>,
     /// Whether `log/` and `state/` have been fully created. Until then, their contents are ignored.
     pub bootstrapped: bool,
-    /// The number of starts. Masters use it to detect a stale copy of the directory.
+    /// The number of times the node has started. Masters use it to detect a stale copy of the directory.
     pub start_count: u64,
     /// The run ID of a start that no master has confirmed yet. The next start reuses it and does not
     /// increment `start_count`. This way, an interrupted start is not mistaken for a copy of the directory,

@@ -1,9 +1,8 @@
 //! Offline verification of a data directory, as used by `catstore verify --data`.
 //!
-//! Inspection never modifies the directory: it does not increment the start count or open any
-//! file for writing. LevelDB
-//! writes to any directory that it opens, but never changes an existing table. It is therefore opened on a
-//! temporary directory that holds symlinks to the tables and copies of the small metadata files.
+//! Inspection never modifies the directory: it does not increment the start count or open any file for writing.
+//! LevelDB writes to any directory that it opens, but never changes an existing table. It is therefore opened on
+//! a temporary directory that holds symlinks to the tables and copies of the small metadata files.
 
 use super::disk::SystemDisk;
 use super::generation::generation_path;
@@ -215,7 +214,7 @@ pub(crate) fn verify_value(
     Ok(())
 }
 
-/// Reads the rows of a collection. Those of the index space have no checksum of their own, but listing them
+/// Reads the rows of a collection. Rows in the index space have no checksum of their own, but listing them
 /// verifies the LevelDB blocks that hold them.
 fn verify_members(
     slot: u16,

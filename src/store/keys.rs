@@ -78,7 +78,7 @@ pub const SESSIONS: RowRange = (&[SESSION], &[SESSION + 1]);
 /// Markers for chunks and collection rows that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
 
-/// Where the slot of a row is found.
+/// Describes how the slot of a row is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotSource {
     /// The row belongs to the group as a whole.
@@ -100,7 +100,7 @@ pub struct RowKind {
     pub range: RowRange,
     /// The value is a [record](super::record), so it may point into the value log.
     pub holds_value: bool,
-    /// Where the row's slot is found.
+    /// How the row's slot is determined.
     pub slot: SlotSource,
     /// The row is copied when its slot migrates. Rows that are derived from others are rebuilt instead.
     pub migrates: bool,
@@ -115,7 +115,7 @@ pub struct RowKind {
 }
 
 impl RowKind {
-    /// A replicated row that belongs to the group as a whole.
+    /// Creates a kind for replicated rows that belong to the group as a whole.
     const fn group(name: &'static str, range: RowRange) -> RowKind {
         RowKind {
             name,
@@ -130,18 +130,18 @@ impl RowKind {
         }
     }
 
-    /// A row that moves with its slot.
+    /// Creates a kind for rows that migrate with their slot.
     const fn slotted(name: &'static str, range: RowRange, slot: SlotSource) -> RowKind {
         RowKind { slot, migrates: true, purged: true, ..RowKind::group(name, range) }
     }
 
-    /// A row that holds a client's data.
+    /// Creates a kind for rows that hold client data.
     const fn data(name: &'static str, range: RowRange, slot: SlotSource) -> RowKind {
         RowKind { holds_value: true, in_backups: true, ..RowKind::slotted(name, range, slot) }
     }
 }
 
-/// The range of rows that start with the given bytes.
+/// Expands to the range of rows that start with the given bytes.
 macro_rules! prefixed {
     ($first:expr) => {
         (&[$first], &[$first + 1])
@@ -185,7 +185,7 @@ pub static ROW_KINDS: [RowKind; 19] = [
 /// Selects kinds of rows, for example `|kind| kind.migrates`.
 pub type KindFilter = fn(&RowKind) -> bool;
 
-/// The kind of `row`, or `None` if its prefix is unknown.
+/// Returns the kind of `row`, or `None` if its prefix is unknown.
 pub fn kind_of(row: &[u8]) -> Option<&'static RowKind> {
     let first = row.first()?;
     ROW_KINDS.iter().find(|kind| match kind.range.0 {
@@ -194,7 +194,7 @@ pub fn kind_of(row: &[u8]) -> Option<&'static RowKind> {
     })
 }
 
-/// The ranges of the kinds that match `filter`, in ascending order. Adjacent ranges are merged.
+/// Returns the ranges of the kinds that match `filter`, in ascending order. Adjacent ranges are merged.
 pub fn ranges(filter: KindFilter) -> Vec<RowRange> {
     let mut ranges: Vec<RowRange> = Vec::new();
     for kind in ROW_KINDS.iter().filter(|kind| filter(kind)) {
@@ -212,7 +212,7 @@ pub fn ranges_from(filter: KindFilter, from: &[u8]) -> Vec<(&[u8], &'static [u8]
     clipped.filter(|(start, end)| start < end).collect()
 }
 
-/// The slot of a row, if its key determines one.
+/// Returns the slot of a row, if its key determines one.
 pub fn slot_of(row: &[u8]) -> Option<u16> {
     match kind_of(row)?.slot {
         SlotSource::UserKey => record_key(row).or_else(|| Some(decode_expiry(row)?.1)).map(slots::slot),
@@ -221,7 +221,7 @@ pub fn slot_of(row: &[u8]) -> Option<u16> {
     }
 }
 
-/// Whether `row` is local to this replica. Snapshots and digests skip such rows.
+/// Returns whether `row` is local to this replica. Snapshots and digests skip such rows.
 pub fn is_local(row: &[u8]) -> bool {
     kind_of(row).is_some_and(|kind| kind.local)
 }
@@ -241,7 +241,7 @@ pub fn decode_applied(counters: &[u8]) -> crate::error::Result<(u64, u64)> {
     })
 }
 
-/// The row that holds the record for `key`.
+/// Returns the row that holds the record for `key`.
 pub fn record(key: &[u8]) -> Vec<u8> {
     with_prefix(RECORD, &[key])
 }
@@ -251,12 +251,12 @@ pub fn record_key(row: &[u8]) -> Option<&[u8]> {
     row.strip_prefix(&[RECORD])
 }
 
-/// Whether `row` uses the record format, and so may point into the value log.
+/// Returns whether `row` uses the record format, and so may point into the value log.
 pub fn holds_value(row: &[u8]) -> bool {
     kind_of(row).is_some_and(|kind| kind.holds_value)
 }
 
-/// The row of an upload's chunk. Chunks are numbered from 0.
+/// Returns the row of an upload's chunk. Chunks are numbered from 0.
 pub fn chunk(slot: u16, upload: u64, number: u32) -> Vec<u8> {
     with_prefix(CHUNK, &[&slot.to_be_bytes(), &upload.to_be_bytes(), &number.to_be_bytes()])
 }
@@ -291,7 +291,7 @@ impl Space {
 /// The number of bytes that precede the subkey in a collection's row.
 pub const MEMBER_PREFIX_LEN: usize = 1 + 2 + 8;
 
-/// A row of the collection `id`.
+/// Returns the row for `subkey` in collection `id`.
 pub fn member(space: Space, slot: u16, id: u64, subkey: &[u8]) -> Vec<u8> {
     with_prefix(space.prefix(), &[&slot.to_be_bytes(), &id.to_be_bytes(), subkey])
 }
@@ -305,7 +305,7 @@ pub fn decode_member(row: &[u8]) -> Option<(Space, u16, u64, &[u8])> {
     Some((space, u16::from_be_bytes(*slot), u64::from_be_bytes(*id), subkey))
 }
 
-/// The row of an upload in progress. The client chooses `name`.
+/// Returns the row of an upload in progress. The client chooses `name`.
 pub fn upload(slot: u16, name: &[u8; 16]) -> Vec<u8> {
     with_prefix(UPLOAD, &[&slot.to_be_bytes(), name])
 }
@@ -315,27 +315,27 @@ pub fn upload_name(row: &[u8]) -> Option<&[u8; 16]> {
     row.strip_prefix(&[UPLOAD])?.last_chunk()
 }
 
-/// The row that counts the unfinished uploads of `tenant`.
+/// Returns the row that counts the unfinished uploads of `tenant`.
 pub fn upload_count(tenant: u64) -> Vec<u8> {
     with_prefix(META, &[&[UPLOAD_COUNT], &tenant.to_be_bytes()])
 }
 
-/// The row that counts the sessions of `tenant`.
+/// Returns the row that counts the sessions of `tenant`.
 pub fn session_count(tenant: u64) -> Vec<u8> {
     with_prefix(META, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
 }
 
-/// The row that stores where the next cleanup of `rows` resumes.
+/// Returns the row that stores the position at which the next cleanup pass over `rows` resumes.
 pub fn cleanup_cursor(rows: RowRange) -> Vec<u8> {
     with_prefix(META, &[&[CLEANUP_CURSOR], rows.0])
 }
 
-/// Whether `row` is an upload row.
+/// Returns whether `row` is an upload row.
 pub fn is_upload(row: &[u8]) -> bool {
     row.first() == Some(&UPLOAD)
 }
 
-/// The row that marks an upload's chunks for deletion.
+/// Returns the row that marks an upload's chunks for deletion.
 pub fn garbage(slot: u16, upload: u64) -> Vec<u8> {
     with_prefix(GARBAGE, &[&slot.to_be_bytes(), &upload.to_be_bytes()])
 }
@@ -352,7 +352,7 @@ pub fn decode_slot(row: &[u8]) -> Option<u16> {
     row[kind.range.0.len()..].first_chunk().map(|slot| u16::from_be_bytes(*slot))
 }
 
-/// The row that counts the keys of `database` in `slot`.
+/// Returns the row that counts the keys of `database` in `slot`.
 pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
     with_prefix(META, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
 }
@@ -363,7 +363,7 @@ pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
     (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
 }
 
-/// The ranges of record rows that make up Redis database `database` (0 to 15).
+/// Returns the ranges of record rows that make up Redis database `database` (0 to 15).
 pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     let first = |database: u8| with_prefix(RECORD, &[&DATABASE_MARKER, &[database]]);
     match database {
@@ -372,7 +372,7 @@ pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     }
 }
 
-/// The range of record rows whose user key starts with `prefix`.
+/// Returns the range of record rows whose user key starts with `prefix`.
 pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let from = record(prefix);
     let mut to = from.clone();
@@ -385,7 +385,7 @@ pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (from, to)
 }
 
-/// The row that schedules `key` to expire at `milliseconds` on the group's clock.
+/// Returns the row that schedules `key` to expire at `milliseconds` on the group's clock.
 pub fn expiry(milliseconds: u64, key: &[u8]) -> Vec<u8> {
     with_prefix(EXPIRY, &[&milliseconds.to_be_bytes(), key])
 }
@@ -396,18 +396,18 @@ pub fn decode_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*time), key))
 }
 
-/// The range of expiry rows up to and including `milliseconds`.
+/// Returns the range of expiry rows up to and including `milliseconds`.
 pub fn expiries_until(milliseconds: u64) -> (Vec<u8>, Vec<u8>) {
     (vec![EXPIRY], upper_bound(EXPIRY, milliseconds))
 }
 
-/// The row that stores the last request of `session`.
+/// Returns the row that stores the last request of `session`.
 pub fn session(session: &[u8; 16]) -> Vec<u8> {
     with_prefix(SESSION, &[session])
 }
 
-/// The row that orders sessions by age. `clock` is the time of the session's first request or, later, of the
-/// last expiry check that visited it.
+/// Returns the row that orders sessions by age. `clock` is the time of the session's first request or, if an
+/// expiry check has visited the session since, the time of the most recent such check.
 pub fn session_age(clock: u64, session: &[u8; 16]) -> Vec<u8> {
     with_prefix(SESSION_AGE, &[&clock.to_be_bytes(), session])
 }
@@ -418,12 +418,12 @@ pub fn decode_session_age(row: &[u8]) -> Option<(u64, [u8; 16])> {
     Some((u64::from_be_bytes(*clock), session.try_into().ok()?))
 }
 
-/// The range of session age rows up to and including `clock`.
+/// Returns the range of session age rows up to and including `clock`.
 pub fn session_ages_until(clock: u64) -> (Vec<u8>, Vec<u8>) {
     (vec![SESSION_AGE], upper_bound(SESSION_AGE, clock))
 }
 
-/// The outbox row with sequence number `number`.
+/// Returns the outbox row with sequence number `number`.
 pub fn outbox(number: u64) -> Vec<u8> {
     with_prefix(OUTBOX, &[&number.to_be_bytes()])
 }

@@ -54,14 +54,15 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a blocking thread retries when the process is out of file descriptors.
 const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for a flush. The next full memtable forces one anyway, so this expires only if LevelDB cannot
-/// create files.
+/// How long to wait for a flush. LevelDB flushes anyway when the memtable next fills up, so this timeout expires
+/// only if LevelDB cannot create files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum size of a [`BloomFilter`] layer in bytes, enough for 30 million rows. Scaled down on small
 /// machines.
 const MAX_FILTER_SIZE: usize = 64 << 20;
-/// Rows loaded into the filter per step. The first step runs during open, which covers a small database.
+/// Rows loaded into the filter per step. The first step runs when the database is opened, and is enough to load a
+/// small database completely.
 const FILTER_LOAD_BATCH: usize = 1 << 14;
 
 /// Estimated size of an average row in memory, in bytes.
@@ -70,11 +71,10 @@ const TYPICAL_ROW_SIZE: usize = 256;
 /// An iterator step that takes this long has probably skipped thousands of tombstones.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(5);
 
-/// LevelDB merges level 0 once it has this many tables. They are its largest files, and are rewritten
+/// LevelDB merges level 0 once it has this many tables. These are LevelDB's largest files, and are rewritten
 /// together.
 const LEVEL_0_TABLES: usize = 4;
-/// Allowance for the tables of the next level that a compaction rewrites although they extend beyond its
-/// range.
+/// Extra space needed by a compaction to rewrite next-level tables that only partly overlap the compacted range.
 const OVERLAPPING_BYTES: u64 = 24 << 20;
 
 unsafe extern "C" {
@@ -218,7 +218,7 @@ impl LevelDbState {
         });
         let mut next = Vec::new();
         if !state.load_filter_batch(&mut next) {
-            // Hold only a weak reference between steps, so that the database can be closed meanwhile.
+            // Hold only a weak reference between steps, so that the database can be closed in the meantime.
             let state = Arc::downgrade(&state);
             spawn("filter", move || {
                 lower_thread_priority();
@@ -235,8 +235,8 @@ impl LevelDbState {
         let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..FILTER_LOAD_BATCH {
-            // The filter stays incomplete, and therefore unused. A read error is reported by whichever
-            // request needs the affected rows.
+            // In either case, the filter stays incomplete and is never used. A read error is reported by
+            // whichever request needs the affected rows.
             if cursor.error().is_some() || self.filter.is_full() {
                 return true;
             }
@@ -252,12 +252,12 @@ impl LevelDbState {
         false
     }
 
-    /// The database's directory.
+    /// Returns the database's directory.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// A reference to the data directory's lock.
+    /// Returns a reference to the data directory's lock.
     pub(super) fn dir_lock(&self) -> Arc<File> {
         self.context.lock.clone()
     }
@@ -304,7 +304,7 @@ impl LevelDbState {
         error
     }
 
-    /// Writes a batch without updating the row cache. Only for a generation that has no readers yet.
+    /// Writes a batch without updating the row cache. Must only be used on a generation that has no readers yet.
     pub(super) fn write_uncached(&self, batch: &Batch) -> Result<()> {
         self.put(batch, false)
     }
@@ -374,8 +374,8 @@ impl LevelDbState {
         }
     }
 
-    /// Visits rows from `next` up to `to`. Advances `next` past each visited row, so that the scan can be
-    /// resumed after an error. The error is LevelDB's message.
+    /// Visits rows from `next` up to `to`. Advances `next` past each visited row, so that the scan can be resumed
+    /// after an error. On failure, returns LevelDB's error message.
     fn resume_scan(
         &self,
         next: &mut Vec<u8>,
@@ -423,7 +423,8 @@ impl LevelDbState {
         self.retry_scan(|| self.resume_reverse_scan(from, &mut end, snapshot, visit))
     }
 
-    /// Like [`LevelDbState::resume_scan`], but descends from just below `end` and lowers it to each visited row.
+    /// Like [`LevelDbState::resume_scan`], but scans backwards from the last row before `end`, and moves `end`
+    /// down to each visited row.
     fn resume_reverse_scan(
         &self,
         from: &[u8],
@@ -605,8 +606,8 @@ impl State for LevelDbState {
 
     fn disk_usage(&self) -> Option<DiskUsage> {
         let sizes = file_sizes(&self.dir).ok()?;
-        // LevelDB keeps every version that is newer than its oldest snapshot, even those that no snapshot
-        // sees.
+        // LevelDB keeps every version that is newer than its oldest snapshot, even those that are not visible to
+        // any snapshot.
         let now = self.changed_bytes.load(Ordering::Relaxed);
         let pinned = |taken_at: Arc<u64>| now.saturating_sub(*taken_at);
         let pinned = self.views.lock().iter().filter_map(Weak::upgrade).map(pinned).max().unwrap_or(0);
@@ -684,7 +685,8 @@ fn files_with(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// The sizes of the tables and write-ahead logs in `dir`, ascending. A log becomes a table of about its size.
+/// Returns the sizes of the tables and write-ahead logs in `dir`, in ascending order. Logs are included because
+/// each one becomes a table of about the same size.
 fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
     let files = files_with(dir, &[TABLE_EXTENSIONS, &["log"]].concat())?;
     // A compaction may have removed a file since it was listed.
@@ -693,10 +695,11 @@ fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(sizes)
 }
 
-/// Deletes LevelDB's write-ahead logs and validates the data that LevelDB would use unchecked.
+/// Deletes LevelDB's write-ahead logs and validates the data that LevelDB would otherwise use without checking
+/// it.
 ///
-/// The logs are not synced, so a power loss can leave holes in them or keep a later one without an earlier
-/// one. The tables alone always hold a prefix of the history.
+/// The logs are not synced, so a power loss can leave holes in them or preserve a later log while losing an
+/// earlier one. The tables alone always hold a prefix of the history.
 fn prepare_for_open(dir: &Path) -> Result<()> {
     // LevelDB quotes this file in error messages, and the bindings panic on a message that is not UTF-8.
     let current = dir.join("CURRENT");
@@ -745,8 +748,9 @@ fn read_options<'a>(snapshot: Option<&'a Snapshot<'a, Row>>) -> ReadOptions<'a, 
     ReadOptions { verify_checksums: true, fill_cache: false, snapshot }
 }
 
-/// `NotFound` from a scan means that a file is missing. For a point read, the C API cannot distinguish that
-/// from a missing row, but LevelDB checks that all tables exist when it opens the database.
+/// Returns whether `message` reports corruption. `NotFound` from a scan means that a file is missing. For a point
+/// read, the C API cannot distinguish that from a missing row, but LevelDB checks that all tables exist when it
+/// opens the database.
 fn is_corruption(message: &str) -> bool {
     message.starts_with("Corruption") || message.starts_with("NotFound")
 }
@@ -758,7 +762,7 @@ fn leveldb_corruption(dir: &Path, message: &str) -> Error {
 /// `strerror(EIO)`. An unreadable sector is treated as corruption.
 const EIO_MESSAGE: &str = "Input/output error";
 
-/// Whether `message` reports `EMFILE` or `ENFILE`.
+/// Returns whether `message` reports `EMFILE` or `ENFILE`.
 fn is_fd_exhaustion(message: &str) -> bool {
     message.contains("Too many open files")
 }
@@ -774,14 +778,14 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
     retry
 }
 
-/// The limit on open tables, each of which takes a file descriptor and memory for its index.
+/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index.
 fn max_open_tables() -> i32 {
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
     let tables = scale_to_memory(4 * MAX_OPEN_FILES).min(MAX_OPEN_FILES).min(files / 4).max(MIN_OPEN_FILES);
     tables as i32
 }
 
-/// A key that sorts after all rows, used to form an empty range.
+/// Returns a key that sorts after all rows, used to form an empty range.
 fn past_last_row() -> Row {
     Row(vec![0xff, 0xff])
 }
@@ -813,7 +817,7 @@ impl<T> Cursor<'_, T> {
         unsafe { sys::leveldb_iter_seek_to_last(self.iterator) }
     }
 
-    /// The current key and value. They are valid until the cursor moves.
+    /// Returns the current key and value. They are valid until the cursor moves.
     fn row(&self) -> Option<(&[u8], &[u8])> {
         // SAFETY: `_owner` keeps the iterator alive.
         if unsafe { sys::leveldb_iter_valid(self.iterator) } == 0 {
@@ -830,7 +834,7 @@ impl<T> Cursor<'_, T> {
         }
     }
 
-    /// The iterator's error, if it has encountered one.
+    /// Returns the iterator's error, if it has encountered one.
     fn error(&self) -> Option<String> {
         let mut text: *mut c_char = std::ptr::null_mut();
         // SAFETY: `_owner` keeps the iterator alive. LevelDB either leaves `text` null or stores a newly

@@ -61,7 +61,7 @@
 //! older ones. Two rules apply, however the previous run ended:
 //!
 //! 1. LevelDB's write-ahead logs are deleted before it is opened. The remaining tables hold a prefix of the
-//!    history, and the Raft log replays the rest. A clean shutdown flushes first.
+//!    history, and the rest is replayed from the Raft log. A clean shutdown flushes first.
 //! 2. The Raft log is compacted only after a flush. After every 32 MiB of entries, the replica notes its
 //!    applied index and calls [`state::State::flush`]. The flush is complete once a synced write has
 //!    succeeded and LevelDB has deleted the memtable's write-ahead log, which it does only after recording
@@ -93,13 +93,13 @@
 //! If step 3 or 4 fails, the directory is corrupt: the node exits with code 5 and names the file if it is
 //! known.
 //!
-//! The start counter detects stale copies of a data directory, which are unsafe because they have forgotten
+//! The start counter detects stale copies of a data directory, which are unsafe because they may be missing
 //! Raft votes. Before contacting a master, a worker increments the counter and picks a random run ID. It
 //! reuses both on later starts until a master confirms the run. The master rejects a UUID that is active
 //! elsewhere, a counter below the last one it saw, and an equal counter with a different run ID. Incrementing
 //! on every start would let a rejected copy catch up by restarting repeatedly, and without the run ID an
-//! interrupted start would look like a copy. A directory that has never registered has no votes to forget; it
-//! counts every start, so that only one of two copies is accepted.
+//! interrupted start would look like a copy. A directory that has never registered has no votes to lose. Its
+//! counter is incremented on every start, so that if the directory was copied, only one copy is accepted.
 //!
 //! # Testing
 //!

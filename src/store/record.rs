@@ -101,13 +101,14 @@ pub struct ChunkLayout {
 /// Identifies and counts the rows of a collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectionMeta {
-    /// The ID in the keys of its rows. Unique within a slot, or 0 if it has never had any rows.
+    /// The ID embedded in the collection's row keys. It is unique within a slot, or 0 if the collection has never
+    /// had any rows.
     pub id: u64,
     /// The number of elements.
     pub length: u64,
     /// The number of rows in each [`keys::Space`].
     pub rows: [u64; 2],
-    /// The total size of their subkeys and values.
+    /// The total size of the subkeys and values of all rows, in bytes.
     pub bytes: u64,
     /// The number of rows that have ever been inserted.
     pub inserted: u64,
@@ -148,7 +149,8 @@ pub struct Record {
 }
 
 impl Meta {
-    /// The bytes that the value occupies. Unlike `size`, this omits the blocks of zeros in a block string.
+    /// Returns the number of bytes that the value occupies. Unlike `size`, this excludes the all-zero blocks of a
+    /// block string.
     pub fn stored_size(&self) -> u64 {
         match self.collection {
             Some(blocks) if self.value_type == ValueType::BlockString => blocks.bytes,
@@ -225,7 +227,8 @@ pub(super) fn split_row<'a>(row: &[u8], value: &'a [u8]) -> Option<(&'a [u8], &'
     keys::holds_value(row).then(|| split_inline(value))?
 }
 
-/// Starts an inline record from the header of an indirect one, reserving `length` bytes for the value.
+/// Copies the header of an indirect record into a new buffer, marks it as inline, and reserves `length` bytes for
+/// the value.
 pub(crate) fn inline_buffer(header: &[u8], length: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(header.len() + length);
     row.extend_from_slice(header);
@@ -238,7 +241,7 @@ pub(super) fn checksum_matches(row: &[u8], offset: usize) -> bool {
     stored_checksum(row) == Some(checksum(&row[offset..]))
 }
 
-/// The value checksum stored in the header.
+/// Returns the value checksum stored in the header.
 pub(super) fn stored_checksum(row: &[u8]) -> Option<u32> {
     row.get(HEADER_SIZE - 6..HEADER_SIZE - 2)?.try_into().map(u32::from_le_bytes).ok()
 }
@@ -257,13 +260,13 @@ pub fn encode_indirect(header: &[u8], pointer: ValuePointer, length: usize) -> V
     row
 }
 
-/// The part of a row's value that is identical on all replicas. For a record this covers the value's checksum
-/// but not its location.
+/// Returns the part of a row's value that is identical on all replicas. For a record, this includes the value's
+/// checksum but not its location.
 pub fn digest_bytes<'a>(row: &[u8], value: &'a [u8]) -> &'a [u8] {
     if keys::holds_value(row) { identity_bytes(value) } else { value }
 }
 
-/// The bytes that identify a record regardless of where its value is stored. They include the value checksum.
+/// Returns the bytes that identify a record regardless of where its value is stored, including the value checksum.
 fn identity_bytes(row: &[u8]) -> &[u8] {
     let header =
         decode_pointer(row).map(|(_, header, _)| &row[..header]).or_else(|| Some(split_inline(row)?.0));
@@ -385,7 +388,7 @@ impl Record {
         self.row
     }
 
-    /// The value. Meaningful only for an inline record.
+    /// Returns the value. Meaningful only for an inline record.
     pub fn value(&self) -> &[u8] {
         &self.row[self.offset..]
     }

@@ -49,11 +49,11 @@ pub fn try_scan(
     result
 }
 
-/// Scans the rows from `from` on whose kind matches `filter`, in ascending order.
+/// Scans the rows whose kind matches `filter` in ascending order, starting at `from`.
 ///
 /// # Errors
 ///
-/// Those of [`View::scan`].
+/// Returns any error from [`View::scan`].
 pub fn scan_kinds(view: &dyn View, filter: KindFilter, from: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
     let mut flow = ControlFlow::Continue(());
     for (from, to) in keys::ranges_from(filter, from) {
@@ -90,8 +90,8 @@ pub struct DiskUsage {
     pub bytes: u64,
     /// Free bytes on its file system.
     pub free: u64,
-    /// An estimate of the free bytes that compacting any range needs, in addition to the live rows of that
-    /// range.
+    /// An estimate of the free space needed to compact any range, in bytes, excluding the space for the live
+    /// rows of that range.
     pub compaction_overhead: u64,
     /// An estimate of the deleted or overwritten bytes that compaction cannot drop while a [`View`] is open.
     pub pinned: u64,
@@ -135,7 +135,7 @@ pub trait State: Send + Sync {
         let _ = (from, to);
     }
 
-    /// The current disk usage, or `None` if it cannot be determined. Lists a directory, so it blocks.
+    /// Returns the current disk usage, or `None` if it cannot be determined. Blocks while listing a directory.
     fn disk_usage(&self) -> Option<DiskUsage> {
         None
     }
@@ -155,11 +155,11 @@ pub trait State: Send + Sync {
     /// The value log that this state's indirect records point into.
     fn value_log(&self) -> &Arc<ValueLog>;
 
-    /// Reads the record for `key`, including its value unless that is chunked.
+    /// Reads the record for `key`, including its value unless the value is chunked.
     ///
     /// # Errors
     ///
-    /// Those of [`State::get`] and [`ValueLog::resolve`].
+    /// Returns any error from [`State::get`] or [`ValueLog::resolve`].
     fn record(&self, key: &[u8]) -> Result<Option<Record>> {
         self.record_at(&keys::record(key))
     }
@@ -179,10 +179,10 @@ pub trait State: Send + Sync {
 }
 
 /// A point-in-time view of a generation, unaffected by later writes and by a switch to another generation.
-/// All methods may be called from any thread, and fail like those of [`State`].
+/// All methods may be called from any thread, and return the same errors as the methods of [`State`].
 ///
-/// A view keeps its generation open even after it has been replaced, and prevents the space of the rows it
-/// sees from being reclaimed. Closing the store waits for all views to be dropped.
+/// A view keeps its generation open even after that generation has been replaced, and prevents the space used by
+/// its rows from being reclaimed. Closing the store waits for all views to be dropped.
 pub trait View: Send + Sync {
     /// Returns the value of `row`, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
@@ -213,8 +213,9 @@ pub trait View: Send + Sync {
     fn value_log(&self) -> &Arc<ValueLog>;
 }
 
-/// Builds a new generation, on any one thread, while another is live. Dropping the builder deletes the
-/// generation unless [`GenerationBuilder::persist`] was called. Methods fail like those of [`State`].
+/// Builds a new generation while the current one stays live. The builder may be moved to another thread.
+/// Dropping it deletes the new generation unless [`GenerationBuilder::persist`] was called. Its methods return the
+/// same errors as the methods of [`State`].
 pub trait GenerationBuilder: Send {
     /// Adds rows without fsync. Deletions are not supported. Memory use is bounded by a few batches.
     fn write(&mut self, batch: &Batch) -> Result<()>;

@@ -83,7 +83,7 @@ pub(super) fn create(dir: &Path, rows: &Batch) -> (SegmentLog, LevelDbGeneration
     (log, LevelDbGenerations::create(&dir.join("state"), rows, leveldb_context()).unwrap())
 }
 
-/// Reopens the stores made by [`create`].
+/// Reopens the stores created by [`create`].
 pub(super) fn open(dir: &Path) -> (SegmentLog, LevelDbGenerations) {
     let log = SegmentLog::open(Arc::new(SystemDisk::new(&dir.join("log"))), 7, SEGMENT_SIZE).unwrap();
     let generations =
@@ -91,7 +91,7 @@ pub(super) fn open(dir: &Path) -> (SegmentLog, LevelDbGenerations) {
     (log, generations)
 }
 
-/// Installs a snapshot at entry `index` of term 2, in the same order of steps as a replica.
+/// Installs a snapshot at entry `index` of term 2, performing the steps in the same order as a replica.
 pub(super) fn install<G: Generations>(
     (log, generations): (&mut dyn RaftLog, &mut G),
     mut builder: G::Builder,

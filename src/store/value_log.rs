@@ -34,7 +34,7 @@ const READ_BUFFER_SIZE: usize = 64 << 10;
 const MAX_OPEN_FILES: usize = 256;
 /// Maximum number of corrupt values that are tracked for repair.
 const MAX_TRACKED_CORRUPTIONS: usize = 10_000;
-/// File numbers from this one up denote value files; lower ones denote log segments.
+/// The lowest file number of a value file. Lower numbers denote log segments.
 const VALUE_FILE_BASE: u32 = 1 << 31;
 
 /// The location of a value in the value log.
@@ -52,7 +52,7 @@ pub struct ValueLog {
     max_inline_size: usize,
     files: Mutex<Files>,
     epoch: RwLock<Arc<Epoch>>,
-    /// Rows with a corrupt value: `None` while repair is pending, or the reason why it failed.
+    /// Maps each row with a corrupt value to `None` while its repair is pending, or to the failure reason.
     rows_to_repair: Mutex<BTreeMap<Vec<u8>, Option<String>>>,
 }
 
@@ -65,9 +65,9 @@ struct Files {
     uncommitted: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
-    /// The first segment created since startup. From this one on, `referenced` is complete.
+    /// The first segment created since startup. `referenced` is complete only for this and later segments.
     first_new_segment: u32,
-    /// Segments that a row has pointed into since startup.
+    /// Segments that have been referenced by at least one row since startup.
     referenced: BTreeSet<u32>,
     /// See [`ValueLog::last_gc_scan`].
     last_gc_scan: (u64, u64),
@@ -84,10 +84,10 @@ struct Epoch {
     next: OnceLock<Arc<Epoch>>,
 }
 
-/// While this guard is held, no file that was live when it was taken is deleted.
+/// A guard that prevents the deletion of all files that were live when the guard was created.
 pub struct ValueLogPin(#[expect(dead_code, reason = "held only to keep the epoch alive")] Arc<Epoch>);
 
-/// The name of a segment or value file.
+/// Returns the name of a segment or value file.
 fn file_name(number: u32) -> String {
     match number.checked_sub(VALUE_FILE_BASE) {
         Some(number) => format!("{number:08}.values"),
@@ -224,7 +224,7 @@ impl ValueLog {
         }
     }
 
-    /// The rows whose values are corrupt and awaiting repair.
+    /// Returns the rows whose values are corrupt and awaiting repair.
     pub fn rows_to_repair(&self) -> Vec<Vec<u8>> {
         self.rows_to_repair
             .lock()
@@ -303,7 +303,7 @@ impl ValueLog {
         self.files.lock().referenced.insert(file);
     }
 
-    /// The segments among `files` that no row has ever pointed into, because all their values are inline.
+    /// Returns the segments in `files` that no row has ever referenced, because all their values are inline.
     /// They can be deleted without scanning the index.
     pub(super) fn unreferenced_segments(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
         let tracked = self.files.lock();
@@ -314,7 +314,7 @@ impl ValueLog {
             .collect()
     }
 
-    /// The (total, live) bytes found by the last GC scan.
+    /// Returns the (total, live) bytes found by the last GC scan.
     pub(super) fn last_gc_scan(&self) -> (u64, u64) {
         self.files.lock().last_gc_scan
     }
@@ -329,8 +329,8 @@ impl ValueLog {
         self.files.lock().installs
     }
 
-    /// The files that GC may delete, with their sizes: all except uncommitted files and segments from
-    /// `first_segment` on.
+    /// Returns the files that GC may delete, with their sizes. This excludes uncommitted files and segments
+    /// numbered `first_segment` or higher.
     ///
     /// The result is empty if the install count is no longer `installs`, because the caller's index does not
     /// reference the new generation's files and would treat them as garbage.
@@ -353,8 +353,8 @@ impl ValueLog {
         Ok(candidates)
     }
 
-    /// Deletes `dead` once all existing pins are released. No row, including flushed ones, may reference
-    /// these files.
+    /// Deletes the files in `dead` once all existing pins are released. These files must not be referenced by any
+    /// row, either in memory or on disk.
     pub(super) fn retire(&self, dead: Vec<u32>) {
         let mut files = self.files.lock();
         for number in &dead {
@@ -366,7 +366,7 @@ impl ValueLog {
         let (disk, min_recycle_size) = (self.disk.clone(), epoch.min_recycle_size);
         let next = Arc::new(Epoch { disk, min_recycle_size, dead: Mutex::default(), next: OnceLock::new() });
         *epoch.dead.lock() = dead;
-        // Cannot fail: it is set only here, under the write lock.
+        // This cannot fail because `next` is set only here, under the write lock.
         let _ = epoch.next.set(next.clone());
         let before = std::mem::replace(&mut *epoch, next);
         drop(epoch);
@@ -576,7 +576,8 @@ mod tests {
         state.write(&rows)
     }
 
-    /// Installs a copy of all rows as a new generation, running a previously started GC after each step.
+    /// Installs a copy of all rows as a new generation. After each step, runs GC as if it had been started before
+    /// the install.
     fn install(
         log: &mut SegmentLog,
         generations: &mut MemoryGenerations,

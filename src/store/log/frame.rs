@@ -12,10 +12,10 @@
 //! | 4 | CRC-32C of the metadata |
 //! | variable | the metadata ([`FrameMeta`], encoded with postcard), then the data of all entries |
 //!
-//! Recovery looks for frames in the stale part of a recycled segment, which holds bytes that clients chose.
-//! The tag covers a fixed number of bytes and is verified before any length is used, so rejecting a block
-//! takes constant time. The salt includes a secret and the frame's position, so neither a client's value nor
-//! an old frame has a valid tag.
+//! Recovery looks for frames in the stale part of a recycled segment, which may hold client-controlled bytes. The
+//! tag covers a fixed number of bytes and is verified before any length is used, so rejecting a block takes
+//! constant time. The salt includes a secret and the frame's position, so neither a client's value nor an old
+//! frame has a valid tag.
 
 use crate::store::disk::DiskFile;
 use protobuf::Message as _;
@@ -123,14 +123,14 @@ impl EntryMeta {
 #[derive(Clone, Copy)]
 pub(super) struct Salt(u64, u32, u32);
 
-/// The salt of the frame at `offset` of `segment`.
+/// Returns the salt of the frame at `offset` of `segment`.
 pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> Salt {
     #[cfg(test)]
     let segment = if super::injected_bugs::SAME_SALT.get() { 0 } else { segment };
     Salt(secret, segment, offset)
 }
 
-/// The tag of a header with these `fields`.
+/// Computes the tag of a header with the given `fields`.
 fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG_SIZE] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&secret.to_le_bytes()).update(&segment.to_le_bytes()).update(&offset.to_le_bytes());
@@ -148,7 +148,8 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// The header at the start of `block`, if one was written there with this `salt`.
+    /// Parses the header at the start of `block`. Returns `None` unless a header was written there with this
+    /// `salt`.
     pub(super) fn parse(block: &[u8], salt: Salt) -> Option<Header> {
         let (found, fields) = block.get(..HEADER_SIZE)?.split_at(TAG_SIZE);
         let numbers: [[u8; 4]; 4] = fields.as_chunks().0.try_into().ok()?;

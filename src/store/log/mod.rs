@@ -33,12 +33,12 @@ pub struct LogWrite {
 pub enum LogRead {
     /// The entries were in memory.
     Ready(Vec<Entry>),
-    /// Reads the entries from disk.
+    /// The entries must be read from disk by calling this function.
     Deferred(Box<dyn FnOnce() -> Result<Vec<Entry>> + Send>),
 }
 
 impl LogRead {
-    /// Whether the entries are in memory, and have at most `bytes` of data.
+    /// Returns whether the entries are in memory and hold at most `bytes` of data.
     pub fn is_within(&self, bytes: usize) -> bool {
         matches!(self, LogRead::Ready(all) if all.iter().map(|entry| entry.data.len()).sum::<usize>() <= bytes)
     }
@@ -83,13 +83,13 @@ pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<(
 
 /// The durable Raft state of one replica: entries, hard state and membership. It is owned by one thread.
 ///
-/// Indices start at 1. Methods fail like those of [`super::state::State`], and after a failed write all later
-/// writes fail too.
+/// Indices start at 1. Methods return the same errors as those of [`super::state::State`], and after a failed
+/// write all later writes fail too.
 pub trait RaftLog: Send {
-    /// The (index, term) of the entry just before the first retained one; (0, 0) for a new log.
+    /// Returns the (index, term) of the entry just before the first retained one, or (0, 0) for a new log.
     fn truncated(&self) -> (u64, u64);
 
-    /// Index of the last entry; `truncated().0` if there is none.
+    /// Returns the index of the last entry, or `truncated().0` if the log is empty.
     fn last_index(&self) -> u64;
 
     /// Returns the entries with `low <= index < high`, limited to about `max_bytes`. At least one is returned
@@ -104,16 +104,17 @@ pub trait RaftLog: Send {
         }
     }
 
-    /// The term of the entry at `index`, for `truncated().0 <= index <= last_index()`; `None` outside.
+    /// Returns the term of the entry at `index`, or `None` if `index` is outside `truncated().0..=last_index()`.
     fn term(&self, index: u64) -> Result<Option<u64>>;
 
-    /// Term, vote and commit index as last written.
+    /// Returns the most recently written term, vote and commit index.
     fn hard_state(&self) -> HardState;
 
-    /// The membership as last written, and the index of the entry that established it.
+    /// Returns the most recently written membership and the index of the entry that established it.
     fn membership(&self) -> (ConfState, u64);
 
-    /// Persists `write` and syncs it. A write that changes only the commit index is deferred to the next one.
+    /// Persists `write` and syncs it. A write that changes only the commit index is deferred until the next
+    /// write.
     fn write(&mut self, write: LogWrite) -> Result<()>;
 
     /// Discards the entries up to and including `index`, which must be applied and flushed. Their data stays
@@ -125,16 +126,16 @@ pub trait RaftLog: Send {
     /// index is raised to at least `index`.
     fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()>;
 
-    /// The location of the data of the entry at `index`, or `None` if the log does not contain it.
+    /// Returns the location of the data of the entry at `index`, or `None` if the log does not contain it.
     fn data_pointer(&self, index: u64) -> Option<ValuePointer>;
 
-    /// The oldest segment that the log needs. Earlier segments matter only to the value log.
+    /// Returns the oldest segment that the log needs. Earlier segments matter only to the value log.
     fn first_segment(&self) -> u32;
 
-    /// The number of synced writes since the log was opened.
+    /// Returns the number of synced writes since the log was opened.
     fn sync_count(&self) -> u64;
 
-    /// The approximate size of the log on disk.
+    /// Returns the approximate size of the log on disk.
     fn size_bytes(&self) -> u64;
 
     /// Appends an empty frame if nothing was written since the previous call, so that corruption of the last

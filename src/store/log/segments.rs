@@ -39,7 +39,7 @@ const MAX_RECYCLED_FILES: usize = 2;
 /// When compaction empties the log, a new segment is started if the current one is larger than the segment
 /// size divided by this number.
 const EARLY_ROTATION_DIVISOR: u32 = 64;
-/// Bytes that are zero-filled in advance when a small frame extends the file.
+/// Number of bytes to zero-fill in advance when a small frame extends the file.
 const PREALLOCATION_SIZE: usize = 1 << 20;
 /// Frames up to this size trigger preallocation, and entries up to this size are copied into the write
 /// buffer.
@@ -90,7 +90,8 @@ pub struct SegmentLog {
     syncs: u64,
     /// Whether a frame was written since the last call to [`RaftLog::seal_if_idle`].
     busy: bool,
-    /// Whether the last frame is a seal, which can be lost without losing information.
+    /// Whether the last frame is a seal: an empty frame that carries no new information and is therefore safe to
+    /// lose.
     sealed: bool,
     failure: Option<Error>,
 }
@@ -182,8 +183,8 @@ impl EntryCache {
 }
 
 impl SegmentLog {
-    /// Creates an empty log with the given membership. `secret` salts the frames, so that those of another
-    /// log are never accepted. `segment_size` is in bytes.
+    /// Creates an empty log with the given membership. `secret` salts the frames, so that frames from another log
+    /// are never accepted. `segment_size` is in bytes.
     pub fn create(
         disk: Arc<dyn Disk>,
         secret: u64,
@@ -239,7 +240,7 @@ impl SegmentLog {
         Ok(log.generation)
     }
 
-    /// The live generation of the state.
+    /// Returns the live generation of the state.
     pub fn generation(&self) -> u32 {
         self.generation
     }
@@ -397,8 +398,8 @@ impl SegmentLog {
         Ok(None)
     }
 
-    /// Rewrites and syncs the last frame, which starts at `begin`. Also zeroes the block after it, so that a
-    /// torn frame there is not accepted once this is no longer the last segment.
+    /// Rewrites and syncs the last frame, which starts at `begin`. Also zeroes the block after it, so that a torn
+    /// frame there is not accepted after a newer segment has been started.
     fn rewrite_last_frame(&mut self, begin: u32) -> Result<()> {
         let segment = self.last();
         let write = || {

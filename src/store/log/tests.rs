@@ -28,7 +28,7 @@ fn open(path: &Path, segment_size: u32) -> SegmentLog {
 
 type Session<'a> = &'a dyn Fn(&mut dyn RaftLog);
 
-/// Runs the sessions in order, reopening the log for each: first on a real disk, then on a simulated one.
+/// Runs `sessions` in order, first on a real disk and then on a simulated one. The log is reopened each time.
 fn on_both_disks(sessions: &[Session<'_>]) {
     let dir = tempfile::tempdir().unwrap();
     for session in sessions {
@@ -401,7 +401,7 @@ fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
             _ => disk.crash_at(1 + rng.up_to(60) as u64),
         }
         while step(&mut log, &mut after, &mut rng).is_ok() {
-            // The injected fault may already have hit, in which case the log cannot be read.
+            // The injected fault may already have triggered, in which case the log cannot be read.
             if let Ok(found) = Model::from_log(&log) {
                 assert_eq!(found, after, "seed {seed}");
             }
@@ -419,7 +419,7 @@ fn acknowledged_writes_survive_crashes_including_during_recovery() {
     assert!(found > 100, "only {found} seeds detect a disk that ignores syncs");
 }
 
-/// Whether a bit flip in the newest segment makes the log lose synced entries without reporting an error.
+/// Returns true if a bit flip in the newest segment makes the log lose synced entries without reporting an error.
 fn loses_entries_silently(seed: u64) -> bool {
     let (mut rng, mut model) = (SeededRng::new(seed), Model::default());
     let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());

@@ -2,8 +2,8 @@
 //!
 //! Applied writes are already durable in the Raft log, so they need not wait for the index. They go to the
 //! *active* table. When that is full it is *rotated*: it becomes immutable, and a background thread *drains* it
-//! into the state as one sorted batch. After a crash the state is at a batch boundary, and the log replays the
-//! rest.
+//! into the state as one sorted batch. After a crash the state is at a batch boundary, and the remaining
+//! writes are replayed from the log.
 //!
 //! Tables keep every version of a row, so a view is just the two tables, a sequence number in the active one,
 //! and a view of the underlying state as of the last drain. Neither views nor scans cause a drain.
@@ -23,7 +23,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use table::{Change, Cursor, Direction, Sequence, Table};
 
-/// How long a compaction waits for views that predate the last drain. Replicas renew theirs every 100 ms.
+/// How long a compaction waits for views that predate the last drain. Replicas renew their views
+/// every 100 ms.
 const OLD_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A scan that skips more deleted rows than this starts a background drain, but does not wait for it.
@@ -39,8 +40,8 @@ pub struct Memtable {
     layers: RwLock<Arc<Layers>>,
     /// The current [`Layers::rotations`], readable without a lock.
     rotations: AtomicU64,
-    /// Held during a drain, so that batches reach the state in order. Refers to the [`Layers::base`] that the
-    /// last drain replaced.
+    /// Held during a drain, so that batches reach the state in order. The value is a weak reference to the
+    /// [`Layers::base`] that the last drain replaced.
     draining: Mutex<Option<Weak<dyn View>>>,
     /// Whether a background drain has been requested but has not started yet.
     drain_requested: AtomicBool,
@@ -74,7 +75,7 @@ impl Layers {
 }
 
 impl Memtable {
-    /// Wraps `state` with a buffer of about `limit` bytes. A drain in progress holds about as much again.
+    /// Wraps `state` with a buffer of about `limit` bytes. Memory usage can double during a drain.
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         let base = state.unpinned_view();
         let layers = Layers { active: Arc::default(), immutable: None, base, rotations: 0 };
@@ -171,7 +172,7 @@ impl State for Memtable {
         if self.drain().is_err() {
             return;
         }
-        // A view from before the drain would keep the rows that the drain deleted.
+        // A view from before the drain would prevent compaction from dropping the rows that the drain deleted.
         let (replaced_base, started) = (self.draining.lock().clone(), Instant::now());
         while replaced_base.as_ref().is_some_and(|base| base.strong_count() > 0)
             && started.elapsed() < OLD_VIEW_TIMEOUT
@@ -201,7 +202,7 @@ impl State for Memtable {
 struct MemtableView {
     memtable: Arc<Memtable>,
     layers: Arc<Layers>,
-    /// The last visible batch of the active table.
+    /// The sequence number of the last batch in the active table that is visible to this view.
     sequence: Sequence,
     _pin: ValueLogPin,
 }
@@ -223,8 +224,8 @@ impl MemtableView {
         let cursors = tables.map(|(table, sequence)| Cursor::new(table, sequence, (from, to), direction));
         let mut buffered = BufferedRows { cursors: cursors.collect(), direction, tombstones: 0 };
 
-        // A scan that stops at the very first possible row does not need the base. This is how the ends of a
-        // queue are read, and a LevelDB seek there may have to skip many tombstones.
+        // If the first possible row of the range is buffered and the scan stops there, the base need not be read.
+        // This is common at either end of a queue, where a LevelDB seek may have to skip many tombstones.
         let mut visited = None;
         if let Some((row, Some(value))) = buffered.current()
             && if direction == Direction::Forward { row == from } else { is_successor(row, to) }
@@ -250,7 +251,7 @@ impl MemtableView {
         while flow.is_continue() && buffered.current().is_some() {
             flow = buffered.visit_current(visit);
         }
-        // Without further writes these would stay in memory, and every scan would have to skip them.
+        // Without further writes, the tombstones would stay in memory and every scan would have to skip them.
         if buffered.tombstones > MAX_SKIPPED_TOMBSTONES && self.is_recent() {
             self.memtable.request_drain();
         }
@@ -287,9 +288,9 @@ impl View for MemtableView {
     }
 }
 
-/// The changes in a view's tables, in scan order. Where both tables have a row, the newer one wins.
+/// The changes in a view's tables, in scan order. If a row is in both tables, the newer table wins.
 struct BufferedRows<'a> {
-    /// Newest first.
+    /// One cursor per table, newest table first.
     cursors: SmallVec<[Cursor<'a>; 2]>,
     direction: Direction,
     /// The number of deleted rows that the scan has skipped.

@@ -1,4 +1,4 @@
-//! One multi-version table of rows.
+//! An in-memory table that stores multiple versions of each row.
 //!
 //! Rows live in a hash map, so inserts and point lookups do not pay for ordering. The ordered index is built
 //! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
@@ -11,7 +11,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// The number of batches written to a table. A reader at sequence number `n` sees the first `n`.
+/// The number of batches written to a table. A reader at sequence number `n` sees the first `n` batches.
 pub(super) type Sequence = u32;
 
 /// Maximum number of rows that a scan processes per lock acquisition.
@@ -71,7 +71,8 @@ struct Rows {
     superseded: Vec<Version>,
     /// The keys, grouped by their first byte, in insertion order.
     keys: Vec<Vec<Span>>,
-    /// All keys and values. One buffer saves thousands of small allocations that another thread would free.
+    /// All keys and values. Using a single buffer avoids thousands of small allocations that would have to be
+    /// freed on another thread.
     buffer: Vec<u8>,
     /// The size of all changes so far, in bytes.
     size: usize,
@@ -123,7 +124,7 @@ struct OrderedIndex {
 #[derive(Default)]
 pub(super) struct Table {
     rows: RwLock<Rows>,
-    /// Locked before `rows`, and never by [`Table::write`].
+    /// Must be locked before `rows`. [`Table::write`] never takes this lock.
     index: Mutex<OrderedIndex>,
 }
 
@@ -191,7 +192,7 @@ impl Table {
     }
 }
 
-/// A row's key and value, or `None` for a deletion.
+/// A row's key and value. The value is `None` if the row was deleted.
 pub(super) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Iterates over a range of a table at one sequence number. It copies a page of rows at a time, so it holds no

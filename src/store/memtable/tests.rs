@@ -16,7 +16,7 @@ fn disk() -> SimDisk {
     SimDisk::new(1, ConfState::default(), &Batch::default())
 }
 
-/// Returns one of a few hundred rows in three partitions. Many are each other's immediate successors.
+/// Returns one of a few hundred row keys in three partitions. Many of these keys are adjacent in byte order.
 fn random_row(random: &mut SeededRng) -> Vec<u8> {
     let mut row = vec![2 + random.up_to(2) as u8];
     for _ in 0..random.up_to(3) {
@@ -25,7 +25,7 @@ fn random_row(random: &mut SeededRng) -> Vec<u8> {
     row
 }
 
-/// Compares a lookup, and a scan that may stop early, with the model.
+/// Checks a random lookup and a random scan against the model. The scan may stop early.
 fn check(view: &dyn View, model: &Model, random: &mut SeededRng) {
     let row = random_row(random);
     assert_eq!(view.get(&row).unwrap().as_ref(), model.get(&row), "{row:?}");
@@ -49,7 +49,8 @@ fn check(view: &dyn View, model: &Model, random: &mut SeededRng) {
     assert_eq!(found, expected, "{from:?}..{to:?}");
 }
 
-/// Writes random batches while another thread checks old and new views against the model they were taken at.
+/// Writes random batches while another thread checks old and new views. Each view is compared with a copy of the
+/// model from the time the view was taken.
 fn check_against_model(state: Arc<dyn State>, limit: usize, spawn: SpawnFn, seed: u64) {
     let memtable = Memtable::new(state, limit, spawn);
     let (sender, receiver) = std::sync::mpsc::sync_channel::<(Arc<dyn View>, Model)>(4);
@@ -105,7 +106,7 @@ proptest! {
 }
 
 #[test]
-fn views_and_scans_do_not_drain() {
+fn views_and_scans_do_not_trigger_a_drain() {
     let disk = disk();
     let memtable = Memtable::new(disk.open().1.live(), 1 << 20, |work| work());
     memtable.write(&rows(&[("a", Some("1"))])).unwrap();

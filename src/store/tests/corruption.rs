@@ -1,4 +1,5 @@
-//! Opening data directories that were closed cleanly, crashed, are corrupt, or belong to something else.
+//! Tests for opening a data directory after a clean shutdown or a crash, and for rejecting corrupt or unrelated
+//! directories.
 
 use super::entry;
 use crate::error::{Error, ErrorCode, Result};
@@ -30,7 +31,7 @@ fn value(index: u64) -> Vec<u8> {
     (0..500).map(|_| rng.next_u64() as u8).collect()
 }
 
-/// Returns the batch that applying the entry at `index` writes.
+/// Returns the batch that is written when the entry at `index` is applied.
 fn batch_for(index: u64) -> Batch {
     let mut batch = Batch::default();
     batch.put(keys::record(format!("key {:02}", index % 30).as_bytes()), value(index));

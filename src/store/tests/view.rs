@@ -104,7 +104,7 @@ fn built_generation_becomes_live_once_the_log_refers_to_it() {
 }
 
 #[test]
-fn only_the_installed_one_of_two_generations_becomes_live() {
+fn only_the_installed_generation_becomes_live() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let (first, second) = (generations.begin().unwrap(), generations.begin().unwrap());
@@ -185,7 +185,7 @@ fn scanning_a_corrupt_table_fails_instead_of_ending_early() {
         assert!(error.detail().contains(path.to_str().unwrap()), "{error}");
         assert!((1..2000).contains(&count));
     }
-    assert!(generations.live().failure().is_some(), "corruption found by a view must fail the generation");
+    assert!(generations.live().failure().is_some(), "corruption found by a view must be latched");
 }
 
 #[test]

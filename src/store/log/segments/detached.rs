@@ -26,7 +26,7 @@ impl SegmentLog {
             .collect();
         let (file, secret) = (segment.file.clone(), self.secret);
         LogRead::Deferred(Box::new(move || {
-            // If the file has been recycled meanwhile, its frames fail their checksums.
+            // If the file has been recycled in the meantime, its frames fail their checksums.
             let failed = || Error::new(ErrorCode::NotFound, format!("cannot read log entry {low}"));
             let entries = read_frames(&*file, secret, first.segment, &frames);
             entries.map_err(|cause| failed().cause(cause))?.ok_or_else(failed)
@@ -34,7 +34,7 @@ impl SegmentLog {
     }
 }
 
-/// Reads entries, given the index of each and the offset of its frame. Returns `None` if a frame is invalid.
+/// Reads the entries listed in `frames` as (entry index, frame offset). Returns `None` if a frame is invalid.
 fn read_frames(
     file: &dyn DiskFile,
     secret: u64,
