@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const SHARED_MODULES: &[&str] =
     &["access", "cluster", "codec", "error", "limits", "reload", "stderr", "system", "tls"];
 
-/// Modules whose submodules must not form a cycle either. The empty path is the crate root.
+/// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.
 const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "node", "router", "rpc"];
 
 /// Restricted crates and the modules that may use them.
@@ -49,7 +49,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
 /// The Redis protocol adapter, and the only module that may refer to it.
 const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
-/// Deterministic code. Its callers provide time, I/O and randomness.
+/// Modules that must be deterministic. Their callers provide time, I/O and randomness.
 const DETERMINISTIC: &[&str] = &[
     "cluster",
     "kv",
@@ -61,8 +61,8 @@ const DETERMINISTIC: &[&str] = &[
     "router/dispatcher",
 ];
 
-/// Exceptions to [`DETERMINISTIC`]: tools that read a running replica, and the time limits of scripts, which use
-/// the clock only if they are configured to.
+/// Exceptions to [`DETERMINISTIC`]: tools that read from a running replica, and the code that enforces script time
+/// limits, which reads the clock only if it is configured to.
 const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/verify", "kv/script/compiler", "kv/script/meter"];
 
 /// Paths that deterministic code must not use.
@@ -174,7 +174,7 @@ fn module_of(name: &str) -> Vec<&str> {
     name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect()
 }
 
-/// Returns the absolute paths that a file refers to, unless it contains only tests.
+/// Returns the absolute paths that a file refers to. Files that contain only tests are skipped.
 fn paths_in(name: &str, source: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     if name != "lib.rs" && !name.ends_with("/tests.rs") && !name.contains("/tests/") {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs a command against a temporary cluster of a given shape.
+"""Runs a command against a temporary cluster with the given topology.
 
 Usage: CATSTORE_BIN=PATH tests/clients/cluster.py SETUP COMMAND [ARG...]
 
@@ -7,10 +7,10 @@ Setups:
   worker     One worker; clients connect to it
   master     One worker; clients connect to the master
   follower   Three replicas; clients connect to a follower
-  migrating  Two groups; clients connect to the master and use database 1, which keeps moving to the other group
+  migrating  Two groups; clients connect to the master and use database 1, which is migrated repeatedly
 
-The command receives the server in REDIS_URL. In the last setup, MIGRATION_LOG names a file to which a line
-is appended each time database 1 moves.
+The server's address is passed to the command in REDIS_URL. In the `migrating` setup, MIGRATION_LOG is the path of
+a file that gets a new line each time database 1 moves.
 """
 
 import json
@@ -28,7 +28,7 @@ DATABASE_1_SLOT = 546
 
 
 def wait_until(description, condition, timeout=60):
-    """Polls until `condition` returns a true value, and returns it. A connection error counts as false."""
+    """Polls until `condition` returns a truthy value, and returns that value. Ignores connection errors."""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         try:
@@ -41,7 +41,7 @@ def wait_until(description, condition, timeout=60):
 
 
 def free_port():
-    """Returns an unused port below the ephemeral range, so that no connection takes it while its server is down."""
+    """Returns an unused port below the ephemeral range, so that outgoing connections cannot take it."""
     while True:
         port = 20000 + int.from_bytes(os.urandom(2), "big") % 12000
         with socket.socket() as probe:
@@ -69,7 +69,7 @@ class Server:
 
 
 class Servers:
-    """A set of servers with a temporary directory. Leaving the `with` block removes both."""
+    """A set of servers with a temporary directory. Both are cleaned up when the `with` block exits."""
 
     def __enter__(self):
         self._directory = tempfile.TemporaryDirectory(prefix="catstore-clients-")
@@ -103,7 +103,7 @@ class Cluster(Servers):
         self.add_worker()
         for _ in range(replicas - 1):
             self.add_worker("--clone", 0)
-        wait_until("all replicas vote", lambda: len(self.status()["groups"][0]["voters"]) == replicas)
+        wait_until("all replicas are voters", lambda: len(self.status()["groups"][0]["voters"]) == replicas)
 
     def add_worker(self, *options):
         self.workers.append(self._start_node("worker", "--master", self.master.port, *options))

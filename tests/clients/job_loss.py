@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Counts the jobs that a queue loses while its leader is killed repeatedly. docs/job-queues.md has the results.
+"""Counts the jobs that a queue loses while its leader is killed repeatedly. See docs/job-queues.md for results.
 
 Usage: CATSTORE_BIN=PATH tests/clients/job_loss.py [catstore] [redis-always] [redis-everysec]
 
 Normally called by `make test-job-loss`, which installs the clients. JOBS sets the number of jobs, and VERBOSE=1
-prints the errors that the clients saw. The test fails if catstore loses a job; Redis is only measured.
+prints the errors that the clients saw. The test fails if catstore loses a job. Redis is run only for comparison.
 """
 
 import json
@@ -19,13 +19,13 @@ from cluster import Cluster, Servers, free_port, wait_until
 
 JOBS = int(os.environ.get("JOBS", 20_000))
 WORKLOAD = Path(__file__).resolve().parents[2] / "target/clients/node/job_loss.js"
-# The time between a complete recovery and the next kill, and the limit for one experiment, in seconds.
+# The time between a complete recovery and the next kill, and the timeout for one experiment, in seconds.
 KILL_INTERVAL = 3
 TIMEOUT = 900
 
 
 def redis_cli(server, *command):
-    """Returns the words of the reply, or none if the server is down."""
+    """Returns the words of the reply, or an empty list if the server is down."""
     arguments = ["redis-cli", "-p", str(server.port), *command]
     return subprocess.run(arguments, capture_output=True, text=True, timeout=30).stdout.split()
 
@@ -43,7 +43,7 @@ class Catstore(Cluster):
     def fail_over(self):
         leader = wait_until("there is a leader", self.leader)
         leader.kill()
-        wait_until("another replica leads", self.leader)
+        wait_until("another replica is the leader", self.leader)
         leader.start()
         wait_until("the old leader has caught up", lambda: redis_cli(leader, "PING") == ["PONG"])
 

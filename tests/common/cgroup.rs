@@ -30,7 +30,7 @@ impl Cgroup {
         None
     }
 
-    /// The file to which a process writes its PID to join the cgroup.
+    /// Returns the path of `cgroup.procs`. A process joins the cgroup by writing its PID to this file.
     pub fn procs_file(&self) -> PathBuf {
         self.dir.join("cgroup.procs")
     }

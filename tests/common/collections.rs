@@ -2,7 +2,7 @@
 
 use super::redis_client::{Redis, Value};
 
-/// The number of elements of the large samples, which need several pages.
+/// The number of elements in each large sample collection, enough to span several pages.
 pub const LARGE_LEN: usize = 2500;
 
 /// Creates the sample keys and returns their names.
@@ -75,7 +75,7 @@ fn elements(reply: Value) -> Vec<Value> {
     elements
 }
 
-/// Returns the values of the fields `names` of an `XINFO` reply.
+/// Returns the values of the named fields in an `XINFO` reply.
 fn fields(reply: Value, names: &[&str]) -> Vec<Value> {
     let pairs = elements(reply);
     let value = |name: &&str| {

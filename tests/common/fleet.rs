@@ -9,7 +9,7 @@ use std::time::Duration;
 /// A node that does not reply to a status request within this time is treated as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The initial shape of a [`Fleet`].
+/// The initial configuration of a [`Fleet`].
 #[derive(Debug, Clone, Copy)]
 pub struct FleetConfig {
     /// Number of masters.
@@ -77,7 +77,7 @@ impl Fleet {
         self.add_clone_of(0)
     }
 
-    /// Starts another worker that clones worker `source`, unless it is the first worker.
+    /// Starts another worker as a clone of worker `source`. `source` is ignored for the first worker.
     pub fn add_clone_of(&mut self, source: usize) -> &mut Node {
         let index = self.workers.len();
         let node = self.spawn_worker(source);
@@ -96,7 +96,7 @@ impl Fleet {
         self.spawn_node("worker", &args)
     }
 
-    /// The addresses of all masters, in the format of `--master`.
+    /// Returns the addresses of all masters, in the format of `--master`.
     pub fn master_list(&self) -> String {
         self.masters.iter().map(|master| self.address(master.port)).collect::<Vec<_>>().join(",")
     }
@@ -109,7 +109,7 @@ impl Fleet {
         self.env.node_spec(role, port, &args).spawn()
     }
 
-    /// The advertised address of the node that listens on `port`.
+    /// Returns the advertised address of the node that listens on `port`.
     fn address(&self, port: u16) -> String {
         let nodes = self.masters.iter().chain(&self.workers);
         let args = nodes.filter(|node| node.port == port).flat_map(|node| &node.spec.args);
@@ -117,12 +117,12 @@ impl Fleet {
         advertised.unwrap_or_else(|| format!("127.0.0.1:{port}"))
     }
 
-    /// The ports of all nodes, masters first.
+    /// Returns the ports of all nodes, masters first.
     pub fn ports(&self) -> Vec<u16> {
         self.masters.iter().chain(&self.workers).map(|node| node.port).collect()
     }
 
-    /// The ports of the workers.
+    /// Returns the ports of the workers.
     pub fn worker_ports(&self) -> Vec<u16> {
         self.workers.iter().map(|node| node.port).collect()
     }
@@ -132,7 +132,7 @@ impl Fleet {
         self.net.as_ref().expect("the fleet has proxies").heal();
     }
 
-    /// The reply of worker `index` to `GET /worker`, or `None` if the request fails.
+    /// Returns the reply of worker `index` to `GET /worker`, or `None` if the request fails.
     pub fn worker_status(&self, index: usize) -> Option<Value> {
         let reply = try_get(self.workers[index].port, "/worker")?;
         (reply.status == 200).then(|| reply.json())
@@ -143,7 +143,7 @@ impl Fleet {
         wait_until("the workers agree on a leader", || self.try_leader())
     }
 
-    /// The leader's index, if all reachable workers currently agree on one.
+    /// Returns the leader's index, if all reachable workers currently agree on one.
     pub fn try_leader(&self) -> Option<usize> {
         let statuses: Vec<Value> =
             (0..self.workers.len()).filter_map(|index| self.worker_status(index)).collect();
@@ -153,7 +153,7 @@ impl Fleet {
         agreed.then(|| leader["index"].as_u64().expect("the index is a number") as usize)
     }
 
-    /// The indexes of all workers except `leader`, in ascending order.
+    /// Returns the indexes of all workers except `leader`, in ascending order.
     pub fn followers(&self, leader: usize) -> Vec<usize> {
         (0..self.workers.len()).filter(|index| *index != leader).collect()
     }
@@ -189,7 +189,7 @@ impl Fleet {
         }
     }
 
-    /// All nodes, masters first.
+    /// Returns all nodes, masters first.
     pub fn nodes(&mut self) -> impl Iterator<Item = &mut Node> {
         self.masters.iter_mut().chain(&mut self.workers)
     }
@@ -204,7 +204,7 @@ impl Fleet {
     }
 }
 
-/// The number of voters in a group of `members`: the largest odd number that does not exceed it.
+/// Returns the number of voters in a group of the given size: the largest odd number not exceeding `members`.
 pub fn voter_count(members: usize) -> usize {
     members - (members + 1) % 2
 }

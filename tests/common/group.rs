@@ -26,8 +26,8 @@ impl Group {
         group
     }
 
-    /// Waits until all members are open, agree on the leader and the voters, and have the same applied index.
-    /// Returns the leader's index.
+    /// Waits until all members are in the `open` state, agree on the leader and the voters, and have the
+    /// same applied index. Returns the leader's index.
     pub fn wait_stable(&self) -> usize {
         self.wait(|statuses| statuses.iter().all(|status| status["applied"] == statuses[0]["applied"]))
     }
@@ -57,7 +57,7 @@ impl Group {
         })
     }
 
-    /// All nodes, each with a name for assertion messages.
+    /// Returns all nodes, each with a name for assertion messages.
     pub fn nodes(&self) -> Vec<(String, &Node)> {
         let workers = self.workers.iter().enumerate();
         let workers = workers.map(|(index, node)| (format!("worker {index} ({})", role(node)), node));
@@ -65,19 +65,19 @@ impl Group {
     }
 }
 
-/// The worker's reply to `GET /worker`.
+/// Returns the worker's reply to `GET /worker`.
 pub fn worker_status(node: &Node) -> Value {
     node.get("/worker").assert_status(200).json()
 }
 
-/// The size of a node's keys and values in bytes, including the chunks of incomplete uploads and of deleted
-/// values that have not been removed yet.
+/// Returns the size of a node's keys and values in bytes, including the chunks of incomplete uploads and of
+/// deleted values that have not been removed yet.
 pub fn stored_bytes(node: &Node) -> usize {
     let status = worker_status(node);
     ["bytes", "unreferenced_bytes"].iter().filter_map(|name| status[name].as_u64()).sum::<u64>() as usize
 }
 
-/// The worker's Raft role.
+/// Returns the worker's Raft role.
 pub fn role(node: &Node) -> String {
     worker_status(node)["role"].as_str().unwrap_or_default().to_owned()
 }

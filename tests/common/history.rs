@@ -79,17 +79,17 @@ impl Default for History {
 }
 
 impl History {
-    /// Nanoseconds since the start of the history.
+    /// Returns the number of nanoseconds since the start of the history.
     pub fn now(&self) -> u64 {
         self.start.elapsed().as_nanos() as u64
     }
 
-    /// Adds operations.
+    /// Appends operations to the history.
     pub fn add(&self, events: impl IntoIterator<Item = Event>) {
         self.events.lock().expect("lock the history").extend(events);
     }
 
-    /// The number of recorded operations.
+    /// Returns the number of recorded operations.
     pub fn len(&self) -> usize {
         self.events.lock().expect("lock the history").len()
     }
@@ -163,8 +163,8 @@ pub fn parse_stamp(value: &[u8]) -> u64 {
     stamp.parse().unwrap_or_else(|_| panic!("value has no stamp: {:?}", &text[..text.len().min(60)]))
 }
 
-/// Converts the history up to time `until` for the checker. Operations that returned later are treated as
-/// having an unknown outcome.
+/// Converts the history up to time `until` to the checker's format. Operations that returned later are treated
+/// as having an unknown outcome.
 fn checker_ops(events: &[&Event], until: u64) -> Vec<Op> {
     let invoked = events.iter().filter(|event| event.invoked <= until);
     invoked.filter_map(|event| checker_op(event, event.returned <= until)).collect()
@@ -179,7 +179,7 @@ fn checker_op(event: &Event, has_returned: bool) -> Option<Op> {
     let precondition = match (condition, response) {
         (_, Response::Found(None) | Response::Created(_) | Response::Missing) => Precondition::Absent,
         (_, Response::Found(Some((stamp, _)))) => Precondition::Equals(stamp),
-        // A read without a result constrains nothing.
+        // A read that returned no result places no constraint on the history.
         (None, _) => return None,
         (Some(Condition::Equals(stamp)), Response::ConditionFailed) => Precondition::NotEquals(stamp),
         (Some(Condition::Equals(stamp)), _) => Precondition::Equals(stamp),

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Socket timeout. Well above the 10 s within which a node must reply.
+/// The default socket timeout, well above a node's 10 s deadline for replying.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// An HTTP response.
@@ -18,31 +18,31 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// The value of the first header `name`.
+    /// Returns the value of the first header named `name`.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// The body as text.
+    /// Returns the body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
+    /// Returns the body as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| {
             panic!("{} with a body that is not JSON ({error}): {self:?}", self.status)
         })
     }
 
-    /// The version in the ETag, which is a number in double quotes.
+    /// Returns the version in the ETag, which is a number in double quotes.
     pub fn version(&self) -> u64 {
         let tag = self.header("etag").unwrap_or_else(|| panic!("no ETag: {self:?}"));
         let inner = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
         inner.and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("not a version: {tag}"))
     }
 
-    /// Asserts the status.
+    /// Asserts that the reply has the given status code.
     #[track_caller]
     pub fn assert_status(self, status: u16) -> Reply {
         assert_eq!(self.status, status, "{} {:?}\n{}", self.status, self.headers, self.text());
@@ -67,7 +67,7 @@ impl Reply {
         reply
     }
 
-    /// The error code of a problem document, or an empty string for any other reply.
+    /// Returns the error code of a problem document, or an empty string for any other reply.
     pub fn error_code(&self) -> String {
         serde_json::from_slice::<Value>(&self.body)
             .ok()
@@ -133,7 +133,7 @@ impl Session {
     }
 }
 
-/// Whether an idle connection is still usable. The node may have restarted since the last request.
+/// Returns whether an idle connection is still usable. The node may have restarted since the last request.
 fn is_open(stream: &BufReader<TcpStream>) -> bool {
     let try_peek = |stream: &TcpStream| {
         stream.set_nonblocking(true)?;
@@ -275,7 +275,7 @@ pub(super) fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     }
 }
 
-/// An error for a malformed reply.
+/// Creates an error for a malformed reply.
 pub fn invalid_data(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }

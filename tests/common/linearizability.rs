@@ -89,9 +89,9 @@ struct Search {
 /// A frame of the search stack.
 struct Level {
     state: Option<u64>,
-    /// The operation that led here.
+    /// The operation that was linearized to reach this state.
     chosen: usize,
-    /// The next operation to try from here.
+    /// The next operation to try from this state.
     next: usize,
 }
 
@@ -113,8 +113,8 @@ impl Search {
             match self.step(level, first, &linearized) {
                 Some((position, state)) => {
                     let next = hash ^ self.hashes[position];
-                    // Stamps and positions are both small, so complement the stamp to keep their hashes
-                    // apart.
+                    // Stamps and positions are both small integers, so complement the stamp to prevent their
+                    // hashes from colliding.
                     if self.seen.insert(next ^ state.map_or(0, |stamp| hash_of(!stamp))) {
                         set(&mut linearized, position);
                         hash = next;
@@ -133,7 +133,7 @@ impl Search {
         }
     }
 
-    /// The earliest-returning operation that has not been linearized yet.
+    /// Returns the earliest-returning operation that has not been linearized yet.
     fn first_pending(&self, linearized: &[u64], from: usize) -> usize {
         (from..self.ops.len()).find(|position| !is_set(linearized, *position)).unwrap_or(self.ops.len())
     }
@@ -158,7 +158,7 @@ impl Search {
     }
 }
 
-/// The state after `op`, or `None` if its precondition does not hold in `state`.
+/// Returns the state after `op`, or `None` if its precondition does not hold in `state`.
 pub fn apply(op: &Op, state: Option<u64>) -> Option<Option<u64>> {
     let holds = match op.precondition {
         Precondition::Any => true,
@@ -174,7 +174,7 @@ pub fn apply(op: &Op, state: Option<u64>) -> Option<Option<u64>> {
     })
 }
 
-/// A deterministic 128-bit hash of `number`, made of two SplitMix64 outputs.
+/// Returns a deterministic 128-bit hash of `number`, made of two SplitMix64 outputs.
 fn hash_of(number: u64) -> u128 {
     let half = |number: u64| {
         let mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);

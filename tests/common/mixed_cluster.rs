@@ -2,7 +2,7 @@
 
 use super::{Cluster, Node};
 
-/// A master, a worker that owns all slots, its clone, and a worker in a second group without slots.
+/// A master, a worker that owns all slots, its clone, and a worker in a second group that owns no slots.
 pub struct MixedCluster {
     pub clone: Node,
     pub slotless: Node,
@@ -18,7 +18,7 @@ impl MixedCluster {
         MixedCluster { clone, slotless, cluster }
     }
 
-    /// All nodes, each with a name for assertion messages.
+    /// Returns all nodes, each with a name for assertion messages.
     pub fn nodes(&self) -> [(&'static str, &Node); 4] {
         let MixedCluster { clone, slotless, cluster } = self;
         [("owner", &cluster.worker), ("clone", clone), ("slotless", slotless), ("master", &cluster.master)]

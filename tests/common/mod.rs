@@ -126,7 +126,7 @@ impl Rng {
         Rng::new(seed)
     }
 
-    /// A random number.
+    /// Returns a random number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -134,12 +134,12 @@ impl Rng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A random number in `0..limit`.
+    /// Returns a random number in `0..limit`.
     pub fn below(&mut self, limit: u64) -> u64 {
         (self.next_u64() >> 11) % limit
     }
 
-    /// `length` random bytes.
+    /// Returns `length` random bytes.
     pub fn bytes(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(length + 8);
         while bytes.len() < length {
@@ -150,7 +150,7 @@ impl Rng {
     }
 }
 
-/// All regular files under `dir`, sorted by path.
+/// Returns all regular files under `dir`, sorted by path.
 pub fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     let mut pending = vec![dir.to_path_buf()];
@@ -202,18 +202,18 @@ pub fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Resident memory of the process `pid` in bytes.
+/// Returns the resident memory of the process `pid` in bytes.
 pub fn rss_bytes(pid: u32) -> u64 {
     read_memory_field(pid, "VmRSS:")
 }
 
-/// Peak resident memory of the process `pid` in bytes.
+/// Returns the peak resident memory of the process `pid` in bytes.
 pub fn peak_rss_bytes(pid: u32) -> u64 {
     read_memory_field(pid, "VmHWM:")
 }
 
-/// Anonymous resident memory of the process `pid` in bytes. This excludes mapped files, which the kernel can
-/// reclaim.
+/// Returns the anonymous resident memory of the process `pid` in bytes. This excludes mapped files, which the
+/// kernel can reclaim.
 pub fn anon_rss_bytes(pid: u32) -> u64 {
     read_memory_field(pid, "RssAnon:")
 }
@@ -226,7 +226,7 @@ fn read_memory_field(pid: u32, name: &str) -> u64 {
     kibibytes * 1024
 }
 
-/// Whether `master` reports all its workers as alive.
+/// Returns whether `master` reports all its workers as alive.
 pub fn all_workers_alive(master: &Node) -> bool {
     let status = master.get("/master").assert_status(200).json();
     status["workers"].as_array().expect("workers").iter().all(|worker| worker["alive"] == true)
@@ -244,7 +244,7 @@ pub fn slot_counts(port: u16) -> (Vec<(u64, u64)>, usize) {
     (counts.into_iter().collect(), view["migrations"].as_array().map_or(0, Vec::len))
 }
 
-/// The sum of all samples of the metric `name` in a Prometheus text page. Panics if there are none.
+/// Returns the sum of all samples of the metric `name` in Prometheus text output. Panics if there are none.
 pub fn counter(page: &str, name: &str) -> f64 {
     let samples = page.lines().filter(|line| {
         line.strip_prefix(name).is_some_and(|rest| rest.starts_with(' ') || rest.starts_with('{'))
@@ -255,7 +255,7 @@ pub fn counter(page: &str, name: &str) -> f64 {
     values.iter().sum()
 }
 
-/// The keys in one page of a listing. Panics if a key is not text.
+/// Returns the keys in one page of a listing. Panics if a key is not text.
 pub fn listed_keys(page: &Value) -> Vec<String> {
     let keys = page["keys"].as_array().unwrap_or_else(|| panic!("page has no keys: {page}"));
     keys.iter()

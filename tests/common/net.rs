@@ -52,7 +52,7 @@ struct Shared {
 }
 
 impl Net {
-    /// Creates a network without nodes.
+    /// Creates an empty network.
     pub fn new() -> Net {
         Net::default()
     }
@@ -69,7 +69,7 @@ impl Net {
         address.to_string()
     }
 
-    /// Sets the state of the direction `from` → `to`.
+    /// Sets the state of the link in the direction from `from` to `to`.
     pub fn set(&self, from: u16, to: u16, link_state: LinkState) {
         self.shared.links.write().expect("lock the links").insert((from, to), link_state);
     }
@@ -195,8 +195,8 @@ impl Shared {
     }
 }
 
-/// The inode of the loopback socket connected from port `local` to port `remote`. Both ports are needed,
-/// because connections to different destinations can share a local port.
+/// Returns the inode of the loopback socket connected from port `local` to port `remote`. Both ports are
+/// needed, because connections to different destinations can share a local port.
 pub fn socket_inode(local: u16, remote: u16) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     // State 01 is ESTABLISHED. The table can be large and is read for every connection, so search it instead

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The most recently started process for each port.
 static PID_BY_PORT: LazyLock<Mutex<HashMap<u16, u32>>> = LazyLock::new(Mutex::default);
 
-/// The PID of the process most recently started on `port`.
+/// Returns the PID of the process most recently started on `port`.
 pub fn pid_for_port(port: u16) -> Option<u32> {
     PID_BY_PORT.lock().expect("lock the PID table").get(&port).copied()
 }
@@ -73,7 +73,7 @@ impl NodeSpec {
         command
     }
 
-    /// Starts the node and waits for its ready line. Returns its output as the error if it exits instead.
+    /// Starts the node and waits for its ready line. If the node exits first, returns its output as the error.
     pub fn try_spawn(&self) -> Result<Node, CmdOutput> {
         let mut node = Node::spawn(self.clone(), self.command());
         let start = Instant::now();
@@ -111,7 +111,7 @@ impl NodeSpec {
         })
     }
 
-    /// Starts a node that must exit before it is ready, and returns its output.
+    /// Starts a node that is expected to exit during startup, and returns its output.
     #[track_caller]
     pub fn expect_failure(&self) -> CmdOutput {
         match self.try_spawn() {
@@ -148,17 +148,17 @@ impl Node {
         Node { port, data, spec, ready_line: String::new(), child, stdout, stderr, check_on_drop: true }
     }
 
-    /// The process ID.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The address on which the node listens.
+    /// Returns the address on which the node listens.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The node's standard error so far.
+    /// Returns the node's standard error so far.
     pub fn log(&self) -> String {
         self.stderr.text()
     }
@@ -193,7 +193,7 @@ impl Node {
         let _ = self.child.wait();
     }
 
-    /// The exit code, or `None` if the process is still running. -1 means that a signal killed it.
+    /// Returns the exit code, or `None` if the process is still running. Returns -1 if it was killed by a signal.
     pub fn exit_code(&mut self) -> Option<i32> {
         self.child.try_wait().expect("poll the process").map(|status| status.code().unwrap_or(-1))
     }
@@ -248,7 +248,7 @@ impl Node {
             .unwrap_or_else(|error| panic!("{method} {path} on port {}: {error}\n{}", self.port, self.log()))
     }
 
-    /// `GET path`.
+    /// Sends `GET path`.
     #[track_caller]
     pub fn get(&self, path: &str) -> Reply {
         self.request("GET", path, &[], None)
@@ -262,7 +262,7 @@ impl Node {
         reply
     }
 
-    /// The value of a key, or `None` if it does not exist.
+    /// Returns the value of a key, or `None` if it does not exist.
     #[track_caller]
     pub fn value(&self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
         let reply = self.get(&kv(key));
@@ -291,7 +291,7 @@ impl Node {
     }
 }
 
-/// The URL path of a key.
+/// Returns the URL path of a key.
 pub fn kv(key: impl AsRef<[u8]>) -> String {
     format!("/kv/{}", http_client::percent_encode(key))
 }

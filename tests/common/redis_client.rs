@@ -4,7 +4,7 @@ use super::http_client::{connect, invalid_data, read_line};
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 
-/// One reply.
+/// A RESP2 reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     Nil,
@@ -16,7 +16,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// The `OK` status reply.
+    /// Returns the `OK` status reply.
     pub fn ok() -> Value {
         Value::Simple("OK".into())
     }
@@ -37,7 +37,7 @@ impl Value {
 pub struct Redis(pub BufReader<TcpStream>);
 
 impl Redis {
-    /// Connects to the node on `port`; nothing is sent yet.
+    /// Connects to the node on `port` without sending anything.
     pub fn connect(port: u16) -> io::Result<Redis> {
         Ok(Redis(BufReader::new(connect(port)?)))
     }

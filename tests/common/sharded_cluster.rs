@@ -25,7 +25,7 @@ impl ShardedCluster {
         cluster
     }
 
-    /// The addresses of all masters.
+    /// Returns the addresses of all masters.
     pub fn master_list(&self) -> String {
         let addresses: Vec<String> =
             self.masters.iter().map(|master| format!("127.0.0.1:{}", master.port)).collect();
@@ -44,18 +44,18 @@ impl ShardedCluster {
         }
     }
 
-    /// The ports of all nodes, masters first.
+    /// Returns the ports of all nodes, masters first.
     pub fn ports(&self) -> Vec<u16> {
         self.masters.iter().chain(&self.workers).map(|node| node.port).collect()
     }
 
-    /// The output of `catstore status --json`, or `None` if the command fails.
+    /// Returns the output of `catstore status --json`, or `None` if the command fails.
     pub fn status(&self) -> Option<Value> {
         let output = self.env.run(&["status", "--json", "--master", &self.master_list()]);
         (output.code == 0).then(|| output.json())
     }
 
-    /// The index of the leader of `group`.
+    /// Returns the index of the leader of `group`.
     pub fn leader_of(&self, group: u64) -> Option<usize> {
         let status = self.status()?;
         let groups = status["groups"].as_array()?;
@@ -63,7 +63,7 @@ impl ShardedCluster {
         leader.map(|leader| leader as usize)
     }
 
-    /// The index of the master that is currently the leader.
+    /// Returns the index of the master that is currently the leader.
     pub fn master_leader(&self) -> Option<usize> {
         let status = self.status()?;
         let is_leader = |master: &&Value| master["leader"] == true;
@@ -71,7 +71,7 @@ impl ShardedCluster {
         Some(index as usize)
     }
 
-    /// The slot counts of both groups, and the number of active migrations.
+    /// Returns the slot counts of both groups, and the number of active migrations.
     pub fn slot_counts(&self) -> Option<(u64, u64, usize)> {
         let status = self.status()?;
         let slots = |group: u64| {

@@ -3,7 +3,7 @@
 use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
 use serde_json::Value;
 
-/// A token of [`TenantCluster`].
+/// An access token accepted by a [`TenantCluster`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
     pub secret: &'static str,
@@ -23,7 +23,7 @@ pub const BYSTANDER: Token =
     Token { secret: "bystander-0123456789abcdef012345", role: "write", prefix: "b/" };
 
 impl Token {
-    /// The value of the `Authorization` header.
+    /// Returns the value of the `Authorization` header.
     pub fn bearer(&self) -> String {
         format!("Bearer {}", self.secret)
     }
@@ -42,13 +42,13 @@ impl Token {
         session.request(method, path, &[headers, &[("Authorization", &bearer)]].concat(), body)
     }
 
-    /// `GET path` on a new connection.
+    /// Sends `GET path` on a new connection.
     #[track_caller]
     pub fn get(&self, node: &Node, path: &str) -> Reply {
         self.request(&mut Session::new(node.port), "GET", path, &[], None)
     }
 
-    /// `PUT path` on a new connection.
+    /// Sends `PUT path` on a new connection.
     #[track_caller]
     pub fn put(&self, node: &Node, path: &str, body: &[u8]) -> Reply {
         self.request(&mut Session::new(node.port), "PUT", path, &[], Some(body))
@@ -64,7 +64,7 @@ pub struct TenantCluster {
 }
 
 impl TenantCluster {
-    /// Starts a group with an odd number of voters.
+    /// Starts a master and a group of `size` voters. `size` must be odd.
     pub fn start(size: usize) -> TenantCluster {
         TenantCluster::start_with(size, |_, spec| spec)
     }
@@ -82,7 +82,7 @@ impl TenantCluster {
             adjust(index, env.node_spec("worker", free_port(), &args)).spawn()
         };
         let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, env };
-        wait_until("all workers vote and follow one leader", || {
+        wait_until("all workers are voters and agree on the leader", || {
             let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
             let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);
             let is_settled = |status: &Value| {
@@ -98,13 +98,13 @@ impl TenantCluster {
         cluster
     }
 
-    /// The workers, then the master.
+    /// Returns all nodes, with the master last.
     pub fn nodes(&self) -> Vec<&Node> {
         self.workers.iter().chain([&self.master]).collect()
     }
 }
 
-/// The reply to `GET /worker`.
+/// Returns the reply to `GET /worker`.
 pub fn worker_status(worker: &Node) -> Value {
     READER.get(worker, "/worker").assert_status(200).json()
 }

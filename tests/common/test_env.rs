@@ -55,18 +55,18 @@ pub struct CmdOutput {
 }
 
 impl CmdOutput {
-    /// Standard output as text.
+    /// Returns the standard output as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Standard output, which must be one JSON document.
+    /// Parses the standard output as a single JSON document.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.stdout)
             .unwrap_or_else(|error| panic!("not one JSON document ({error}): {self:?}"))
     }
 
-    /// Asserts the exit code, and that the command did not panic.
+    /// Asserts that the command exited with `code` and did not panic.
     #[track_caller]
     pub fn assert_exit(self, code: i32) -> CmdOutput {
         assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.text(), self.stderr);
@@ -131,7 +131,7 @@ impl TestEnv {
         self.run_with_input(node, args, &[])
     }
 
-    /// The output of `catstore status --json` through `node`.
+    /// Runs `catstore status --json` against `node` and returns its output.
     #[track_caller]
     pub fn status(&self, node: &Node) -> Value {
         self.run_at(node, &["status", "--json"]).assert_exit(0).json()
@@ -144,7 +144,7 @@ impl TestEnv {
         run_command(command, input)
     }
 
-    /// Describes a node with a new data directory, without starting it.
+    /// Returns the spec for a node with a new data directory, without starting the node.
     pub fn node_spec(&self, role: &str, port: u16, args: &[&str]) -> NodeSpec {
         let number = NEXT_NODE_ID.fetch_add(1, Ordering::Relaxed);
         let data = self.path(format!("{role}-{number}"));

@@ -35,7 +35,7 @@ impl Drop for Tmpfs {
     }
 }
 
-/// The available space, in bytes, of the file system that contains `path`.
+/// Returns the available space, in bytes, of the file system that contains `path`.
 pub fn free_bytes(path: &Path) -> usize {
     let output = Command::new("df").args(["-k", "--output=avail"]).arg(path).output().expect("df");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

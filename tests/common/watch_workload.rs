@@ -1,8 +1,8 @@
-//! Writers whose changes are known exactly, and watchers that must receive each of them once and in order.
+//! A workload that checks that watchers receive every change exactly once and in order.
 //!
-//! HTTP writers retry with a request ID until they know the result, so they can list every change to their
-//! keys. Redis writers cannot, so each of their commands adds one to a counter or to the size of a
-//! collection: the final value is the number of changes.
+//! HTTP writers retry with a request ID until they know the result, so they can record every change to their
+//! keys. Redis writers cannot retry safely, so each of their commands increments a counter or adds one element to
+//! a collection. The final value or size then equals the number of changes.
 
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
@@ -40,7 +40,7 @@ impl Shared {
     }
 }
 
-/// Running writers and watchers.
+/// A set of running writers and watchers.
 pub struct WatchWorkload {
     shared: Arc<Shared>,
     http_writers: Vec<JoinHandle<Changes>>,
@@ -83,7 +83,7 @@ impl WatchWorkload {
         self.watchers.iter().for_each(Watcher::wait_until_synced);
     }
 
-    /// Stops the writers, and checks the watchers against their changes and the store's contents.
+    /// Stops the writers, and checks that the watchers' events match the writes and the store's contents.
     pub fn finish_and_check(self, port: u16) {
         self.shared.stop.store(true, Relaxed);
         self.redis_writer.join().unwrap();
@@ -121,7 +121,7 @@ impl WatchWorkload {
         let mut redis = Redis::connect(port).unwrap();
         for (key, changes) in &first.changes {
             match expected.get(key) {
-                Some(expected) => assert_eq!(changes, expected, "the changes of {key}"),
+                Some(expected) => assert_eq!(changes, expected, "the changes to {key}"),
                 None => check_redis_key(&mut redis, key, changes, &first),
             }
         }
@@ -158,7 +158,7 @@ pub fn list_versions(port: u16, prefix: &str) -> BTreeMap<String, u64> {
     }
 }
 
-/// Puts small, large and expiring values, and deletes keys. Returns the changes that this causes.
+/// Puts small, large and expiring values, and deletes keys. Returns the resulting changes.
 fn write_http(writer: usize, shared: &Shared, mut rng: Rng) -> Changes {
     let mut changes = Changes::new();
     for count in (0..).take_while(|_| !shared.stop.load(Relaxed)) {
@@ -190,7 +190,7 @@ fn write_http(writer: usize, shared: &Shared, mut rng: Rng) -> Changes {
 
 fn send_exactly_once(shared: &Shared, rng: &mut Rng, line: (&str, &str), id: &str, body: &[u8]) -> Reply {
     // A request ID is remembered for ten minutes.
-    wait_up_to(5 * WAIT_TIMEOUT, "a write has a known result", || {
+    wait_up_to(5 * WAIT_TIMEOUT, "the result of the write is known", || {
         let mut session = Session::with_timeout(shared.random_port(rng), ATTEMPT_TIMEOUT);
         let reply = session.send(line.0, line.1, &[("Catstore-Request-Id", id)], Some(body)).ok()?;
         (reply.status < 500).then_some(reply)
@@ -201,14 +201,14 @@ fn write_redis(shared: &Shared, mut rng: Rng) {
     while !shared.stop.load(Relaxed) {
         if let Ok(mut redis) = Redis::connect(shared.random_port(&mut rng)) {
             redis.0.get_ref().set_read_timeout(Some(ATTEMPT_TIMEOUT)).unwrap();
-            // After an I/O error, or after a while, the writer moves on to another node.
+            // Switch to another node after five pipelines or an I/O error.
             let _ = (0..5).try_for_each(|_| send_increments(&mut redis, rng.below(KEYS), shared));
         }
         sleep_ms(10);
     }
 }
 
-/// Sends a pipeline, so that a log entry holds several changes, including two of the same key.
+/// Sends a pipeline, so that a log entry holds several changes, including two to the same key.
 fn send_increments(redis: &mut Redis, number: u64, shared: &Shared) -> io::Result<()> {
     let [counter, list, hash, renewed] =
         ["counter", "list", "hash", "renewed"].map(|kind| format!("{PREFIX}{kind}/{number}"));
@@ -242,8 +242,8 @@ fn check_redis_key(redis: &mut Redis, key: &str, changes: &[Change], received: &
     assert!(count.contains(&increments), "{key} has {increments:?} increments, but {} events", changes.len());
     let mut previous = 0;
     for (number, change) in (1..).zip(changes) {
-        let Change::Put(version) = *change else { panic!("{key} was never removed: {changes:?}") };
-        assert!(version > previous, "the changes of {key} are out of order: {changes:?}");
+        let Change::Put(version) = *change else { panic!("unexpected removal of {key}: {changes:?}") };
+        assert!(version > previous, "the changes to {key} are out of order: {changes:?}");
         previous = version;
         let value = received.values.get(&(key.to_owned(), version));
         assert!(

@@ -1,4 +1,5 @@
-//! A strict reader of `GET /watch`, and a watcher that resumes on other nodes like a browser's `EventSource`.
+//! A strict client for `GET /watch`, and a watcher that reconnects to other nodes and resumes from its last event,
+//! like a browser's `EventSource`.
 
 use super::http_client::{Reply, connect, encode_request, invalid_data, read_chunks, read_head, read_line};
 use super::{sleep_ms, wait_until};
@@ -21,7 +22,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// The key that changed, unless this is another kind of event.
+    /// Returns the key that changed, or `None` if the event does not describe a change.
     pub fn key(&self) -> Option<&str> {
         self.data["key"].as_str()
     }
@@ -30,7 +31,7 @@ impl Event {
 /// One connection to `/watch`.
 pub struct EventStream {
     socket: BufReader<TcpStream>,
-    /// The unread bytes of the current HTTP chunk.
+    /// The number of unread bytes in the current HTTP chunk.
     chunk_remaining: usize,
     is_first_chunk: bool,
 }
@@ -41,7 +42,7 @@ impl EventStream {
         EventStream::request(connect(port)?, port, query, headers)
     }
 
-    /// Like [`EventStream::try_open`], for a request that must succeed.
+    /// Like [`EventStream::try_open`], but panics if the request fails.
     #[track_caller]
     pub fn open(port: u16, query: &str) -> EventStream {
         let opened = EventStream::try_open(port, query, &[]).expect("the connection works");
@@ -126,18 +127,18 @@ pub enum Change {
 /// Everything that a [`Watcher`] has received.
 #[derive(Debug, Clone, Default)]
 pub struct Received {
-    /// The changes of each key in order, including the `put` of the initial listing.
+    /// The changes to each key in order, including the `put` from the initial listing.
     pub changes: BTreeMap<String, Vec<Change>>,
     /// The values of `put` events, by key and version.
     pub values: BTreeMap<(String, u64), String>,
     pub is_synced: bool,
-    /// The number of streams that continued from a cursor.
+    /// The number of streams that were resumed from a cursor.
     pub resumptions: u64,
     cursor: Option<String>,
 }
 
 impl Received {
-    /// The version of each key that exists after applying the changes.
+    /// Returns the version of each key that exists after applying the changes.
     pub fn contents(&self) -> BTreeMap<String, u64> {
         let existing = |(key, changes): (&String, &Vec<Change>)| match changes.last() {
             Some(Change::Put(version)) => Some((key.clone(), *version)),
@@ -178,7 +179,8 @@ struct WatcherState {
     is_stopped: bool,
 }
 
-/// Follows a prefix with `initial=true` on a thread. It panics on a `reset` and on a rejected cursor.
+/// Watches a prefix with `initial=true` on a background thread. Panics if it receives a `reset` event or its
+/// cursor is rejected.
 pub struct Watcher {
     state: Arc<Mutex<WatcherState>>,
     thread: Option<JoinHandle<()>>,
@@ -188,7 +190,7 @@ impl Watcher {
     /// A node that sends no `progress` event within this time is considered unreachable.
     const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-    /// Starts on the first of `ports`. Moves on to the next whenever the stream ends, and after every
+    /// Starts watching on the first of `ports`. Switches to the next port whenever the stream ends, and after every
     /// `events_per_stream` events.
     pub fn start(ports: &[u16], query: &str, events_per_stream: usize) -> Watcher {
         let state = Arc::new(Mutex::new(WatcherState { ports: ports.to_vec(), ..WatcherState::default() }));

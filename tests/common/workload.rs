@@ -22,7 +22,7 @@ const SHARED_KEYS: u64 = 6;
 const WRITES_PER_KEY_SET: u64 = 800;
 /// A client stops retrying an operation after this time.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(25);
-/// Just above the 10 s within which a node must reply.
+/// The default timeout for one attempt, just above a node's 10 s deadline for replying.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Parameters of a [`Workload`].
@@ -58,9 +58,9 @@ struct Shared {
     history: History,
     ports: RwLock<Vec<u16>>,
     stop: AtomicBool,
-    /// Acknowledged writes.
+    /// The number of acknowledged writes.
     writes: AtomicU64,
-    /// Completed reads.
+    /// The number of completed reads.
     reads: AtomicU64,
     /// The unique keys whose write was acknowledged.
     unique_keys: Mutex<BTreeSet<String>>,
@@ -106,29 +106,29 @@ impl Workload {
         *self.shared.ports.write().expect("lock the ports") = ports.to_vec();
     }
 
-    /// Acknowledged writes so far.
+    /// Returns the number of acknowledged writes so far.
     pub fn writes(&self) -> u64 {
         self.shared.writes.load(Ordering::Relaxed)
     }
 
-    /// Completed reads so far.
+    /// Returns the number of completed reads so far.
     pub fn reads(&self) -> u64 {
         self.shared.reads.load(Ordering::Relaxed)
     }
 
-    /// Counts of attempts and operations so far.
+    /// Returns the counts of attempts and operations so far.
     pub fn counts(&self) -> Counts {
         self.shared.counts.lock().expect("lock the counts").clone()
     }
 
-    /// The number of attempts that were rejected or had an unknown outcome.
+    /// Returns the number of attempts that were rejected or had an unknown outcome.
     pub fn failures(&self) -> u64 {
         let counts = self.counts();
         let count = |name: &str| counts.get(name).copied().unwrap_or_default();
         count("rejected attempts") + count("attempts with unknown outcome")
     }
 
-    /// A description of the most recent failed attempt.
+    /// Returns a description of the most recent failed attempt.
     pub fn last_failure(&self) -> String {
         self.shared.last_failure.lock().expect("lock the last failure").clone()
     }

@@ -30,9 +30,9 @@ struct KeySet {
 /// The outcome of one write.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub enum WriteOutcome {
-    /// Acknowledged.
+    /// The write was acknowledged.
     Acked,
-    /// Certainly not written.
+    /// The write was definitely not applied.
     Rejected,
     /// The connection was refused, so nothing was written.
     Unreachable,
@@ -227,7 +227,7 @@ fn describe(found: &[(Content, u64)]) -> String {
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// A set of running writers, one thread each.
+/// A set of running writers, each on its own thread.
 pub struct Load {
     stop: Arc<AtomicBool>,
     total_acked: Arc<AtomicU64>,
@@ -252,7 +252,7 @@ impl Load {
         Load { stop, total_acked, threads }
     }
 
-    /// Acknowledged writes so far.
+    /// Returns the number of writes acknowledged so far.
     pub fn acked(&self) -> u64 {
         self.total_acked.load(Ordering::Relaxed)
     }

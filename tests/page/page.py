@@ -158,7 +158,7 @@ def test_web_ui(cluster, browser):
     page.keyboard.press("Enter")
     page.get_by_text("Saved notes/1.").wait_for()
     assert cluster.request("GET", "/kv/notes/1") == b"first and second"
-    # A concurrent write must not replace unsaved text, and saving must not overwrite the write.
+    # A concurrent write must not replace unsaved text, and saving must not overwrite the concurrent write.
     page.get_by_label("Value").fill("unsaved")
     cluster.request("PUT", "/kv/notes/1", b"concurrent write")
     page.get_by_text("This key has changed").wait_for()
@@ -235,7 +235,7 @@ def test_web_ui(cluster, browser):
     assert value_page.title() != "pwned"
     value_page.close()
 
-    # Collections are shown in pages, and a string that was modified in place is shown like any other.
+    # Collections are paginated, and a string that was modified in place is shown like any other string.
     cluster.redis(
         "HSET a-hash name <b>Tom</b>",
         "RPUSH a-list " + " ".join(f"item{number}" for number in range(150)),
@@ -299,7 +299,7 @@ def test_web_ui_with_tokens(cluster, browser):
     assert page.get_by_role("button", name="load/2").count() == 0
     page.get_by_role("button", name="Save").click()
     page.get_by_text("this request requires the write role").wait_for()
-    # The browser sends the token with the watch, too.
+    # The browser also sends the token with the watch request.
     page.get_by_label("Filter by prefix").fill("load/1-")
     page.get_by_text("No matching keys.").wait_for()
     cluster.request("PUT", "/kv/load/1-live", b"x")

@@ -156,7 +156,7 @@ fn put_file_is_confined_to_the_files_directory() {
         }
     }
     assert!(listed_keys(&worker.get("/kv").json()).is_empty());
-    // Services start in `/`, which must not expose the entire file system.
+    // System services run with `/` as their working directory. This must not expose the entire file system.
     let service = env.node_spec("worker", free_port(), &["--master", &port]).cwd("/".as_ref()).spawn();
     service.get("/put_file/A/etc/passwd").assert_problem(403, "forbidden");
 }

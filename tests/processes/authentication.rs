@@ -1,4 +1,4 @@
-//! Mistakes in the token file grant nothing, and failed logins are visible to the operator.
+//! Malformed lines in the token file never grant access, and failed logins are visible to the operator.
 
 use crate::common::redis_client::Redis;
 use crate::common::{TestEnv, free_port};
@@ -38,7 +38,7 @@ fn stray_word_in_the_token_file_is_not_a_token() {
     master
         .request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None)
         .assert_status(200);
-    assert!(!master.log().contains("oops"), "a rejected line may be a secret");
+    assert!(!master.log().contains("oops"), "the log leaks a rejected line, which may contain a secret");
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn every_http_endpoint_enforces_its_role() {
             methods.as_object().expect("methods").keys().map(|method| (method.to_uppercase(), &path[..])),
         );
     }
-    // These are not in the OpenAPI document.
+    // Unstable endpoints are not in the OpenAPI document.
     for row in include_str!("../../src/server/http/endpoint.rs").split("unstable(\"").skip(1) {
         let parts: Vec<&str> = row.split('"').collect();
         endpoints.push((parts[0].to_owned(), parts[2]));
@@ -58,7 +58,7 @@ fn every_http_endpoint_enforces_its_role() {
     for (method, template) in endpoints {
         let name = template.split('/').nth(1).expect("a path");
         let (required_rank, has_key) = match (name, &method[..]) {
-            // These need no token; see `health_checks.rs`.
+            // These endpoints do not require a token; see `health_checks.rs`.
             ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),

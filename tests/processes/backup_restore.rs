@@ -26,7 +26,7 @@ fn write_pairs(port: u16, stop: &AtomicBool) {
     }
 }
 
-/// Restores `archive` into a new cluster of one worker.
+/// Restores `archive` into a new single-worker cluster.
 fn restore_into_new_cluster(env: &TestEnv, archive: &str) -> (Node, Node) {
     let master = env.master();
     let worker = env.worker(&master);
@@ -159,7 +159,7 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
 }
 
 #[test]
-fn collections_are_restored_with_their_ttls_and_groups() {
+fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     let cluster = Cluster::start();
     let mut source = Redis::connect(cluster.worker.port).unwrap();
     let keys = create_samples(&mut source);
@@ -183,7 +183,7 @@ fn collections_are_restored_with_their_ttls_and_groups() {
     assert_eq!(
         target.query("SETBIT bitmap 0 0").unwrap(),
         Value::Integer(0),
-        "a large string can be modified"
+        "a restored large string must be modifiable"
     );
 
     let partial = cluster.run(&["backup", "--prefix", "list"]).assert_exit(0).stdout;

@@ -1,4 +1,4 @@
-//! A string that is modified in place is stored as blocks, but remains a string for every reader.
+//! A string that is modified in place is stored as blocks, but clients still read it as an ordinary string.
 
 use crate::common::Cluster;
 use crate::common::redis_client::{Redis, Value};

@@ -1,4 +1,4 @@
-//! A node does not switch to certificate authorities that reject its own certificate.
+//! A node does not switch to a new CA file if its own certificate would fail verification against that file.
 
 use crate::common::{TestEnv, wait_until};
 use std::fs;
@@ -27,7 +27,7 @@ fn new_ca_file_is_ignored_until_the_certificate_matches() {
 
     install("new", "catstore-ca.pem");
     master.wait_for_log("would reject this node");
-    wait_until("the master forwards", || put("old/catstore-ca.pem"));
+    wait_until("the master forwards a request", || put("old/catstore-ca.pem"));
 
     install("new", "cat.pem");
     install("new", "cat.key");
@@ -35,5 +35,5 @@ fn new_ca_file_is_ignored_until_the_certificate_matches() {
         node.wait_for_log("reloaded catstore-ca.pem");
         node.wait_for_log("reloaded cat.pem");
     }
-    wait_until("the master forwards with the new files", || put("new/catstore-ca.pem"));
+    wait_until("the master forwards a request using the new certificates", || put("new/catstore-ca.pem"));
 }

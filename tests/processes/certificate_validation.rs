@@ -1,4 +1,4 @@
-//! A node does not use a certificate that others would reject, and explains what is wrong with it.
+//! A node does not use a certificate that clients or peers would reject, and reports why it is invalid.
 
 use crate::common::{BINARY, CmdOutput, TestEnv, free_port, run_command, wait_until};
 
@@ -10,7 +10,7 @@ fn shell(env: &TestEnv, script: &str) -> CmdOutput {
     run_command(command, &[])
 }
 
-/// A command that replaces `cat.pem` with a certificate for the same key, signed by the cluster's authority.
+/// Returns a command that replaces `cat.pem` with a certificate for the same key, signed by the cluster's CA.
 fn sign(name: &str) -> String {
     format!(
         "openssl x509 -req -in cat.csr -CA catstore-ca.pem -CAkey catstore-ca.key -days 30 -out next.pem \
@@ -38,7 +38,7 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),
-        // Valid for 30 days, of which 50 seconds remain.
+        // A 30-day certificate that expires in 50 seconds.
         (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "will have expired"),
         (other_authority.to_owned(), "another authority"),
     ] {

@@ -1,5 +1,5 @@
-//! An interrupted command dies from the signal instead of exiting with 0, so that a script does not continue
-//! as if the operation had finished.
+//! An interrupted command is terminated by the signal instead of exiting with status 0, so that a script does not
+//! continue as if the operation had finished.
 
 use crate::common::{BINARY, ChildGuard, Node, TestEnv};
 use rustix::process::{Pid, Signal, kill_process};
@@ -7,7 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 /// Starts a long-running command, sends it `signal`, and asserts that the signal terminates it.
-fn assert_dies_from_signal(env: &TestEnv, master: &Node, args: &[&str], signal: Signal) {
+fn assert_terminated_by_signal(env: &TestEnv, master: &Node, args: &[&str], signal: Signal) {
     let mut command = env.command(BINARY);
     command.args(args).env("CATSTORE_MASTER", master.port.to_string());
     let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -29,9 +29,9 @@ fn interrupted_commands_do_not_report_success() {
         first.put(format!("key {number}"), [b'x'; 1000]);
     }
     // At one byte per second, the migration cannot finish during the test.
-    assert_dies_from_signal(&env, &master, &["rebalance"], Signal::INT);
-    assert_dies_from_signal(&env, &master, &["drain", "--group", "0"], Signal::TERM);
+    assert_terminated_by_signal(&env, &master, &["rebalance"], Signal::INT);
+    assert_terminated_by_signal(&env, &master, &["drain", "--group", "0"], Signal::TERM);
     second.signal(Signal::STOP);
-    assert_dies_from_signal(&env, &master, &["verify", "1"], Signal::INT);
+    assert_terminated_by_signal(&env, &master, &["verify", "1"], Signal::INT);
     second.signal(Signal::CONT);
 }

@@ -1,5 +1,5 @@
 //! Operational features of the command line: JSON logs, configuration through the environment, `stat`,
-//! `status --check`, offline verification, token files, and the advice that commands print.
+//! `status --check`, offline verification, token files, and the hints that commands print.
 
 use crate::common::{BINARY, Cluster, Group, TestEnv, free_port, run_command, wait_until};
 use serde_json::Value;

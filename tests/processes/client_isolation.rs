@@ -75,12 +75,12 @@ fn queued_pipelined_requests_use_little_memory() {
 
     let mut redis = log_in(worker, READER).unwrap();
     redis.send(&[&b"*100000\r\n"[..], &b"$0\r\n\r\n".repeat(10_000)].concat()).unwrap();
-    wait_until("the parser is charged", || {
+    wait_until("the parser's memory counts against the budget", || {
         (metric(worker, "catstore_body_bytes_held") > 200e3).then_some(())
     });
 }
 
-/// Starts a worker that may open 240 files, which gives it 80 client slots and 48 peer slots.
+/// Starts a worker with a limit of 240 open files, which gives it 80 client slots and 48 peer slots.
 fn start_with_few_slots() -> TenantCluster {
     TenantCluster::start_with(1, |_, mut spec: NodeSpec| {
         let program = std::mem::replace(&mut spec.program, "prlimit".into());

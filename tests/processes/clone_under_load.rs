@@ -1,5 +1,5 @@
-//! Workers join a busy group as a chain of clones. Each verifies its data against its source, and still has
-//! every key after the original workers are killed.
+//! Workers join a busy group as a chain of clones. Each clone verifies its data against its source, and still
+//! has every key after the original workers are killed.
 
 use crate::common::Fleet;
 use crate::common::node_process::kv;
@@ -34,7 +34,7 @@ fn clones_made_under_load_have_every_key() {
     for port in &survivors {
         let mut session = Session::new(*port);
         for number in 0..VALUE_COUNT {
-            let body = wait_until("a value is read", || {
+            let body = wait_until("the read succeeds", || {
                 let reply = session.send("GET", &kv(format!("early/{number}")), &[], None).ok()?;
                 (reply.status == 200).then_some(reply.body)
             });

@@ -54,7 +54,7 @@ fn closed_master_still_forwards_requests() {
     cluster.worker.put("A", "happy");
     cluster.run(&["close", "--master"]).assert_exit(0);
     cluster.master.get("/health").assert_problem(503, "closed");
-    // The master forwards requests using its last routing table.
+    // The master forwards requests using its last known routing table.
     cluster.master.assert_value("A", "happy");
     cluster.master.put("A", "forwarded");
     cluster.worker.assert_value("A", "forwarded");

@@ -1,10 +1,10 @@
-//! `catstore status` gives a consistent picture through any node, and shows how to restart nodes that are
-//! down.
+//! `catstore status` reports the same cluster state through every node, and shows how to restart nodes that
+//! are down.
 
 use crate::common::{Fleet, wait_until};
 use serde_json::{Value, json};
 
-/// The indexes of the masters that are reported as leader.
+/// Returns the indexes of the masters that are reported as the leader.
 fn master_leaders(status: &Value) -> Vec<usize> {
     let masters = status["masters"].as_array().expect("masters");
     (0..masters.len()).filter(|index| masters[*index]["leader"] == true).collect()
@@ -35,7 +35,7 @@ fn status_reports_failed_nodes_with_restart_commands() {
     let master = master_leaders(&fleet.env.status(&fleet.workers[0]))[0];
     fleet.masters[master].kill();
     fleet.workers[2].kill();
-    let commands = wait_until("both nodes are reported down and a new master leads", || {
+    let commands = wait_until("both nodes are reported down and another master is the leader", || {
         let status = fleet.env.status(&fleet.workers[0]);
         let command = |node: &Value| node["restart_command"].as_str().map(str::to_owned);
         let commands = [command(&status["masters"][master])?, command(&status["workers"][2])?];

@@ -10,7 +10,8 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// Asserts the exit code, an empty standard output and a one-line error, and returns the error.
+/// Asserts that the command exited with `code`, wrote nothing to stdout and printed a one-line error. Returns the
+/// error message.
 #[track_caller]
 fn assert_failure(output: CmdOutput, code: i32) -> String {
     let output = output.assert_exit(code);
@@ -85,7 +86,7 @@ fn check_file_commands(cluster: &Cluster) {
     // A failed get leaves an existing output file untouched.
     assert_failure(cluster.run(&["get", "absent", "-o", "film"]), 1);
     assert!(fs::read(&source).unwrap() == bytes);
-    // `--resume` continues a partial download, or starts over if its content does not match.
+    // `--resume` continues a partial download, or starts over if the partial file does not match the value.
     for downloaded in [&bytes[..bytes.len() / 2], b"something else"] {
         fs::write(&part, downloaded).unwrap();
         cluster.run(&["get", "film", "-o", "copy", "--resume"]).assert_exit(0);

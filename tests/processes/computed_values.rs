@@ -24,7 +24,7 @@ fn sparse_values_take_little_space_and_survive_a_crash() {
         assert!(size(&worker.data.join("state")) < 4 * MIB);
     }
 
-    // Commands that do not need the value are cheap even in the transaction that computed it.
+    // Commands that do not read a value are cheap, even if it was computed earlier in the same transaction.
     let mut commands = vec!["APPEND k0 x", "RENAME k0 renamed"];
     commands.extend(["EXPIRE renamed 1000"; 5000]);
     commands.push("SETRANGE renamed 0 y");

@@ -1,4 +1,4 @@
-//! No client can take all of a node's connections or memory, with or without a token.
+//! No client can exhaust a node's connections or memory, with or without a token.
 
 use crate::common::http_client::{connect, encode_request};
 use crate::common::redis_client::{self, Redis, Value};
@@ -14,7 +14,7 @@ const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
 /// One third of the open-file limit that `start` sets.
 const CLIENT_SLOTS: usize = 80;
 
-/// Starts a master, and a worker that may open 240 files.
+/// Starts a master and a worker. The worker is limited to 240 open files.
 fn start(args: &[&str]) -> Cluster {
     let env = TestEnv::new();
     std::fs::write(env.path("cwd/tokens"), TOKENS).unwrap();
@@ -140,8 +140,8 @@ fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
             request_as(worker, "admin-token", "GET", path, b"").assert_status(200);
         }
-        // Forwarding, a snapshot and Raft messages all need new connections to the worker, whose client slots are
-        // all taken.
+        // Forwarded requests, snapshot transfers and Raft messages all need new connections to the worker, whose
+        // client slots are all in use.
         request_as(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
         let clone = env.worker_with(master, &[args, &["--clone", "0"]].concat());
         assert_eq!(request_as(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");

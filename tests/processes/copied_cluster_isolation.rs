@@ -104,7 +104,7 @@ fn copied_cluster_stays_isolated_from_the_original() {
     let specs: Vec<NodeSpec> = fixture.nodes.iter().map(|node| node.spec.clone()).collect();
     fixture.nodes = spawn_all(&specs);
     fixture.assert_unaffected();
-    // Without their master, the copied workers look for another one every second.
+    // While their master is down, the copied workers try to find another master every second.
     copies[0].stop();
     for _ in 0..3 {
         sleep_ms(1000);

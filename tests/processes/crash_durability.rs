@@ -61,8 +61,8 @@ fn kill_during_startup(spec: &NodeSpec, delay_ms: u64) {
     child.kill().and_then(|()| child.wait()).unwrap();
 }
 
-/// LevelDB's write-ahead logs are never fsynced, so a power loss can corrupt them. Truncates each one or
-/// zeroes a page in it.
+/// Truncates each of LevelDB's write-ahead logs or zeroes a page in it. These logs are never fsynced, so a power
+/// loss can corrupt them.
 fn simulate_power_loss(dir: &Path, rng: &mut Rng) {
     let logs = list_files(dir).into_iter().filter(|file| {
         file.extension().is_some_and(|extension| extension == "log")

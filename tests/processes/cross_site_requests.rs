@@ -8,8 +8,8 @@ use std::io::Read as _;
 type Headers = &'static [(&'static str, &'static str)];
 
 const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64) Chrome/140.0.0.0");
-/// Cached credentials for the token `secret-0123456789`. A browser attaches them regardless of who caused
-/// the request.
+/// Cached credentials for the token `secret-0123456789`. A browser attaches them regardless of which site
+/// initiated the request.
 const BASIC: (&str, &str) = ("Authorization", "Basic OnNlY3JldC0wMTIzNDU2Nzg5");
 
 /// Headers that a browser sends with requests initiated by another site.
@@ -18,7 +18,7 @@ const FORGED: [Headers; 7] = [
     &[BROWSER],
     &[("User-Agent", "custom"), ("Upgrade-Insecure-Requests", "1")],
     &[("User-Agent", "custom"), ("Referer", "http://evil.example/")],
-    // A redirect from an address that the user typed.
+    // A redirect from a URL that the user typed into the address bar.
     &[BROWSER, ("Sec-Fetch-Site", "none")],
     // Another port on localhost.
     &[BROWSER, ("Sec-Fetch-Site", "same-site")],

@@ -58,7 +58,7 @@ fn check_corrupt_node(
 ) -> &'static str {
     let dir = format!("{}/", spec.data.display());
     let assert_names_file =
-        |message: &str| assert!(message.contains(&dir), "{corruption}: the error names no file:\n{message}");
+        |message: &str| assert!(message.contains(&dir), "{corruption}: error lacks a file path:\n{message}");
     let mut node = match spec.try_spawn() {
         Ok(node) => node,
         Err(output) => {

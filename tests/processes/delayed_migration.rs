@@ -13,7 +13,7 @@ fn paused_target_does_not_shorten_ttls() {
     let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
     let (source, target) = (env.worker(&master), env.worker(&master));
     let mut redis = Redis::connect(source.port).unwrap();
-    // Keys are copied in order, so the filler keys come last. Exactly one of the two hash tags is migrated.
+    // Keys are copied in order, so the filler keys come last. Only one hash tag's slot is migrated.
     let (tags, filler) = (["{a}", "{b}"], "v".repeat(512 << 10));
     let began = Instant::now();
     for tag in tags {

@@ -1,4 +1,4 @@
-//! Deletion by prefix over HTTP, in the CLI and in the library.
+//! Deleting keys by prefix through the HTTP API, the CLI and the client library.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::tenants::{ADMIN, PREFIX_WRITER, TenantCluster};
@@ -20,7 +20,7 @@ fn only_matching_keys_are_deleted_across_all_groups_and_types() {
         (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
     let mut redis = Redis::connect(master.port).unwrap();
-    // More than one page of 10,000 keys.
+    // Write more keys than fit in one page (10,000 keys).
     for batch in 0..22 {
         let pairs = (0..500).map(|index| format!(" a/{batch:02}/{index:03} x"));
         assert_eq!(redis.query(&format!("MSET{}", pairs.collect::<String>())).unwrap(), Value::ok());

@@ -1,6 +1,6 @@
-//! The client library's retries are applied exactly once, even though the worker is killed repeatedly. Each
-//! write is conditional on the version of the previous one, so a retry that is executed a second time fails
-//! its condition.
+//! Writes that the client library retries are applied exactly once, even though the worker is killed repeatedly.
+//! Each write is conditional on the version returned by the previous one, so a write that was executed a second
+//! time would fail its version check.
 
 use crate::common;
 use crate::common::{Cluster, Rng, wait_until};

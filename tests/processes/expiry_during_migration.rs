@@ -1,4 +1,5 @@
-//! The target of a migration must not expire its copy of a key: the source may have changed the TTL since.
+//! The target of a migration must not expire its copy of a key, because the TTL may have changed on the source
+//! since the key was copied.
 
 use crate::common::group::worker_status;
 use crate::common::redis_client::{Redis, Value, encode_command};
@@ -55,7 +56,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     });
 
     // The imported key that did expire is removed, and so are all unreferenced chunks.
-    wait_until("the target has collected its garbage", || {
+    wait_until("garbage collection has finished on the target", || {
         let status = worker_status(&target);
         (status["keys"] == 18 + 3 && status["unreferenced_bytes"] == 0).then_some(())
     });

@@ -15,7 +15,7 @@ fn cluster_with_learner() -> (Cluster, Node) {
 }
 
 #[test]
-fn promoted_learner_serves_and_old_voter_is_fenced() {
+fn promoted_learner_serves_requests_and_old_voter_is_fenced() {
     let (mut cluster, clone) = cluster_with_learner();
     let copy = cluster.env.path("copy");
     cluster.master.stop();
@@ -47,7 +47,7 @@ fn promoted_learner_serves_and_old_voter_is_fenced() {
         stderr.contains("fenced by the promotion of worker 1") && stderr.contains("--clone 1"),
         "{stderr}"
     );
-    // A master restored from before the promotion would readmit the old voter, so it must not start.
+    // A master restored from a copy taken before the promotion would readmit the old voter, so it must not start.
     cluster.master.kill();
     let stderr = cluster.master.spec.clone().data(&copy).expect_failure().assert_exit(4).stderr;
     assert!(stderr.contains("data directory is stale") && stderr.contains("--recover"), "{stderr}");

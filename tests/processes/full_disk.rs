@@ -16,7 +16,7 @@ fn worker_spec(env: &TestEnv, master: &Node, reserve: &str) -> NodeSpec {
     env.node_spec("worker", common::free_port(), &args)
 }
 
-/// Grows a ballast file in steps until small writes are rejected, and returns the error body. Each step waits
+/// Grows a ballast file in steps until small writes are rejected, and returns the error body. Each step lasts
 /// a few seconds, because a node does not check its free space on every write.
 fn fill_until_rejected(ballast: &Path, worker: &Node) -> String {
     let mut file = File::create(ballast).expect("create the ballast file");
@@ -75,7 +75,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     assert_early_values(&worker);
 
     std::fs::remove_file(&ballast).unwrap();
-    wait_up_to(Duration::from_secs(15), "writes work again", || {
+    wait_up_to(Duration::from_secs(15), "writes succeed again", || {
         let reply = worker.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
         (reply.status == 201).then_some(())
     });
@@ -121,8 +121,8 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     });
 }
 
-/// After a crash, startup flushes LevelDB's recovered memtables to tables. There must be space for that even
-/// if the node accepted deletes for as long as it could.
+/// After a crash, startup flushes LevelDB's recovered memtables to tables. There must be enough space for the
+/// flush even if the node kept accepting deletes until it reported a full disk.
 #[test]
 fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
     let env = TestEnv::new();
@@ -211,7 +211,7 @@ fn inode_exhaustion_is_reported_as_disk_full() {
         assert_values(&worker);
     }
     std::fs::remove_dir_all(&filler_dir).expect("remove the filler files");
-    wait_up_to(Duration::from_secs(15), "writes work again", || {
+    wait_up_to(Duration::from_secs(15), "writes succeed again", || {
         (worker.request("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
     });
 }

@@ -97,7 +97,7 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
     workload.wait_for_progress(30);
     fleet.workers[1].put("A", "happy");
     let ballast = fill(&disk, 10 << 20);
-    // The leader must reject writes with `disk_full` or yield to a member that has space.
+    // The leader must reject writes with `disk_full` or transfer leadership to a member with free space.
     wait_up_to(Duration::from_secs(30), "writes are rejected or the leader changes", || {
         let reply = fleet.workers[1].request("PUT", &kv("B"), &[], Some(b"x"));
         match reply.status {

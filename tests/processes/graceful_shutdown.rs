@@ -80,7 +80,7 @@ fn forwarded_requests_complete_if_the_owner_replies_during_shutdown() {
                 stream
             })
             .collect();
-        // These later requests reach every server thread, so once they complete the master has read all the
+        // These later requests reach every server thread, so by the time they complete, the master has read all the
         // pending puts.
         for _ in 0..50 {
             cluster.master.get("/livez").assert_status(200);
@@ -91,8 +91,8 @@ fn forwarded_requests_complete_if_the_owner_replies_during_shutdown() {
             cluster.worker.signal(Signal::CONT);
         }
         for stream in pending {
-            // If the worker stays paused, the outcome is unknown: the reply says so, or the connection
-            // breaks.
+            // If the worker stays paused, the outcome is unknown, so the client either gets an `unknown_outcome`
+            // error or loses the connection.
             match read_reply(&mut BufReader::new(stream), false) {
                 Ok(reply) if worker_resumes => drop(reply.assert_status(201)),
                 Ok(reply) => drop(reply.assert_problem(504, "unknown_outcome")),

@@ -11,7 +11,7 @@ fn redis(node: &Node, command: &str) -> Value {
     Redis::connect(node.port).unwrap().query(command).unwrap()
 }
 
-fn claims_to_lead(node: &Node) -> bool {
+fn reports_leader_role(node: &Node) -> bool {
     matches!(redis(node, "ROLE"), Value::Array(fields) if fields[0] == Value::Bulk("master".into()))
 }
 
@@ -22,7 +22,7 @@ fn wait_for_health(node: &Node, healthy: bool) {
         node.get("/livez").assert_status(200);
         let http_agrees = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
         let pong = redis(node, "PING") == Value::Simple("PONG".into());
-        (http_agrees && pong == healthy && (healthy || !claims_to_lead(node))).then_some(())
+        (http_agrees && pong == healthy && (healthy || !reports_leader_role(node))).then_some(())
     });
 }
 
@@ -30,7 +30,7 @@ fn wait_for_health(node: &Node, healthy: bool) {
 struct FreezableDisk(PathBuf);
 
 impl FreezableDisk {
-    /// Returns `None` if this user cannot mount one.
+    /// Creates and mounts the file system. Returns `None` if the current user cannot mount it.
     fn mount(env: &TestEnv) -> Option<FreezableDisk> {
         let script =
             "truncate -s 3G disk.img && mkfs.ext4 -q disk.img && mkdir disk && mount -o loop disk.img disk";
@@ -42,7 +42,8 @@ impl FreezableDisk {
         Some(FreezableDisk(env.path("disk")))
     }
 
-    /// Suspends writes until the result is dropped, which must happen before a node on this disk is killed.
+    /// Suspends writes until the returned guard is dropped. The guard must be dropped before killing a node that
+    /// uses this disk.
     fn freeze(&self) -> Frozen<'_> {
         assert!(Command::new("fsfreeze").arg("--freeze").arg(&self.0).status().unwrap().success());
         Frozen(self)
@@ -81,8 +82,8 @@ fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
     });
     wait_for_health(&first, false);
     assert_eq!(counter(&first.get("/metrics").text(), "catstore_leader"), 0.0);
-    wait_until("exactly one member leads", || {
-        (clones.iter().filter(|node| claims_to_lead(node)).count() == 1).then_some(())
+    wait_until("exactly one member is the leader", || {
+        (clones.iter().filter(|node| reports_leader_role(node)).count() == 1).then_some(())
     });
     wait_until("status reports the stalled node", || {
         env.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
@@ -121,7 +122,7 @@ fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
     let without_slots = env.worker(master);
     let forwarders = [master, &learner, &without_slots];
     forwarders.iter().for_each(|node| wait_for_health(node, true));
-    assert!(claims_to_lead(worker) && !claims_to_lead(&learner));
+    assert!(reports_leader_role(worker) && !reports_leader_role(&learner));
     worker.signal(Signal::STOP);
     forwarders.iter().for_each(|node| wait_for_health(node, false));
     worker.signal(Signal::CONT);

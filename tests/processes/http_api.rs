@@ -73,8 +73,8 @@ fn check_edge_case_keys(mixed: &MixedCluster, node: &Node) {
     }
 }
 
-/// Values round-trip with their headers, and are served so that a browser cannot run them in the node's
-/// origin.
+/// Checks that values round-trip with their headers, and that the response headers prevent a browser from executing
+/// them in the node's origin.
 fn check_values(mixed: &MixedCluster, node: &Node) {
     let headers = [("Content-Type", "text/html"), ("Content-Encoding", "gzip")];
     for size in [0, 3, 400_000, (1 << 20) + 1] {
@@ -115,7 +115,7 @@ fn check_values(mixed: &MixedCluster, node: &Node) {
     }
 }
 
-/// Requests that curl users commonly send are stored as intended or rejected with a hint.
+/// Checks that common curl requests either store the intended value or are rejected with a hint.
 fn check_curl_requests(node: &Node) {
     node.put("cat", "meow");
     let form = [("Content-Type", "multipart/form-data; boundary=x")];
@@ -130,7 +130,7 @@ fn check_curl_requests(node: &Node) {
     node.request("DELETE", "/kv/cat", &[], None).assert_status(204);
 }
 
-/// In `/put/KEY/VALUE`, the value is the entire rest of the path.
+/// Checks that `/put/KEY/VALUE` treats everything after the key as the value.
 fn check_legacy_values(node: &Node) {
     for (path, value) in [
         ("a/b/c", "a/b/c"),
@@ -235,7 +235,8 @@ fn check_batches(node: &Node) {
         .assert_problem(400, "cross_slot");
 }
 
-/// A retry with the same request ID returns the original reply through any node and has no further effect.
+/// Checks that a retry with the same request ID, sent to any node, returns the original reply and has no further
+/// effect.
 fn check_request_ids(mixed: &MixedCluster, name: &str, node: &Node) {
     let id = format!("put-{name}");
     let put = |node: &Node, body: &[u8]| {
@@ -336,7 +337,7 @@ fn check_ttls(mixed: &MixedCluster) {
     }
 }
 
-/// Any replica can serve a stale read, and the reply reports its lag.
+/// Checks that any replica can serve a stale read, and that the reply includes the replica's lag.
 fn check_stale_reads(mixed: &MixedCluster) {
     mixed.cluster.master.put("A", "happy");
     for (name, node) in mixed.nodes() {

@@ -22,7 +22,7 @@ fn malformed_batch_uses_little_memory_and_gets_a_short_error() {
 }
 
 #[test]
-fn every_value_that_a_batch_accepts_can_be_listed_through_any_node() {
+fn largest_batch_value_can_be_listed_through_a_forwarding_node() {
     let cluster = Cluster::start();
     let put = |size: usize| {
         Session::new(cluster.master.port)

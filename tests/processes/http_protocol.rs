@@ -109,7 +109,7 @@ fn pipelines_and_connection_options_are_handled() {
     half_closed.reply().assert_status(200);
     half_closed.assert_closed();
 
-    // A rejected request whose body never ends must not hold its connection.
+    // A rejected request whose body never ends must not keep the connection open.
     for framing in ["Content-Length: 1000\r\n\r\nhap", "Transfer-Encoding: chunked\r\n\r\n5\r\nhap"] {
         let mut connection =
             Connection::open(worker, &format!("POST /cat HTTP/1.1\r\nHost: localhost\r\n{framing}"));
@@ -143,5 +143,7 @@ fn slow_requests_time_out_and_abandoned_ones_are_released() {
     for mut connection in slow {
         connection.reply().assert_status(408);
     }
-    wait_until("only the scrape's connection is open", || (open_connections() == 1.0).then_some(()));
+    wait_until("only the connection for the metrics request is open", || {
+        (open_connections() == 1.0).then_some(())
+    });
 }

@@ -1,5 +1,5 @@
 //! Every command on a huge collection completes or fails with a clear error, while another client (the bystander)
-//! is served. Deleting the collection takes one step, and its disk space is reclaimed.
+//! continues to be served. The collection can be deleted with a single command, and its disk space is reclaimed.
 //!
 //! Run these tests with `make test-huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
 
@@ -15,14 +15,15 @@ const PIPELINE_MEMBERS: usize = 10_000;
 const COMMAND_MEMBERS: usize = 2000;
 /// The number of arguments in `$members` and `$ids`, which is just below the per-command limit.
 const MAX_ARGUMENTS: usize = 65_000;
-/// The disk usage of an empty worker: the current log segment, which holds the watch history, and a small index.
+/// The maximum disk usage of an empty worker. It allows for the current log segment, which holds the watch history,
+/// and a small index.
 const MAX_EMPTY_BYTES: u64 = (64 + 16) << 20;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// When a command exceeds a limit, its error message contains one of these strings.
 const LIMIT_ERRORS: [&str; 4] = ["at most", "the limit is", "did not finish within", "too large"];
 
-/// The commands for every type. See [`expand`] for the placeholders.
+/// Commands that apply to every collection type. See [`expand`] for the placeholders.
 const GENERIC_COMMANDS: &str = "TYPE $key; EXISTS $key; MEMORY USAGE $key; OBJECT ENCODING $key; EXPIRE $key 9999; \
     PERSIST $key; KEYS *; SCAN 0; RANDOMKEY; COPY $key $other; MOVE $key 1; RENAME $key elsewhere; \
     RENAME $key {k}renamed; RENAME {k}renamed $key";
@@ -132,7 +133,8 @@ fn disk_usage(node: &Node) -> u64 {
 }
 
 /// Reads and writes until `stop` is set, and returns the duration of the slowest round. The set and the hash
-/// directly precede the huge collection in the index, so a scan that passes their end runs into its rows.
+/// directly precede the huge collection in the index, so a scan that continues past the end of either one reaches
+/// the rows of the huge collection.
 fn run_bystander(port: u16, stop: &AtomicBool) -> Duration {
     let (mut redis, mut slowest) = (Redis::connect(port).unwrap(), Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
@@ -147,7 +149,7 @@ fn run_bystander(port: u16, stop: &AtomicBool) -> Duration {
     slowest
 }
 
-/// Arguments for a collection that is too large to be packed into its header.
+/// Returns enough members to make a collection too large to be packed into its header.
 fn neighbor_members() -> String {
     (0..400).map(|number| number.to_string()).collect::<Vec<_>>().join(" ")
 }
@@ -178,10 +180,11 @@ fn phase(name: &str, worker: &Node, action: impl FnOnce()) {
     );
 }
 
-/// Tests one type. `load` returns the commands that add some members, and `commands` are separated by semicolons.
+/// Tests one collection type. `load` returns the commands that add the given members. `commands` is a
+/// semicolon-separated list of the commands to test.
 fn check(load: fn(&[usize]) -> Vec<String>, commands: &str) {
     let count = std::env::var("CATSTORE_TEST_MEMBERS").map_or(DEFAULT_MEMBERS, |text| text.parse().unwrap());
-    assert!(count >= 400_000, "the commands would remove a smaller collection");
+    assert!(count >= 400_000, "the collection must be large enough that the commands do not empty it");
     let cluster = Cluster::start_with(&["--watch-history", "2s"]);
     let (worker, mut redis) = (&cluster.worker, Redis::connect(cluster.worker.port).unwrap());
     redis.pipeline(&[fill_set(), format!("HSET {{k}}hash {}", neighbor_members())]);

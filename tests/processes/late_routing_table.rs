@@ -19,7 +19,7 @@ fn put_received_before_the_routing_table_keeps_its_body() {
             serde_json::from_value(first.get("/cluster").json()).expect("a valid cluster view");
         keys.into_iter().find(|key| view.slots.owner(slot(key.as_bytes())) == Some(1))
     });
-    // Kill the master before it learns of the migration. Only the first worker knows the key's new owner.
+    // Kill the master before it learns of the migration, so that only the first worker knows the key's new owner.
     master.kill();
     first.stop();
     for file in list_files(&first.data) {

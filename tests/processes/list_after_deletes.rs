@@ -4,7 +4,7 @@ use crate::common::{Cluster, Session, wait_until};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Returns the fastest of five list requests for `prefix`, which must match no keys.
+/// Sends five list requests for `prefix` and returns the lowest latency. The prefix must not match any keys.
 fn list_latency(session: &mut Session, prefix: &str) -> Duration {
     let measure = |_| {
         let start = Instant::now();

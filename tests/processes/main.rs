@@ -102,5 +102,5 @@ mod watch_resets;
 mod watch_resources;
 mod wrong_data_dir;
 
-/// `catstore demo` prefers the ports from 3000 on, so only one test may run it at a time.
+/// `catstore demo` uses ports starting at 3000 if they are free, so only one test may run it at a time.
 static DEMO_PORTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());

@@ -34,7 +34,7 @@ fn check_invalid_api_requests(node: &Node) {
     }
 }
 
-/// Each of these gets a 4xx reply or a closed connection, never success.
+/// Checks that the node answers invalid HTTP with a 4xx status or closes the connection.
 fn check_invalid_http(node: &Node) {
     let put = "PUT /kv/A HTTP/1.1\r\nHost: 127.0.0.1\r\n";
     let batch = "{\"ops\":[{\"op\":\"put\",\"key\":\"A\",\"value\":\"v\"}]}";
@@ -66,8 +66,8 @@ fn check_invalid_http(node: &Node) {
     }
 }
 
-/// An unknown host name may belong to another site. The host in an absolute URL takes precedence over the
-/// `Host` header (RFC 9112, section 3.2.2).
+/// Checks that unknown host names are rejected, because they may belong to another site. The host in an absolute
+/// URL takes precedence over the `Host` header (RFC 9112, section 3.2.2).
 fn check_foreign_hosts(node: &Node) {
     let port = node.port;
     let send = |target: &str, hosts: &str| {

@@ -1,4 +1,4 @@
-//! `restore` trusts neither the sizes nor the names in an archive.
+//! `restore` treats the sizes and names in an archive as untrusted input.
 
 use crate::common::Cluster;
 use std::fs;

@@ -61,7 +61,7 @@ fn recovery_preserves_keys_and_worker_indexes() {
         master.assert_value(format!("key-{number}"), format!("value-{number}"));
     }
     workers[2].put("after", "all");
-    // An old master checks with the workers before it serves, and learns that it was excluded.
+    // An old master contacts the workers before it starts serving requests, and learns that it was excluded.
     let stderr = first.spec.clone().data(&old_data).expect_failure().assert_exit(4).stderr;
     assert!(stderr.contains("this master was excluded by master recovery"), "{stderr}");
     // A new worker gets an index that cannot have been used before.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 const VALUE_SIZE: usize = 8 << 20;
-/// Less than the total size of the values in one burst.
+/// The maximum memory usage of a node. This is less than the total size of the values in one burst.
 const MEMORY_LIMIT: u64 = 700 << 20;
 
 /// Samples the memory usage of nodes in a background thread.

@@ -1,5 +1,5 @@
-//! The leader is partitioned from all other nodes, symmetrically and asymmetrically, while clients use both
-//! sides. Only the majority serves, no write is lost and no read is stale. The group converges after the
+//! The leader is partitioned from all other nodes, symmetrically and asymmetrically, while clients use both sides.
+//! Only the majority side serves requests, no write is lost and no read is stale. The group converges after the
 //! partition heals, even though delayed messages are then delivered.
 
 use crate::common::fleet::try_get;
@@ -18,7 +18,7 @@ const PARTITIONS: [(LinkState, LinkState); 4] = [
 ];
 
 #[test]
-fn only_the_majority_serves_during_a_partition() {
+fn only_the_majority_serves_requests_during_a_partition() {
     let mut fleet = Fleet::with_proxies(1, 3);
     let config = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };
     let workload = Workload::start(&fleet.ports(), config);

@@ -25,7 +25,7 @@ fn wait_for_voters(cluster: &Cluster, expected: serde_json::Value) {
 /// Starts `spec` repeatedly until its error contains `expected`, and returns that error. The message depends
 /// on whether the masters have noticed yet that the previous node is down.
 fn wait_for_rejection(spec: &common::NodeSpec, expected: &str) -> String {
-    wait_until("the rejection reflects that the old node is down", || {
+    wait_until("the error message shows that the old node is down", || {
         let stderr = spec.expect_failure().assert_exit(4).stderr;
         stderr.contains(expected).then_some(stderr)
     })
@@ -96,11 +96,13 @@ fn lost_master_can_be_replaced() {
     };
     third.kill();
     std::fs::remove_dir_all(&third.data).unwrap();
-    let replacement = wait_until("the other masters see that it is down", || match third.spec.try_spawn() {
-        Ok(node) => Some(node),
-        Err(output) => {
-            assert!(output.code == 4 && output.stderr.contains("is alive"), "{}", output.stderr);
-            None
+    let replacement = wait_until("the other masters detect that the lost master is down", || {
+        match third.spec.try_spawn() {
+            Ok(node) => Some(node),
+            Err(output) => {
+                assert!(output.code == 4 && output.stderr.contains("is alive"), "{}", output.stderr);
+                None
+            }
         }
     });
     replacement.wait_for_log("replaces master 2");

@@ -1,4 +1,4 @@
-//! A connection that breaks the rules of the node-to-node protocol is closed, and has no other effect.
+//! A connection that violates the node-to-node protocol is closed without affecting anything else.
 
 use crate::common::http_client::connect;
 use crate::common::tenants::{ADMIN, TenantCluster, WRITER};
@@ -26,7 +26,7 @@ fn hello(version: u64, token: Option<&str>, cluster: &str) -> Vec<u8> {
     [PREAMBLE, &frame(Kind::Hello, 0, version, body)].concat()
 }
 
-/// A call that asks group 0 to store `value` under the key `A`, as an admin.
+/// Encodes a call from an admin that stores `value` under the key `A` in group 0.
 fn set_call(id: u64, value: &'static str) -> Vec<u8> {
     let set = StringCommand::Set(Set::new(Key::from_stored("A".into()).unwrap(), value.into()));
     let request = Request::single(Caller::admin(), Transaction::single(set));
@@ -72,7 +72,8 @@ impl Peer {
         }
     }
 
-    /// Asserts that the node closes the connection without answering a call. Returns the reason that it gave.
+    /// Asserts that the node closes the connection without answering a call. Returns the error that the node sent
+    /// before closing, if any.
     fn assert_closed(mut self) -> Option<Error> {
         let frames: Vec<_> = std::iter::from_fn(|| self.next()).collect();
         assert!(frames.iter().all(|frame| frame.kind == Kind::Goodbye), "{frames:?}");

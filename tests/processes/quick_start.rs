@@ -58,7 +58,7 @@ fn quick_start_works_and_data_survives_a_restart() {
 }
 
 #[test]
-fn data_directory_follows_the_environment() {
+fn data_directory_is_determined_by_environment_variables() {
     let env = TestEnv::new();
     let port = free_port();
     let mut spec = user_command(&env, port, &["master", &port.to_string()]);
@@ -138,7 +138,8 @@ fn legacy_commands_work_as_typed() {
     worker.get("/get/B").assert_problem(404, "not_found");
     clone.get("/get/B").assert_problem(404, "not_found");
 
-    // The clone restarts with the same command line. `CLONE` names its own group and has no effect.
+    // The clone restarts with the same command line. `CLONE` has no effect, because the worker already belongs to
+    // that group.
     clone.stop();
     clone.restart();
     assert!(clone.ready_line.starts_with("ready worker 1 at "), "{}", clone.ready_line);

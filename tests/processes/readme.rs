@@ -1,8 +1,8 @@
 //! Runs the shell commands in README.md in order, and checks their effects.
 //!
-//! Commands run as written, except that ports are replaced with free ones and the home and working
-//! directories are temporary. `make` and `docker` commands are not run; the targets and services that they
-//! name must exist. Every other command needs an arm in [`Shell::check`], or the test fails.
+//! Commands run as written, except that ports are replaced with free ones and the home and working directories are
+//! temporary. `make` and `docker` commands are not run; the test only checks that their targets and services exist.
+//! Every other command needs an arm in [`Shell::check`], or the test fails.
 
 use crate::common::{BINARY, Node, TestEnv, free_port, run_command, slot_counts, wait_until};
 use std::collections::BTreeMap;
@@ -41,9 +41,10 @@ fn shell_commands(markdown: &str) -> Vec<&str> {
     commands
 }
 
-/// The state of a user who follows the README.
+/// The shell session of a user following the README.
 struct Shell {
-    /// Running nodes by their port in the README. Declared first, so that they are dropped before `env`.
+    /// The running nodes, keyed by the port that the README uses for them. Declared first, so that they are dropped
+    /// before `env`.
     nodes: BTreeMap<u16, Node>,
     /// Maps each port in the README to a free one.
     ports: BTreeMap<u16, u16>,
@@ -62,7 +63,7 @@ impl Shell {
         &self.nodes[&MASTER_PORT]
     }
 
-    /// Puts the binary under test on `PATH`, and replaces the CLI's default port.
+    /// Returns environment variables that add the binary under test to `PATH` and override the CLI's default port.
     fn variables(&self) -> [(&'static str, String); 2] {
         let binary_dir = Path::new(BINARY).parent().unwrap();
         [
@@ -162,7 +163,7 @@ impl Shell {
     }
 }
 
-/// Checks that the make target or Compose service that `command` names exists.
+/// Checks that `command` refers to an existing make target or Compose service.
 fn check_without_running(command: &str) {
     match command.split(' ').collect::<Vec<_>>()[..] {
         ["make", target] => assert!(MAKEFILE.contains(&format!("\n{target}:")), "no make target {target}"),

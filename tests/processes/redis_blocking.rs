@@ -27,7 +27,10 @@ fn block(node: &Node, command: &str) -> Redis {
     let (mut client, before) = (connect(node), blocked_clients(node));
     let command = encode_command(&command.split(' ').collect::<Vec<_>>());
     client.send(&[encode_command(&["INCR", "{q}earlier"]), command].concat()).unwrap();
-    assert!(matches!(client.read().unwrap(), Value::Integer(_)), "earlier replies are not held back");
+    assert!(
+        matches!(client.read().unwrap(), Value::Integer(_)),
+        "a blocked command must not delay earlier replies"
+    );
     wait_until("the client is blocked", || (blocked_clients(node) > before).then_some(()));
     sleep_ms(100);
     client
@@ -65,10 +68,10 @@ fn push_through_any_node_serves_waiters_in_order() {
 }
 
 #[test]
-fn a_flush_keeps_pops_waiting_and_releases_readers_of_a_deleted_group() {
+fn flush_unblocks_consumer_group_reads_but_not_pops() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.worker);
-    // With a key in another database, `FLUSHDB` deletes the keys one by one.
+    // If another database contains a key, `FLUSHDB` deletes the keys one by one.
     for (flush, other_database) in [("FLUSHALL", 0), ("FLUSHDB", 0), ("FLUSHDB", 1)] {
         let select = format!("SELECT {other_database}");
         redis.pipeline(&[&select, "SET other 1", "SELECT 0", "XGROUP CREATE stream group $ MKSTREAM"]);
@@ -106,7 +109,7 @@ fn failover_is_invisible_to_a_waiting_client() {
 }
 
 #[test]
-fn killed_leaders_neither_lose_nor_duplicate_an_element() {
+fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
     let mut group = Group::start(3, &[]);
     let (port, stop, padding) = (group.master.port, AtomicBool::new(false), "x".repeat(2000));
@@ -155,7 +158,7 @@ fn killed_leaders_neither_lose_nor_duplicate_an_element() {
 }
 
 #[test]
-fn waiter_follows_its_key_to_another_group() {
+fn waiter_is_served_after_its_key_migrates() {
     let env = TestEnv::new();
     let master = env.master();
     let first = env.worker(&master);
@@ -175,7 +178,7 @@ fn waiter_follows_its_key_to_another_group() {
 #[test]
 fn waiters_delay_neither_other_requests_nor_shutdown() {
     let mut cluster = Cluster::start();
-    // More than the quota for forwarded requests.
+    // Block more clients than the quota for forwarded requests allows.
     let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(&cluster.master)).collect();
     waiters.iter_mut().for_each(|waiter| waiter.send(&encode_command(&["BLPOP", "queue", "0"])).unwrap());
     wait_until("all clients are blocked", || {
@@ -198,8 +201,8 @@ fn waiters_delay_neither_other_requests_nor_shutdown() {
 fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
     let mut group = Group::start(3, &[]);
     let (port, stop) = (group.master.port, AtomicBool::new(false));
-    // Returns the errors. Each success must see exactly the increments before it, unless one had an unknown
-    // outcome.
+    // Increments `key` in a loop and returns the errors. Each result must be one greater than the previous one,
+    // unless an increment in between had an unknown outcome.
     let count = |key: &str, increment: fn(&mut Redis, &str) -> Value| {
         let (mut client, mut last, mut errors) = (Redis::connect(port).unwrap(), Some(0), Vec::new());
         while !stop.load(Ordering::Relaxed) {
@@ -233,7 +236,7 @@ fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
         stop.store(true, Ordering::Relaxed);
         clients.map(|client| client.join().unwrap()).concat()
     });
-    // An election can still outlast a command on a busy machine, but the command must have been retried.
+    // On a busy machine, a command can still time out during an election, but it must have been retried first.
     for error in errors {
         assert!(!error.contains("but its outcome is unknown"), "{error}");
     }

@@ -123,7 +123,8 @@ const SORTED_SET_COMMANDS: &[&str] = &[
     "ZSCAN $zset 0 COUNT 1000 ?MATCH+*|MATCH+?",
     "COPY|RENAME $zset $zset",
 ];
-/// IDs are explicit, and trimming is exact. Only `$log` keys, which are never watched, get consumer groups.
+/// IDs are explicit, and trimming is exact. Consumer groups are created only on `$log` keys, which are never
+/// watched.
 const STREAM_COMMANDS: &[&str] = &[
     "XADD $stream ?NOMKSTREAM ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
     "XADD $log 1-*|2-*|2-* a $value",
@@ -164,7 +165,8 @@ const BITMAP_COMMANDS: &[&str] = &[
     "BITFIELD_RO $bitmap ?GET+$width+$bit ?GET+$width+#2|SET+u8+0+1",
     "COPY|RENAME $bitmap $bitmap",
 ];
-/// `$script` passes its arguments to a command. Tabs separate the words of the other scripts.
+/// `$script` passes its arguments to a command. The other scripts use tabs as whitespace, because templates are
+/// split on spaces.
 const SCRIPT_COMMANDS: &[&str] = &[
     "EVAL|EVAL_RO $script 0 GET|INCR|DEL|TYPE|STRLEN|NOSUCHCOMMAND|MULTI $key",
     "EVAL $script 0 SET|APPEND|ECHO $key $value",
@@ -281,7 +283,7 @@ fn argument(rng: &mut Rng, template: &str) -> String {
         // No channel matches both patterns, because the order of their messages would be unspecified.
         "$pattern" => pick(rng, &["a*", "b?"]),
         "$db" => pick(rng, &DATABASES),
-        // Long enough for the value log.
+        // Long enough to be stored in the value log.
         "$value" if rng.below(10) == 0 => return "v".repeat(200 + rng.below(2000) as usize),
         "$value" => {
             pick(rng, &["", "0", "7", "-12", "1.5", " 1", "007", "9223372036854775807", "cat", "a b"])
@@ -322,7 +324,7 @@ fn family(rng: &mut Rng) -> &'static [&'static str] {
     FAMILIES[rng.below(FAMILIES.len() as u64) as usize]
 }
 
-/// The commands that one client sends in one write.
+/// Generates the commands that a client sends in a single write.
 fn generate_pipeline(rng: &mut Rng) -> Vec<Command> {
     let mut pipeline = Vec::new();
     for _ in 0..[1, 1, 2, 20][rng.below(4) as usize] {
@@ -402,7 +404,7 @@ impl Frame {
         }
     }
 
-    /// Sorts the elements of an aggregate in runs of `width`.
+    /// Sorts an aggregate, treating each group of `width` consecutive elements as a unit.
     fn sorted(&self, width: usize) -> Frame {
         let Frame::Aggregate(kind, items) = self else { return self.clone() };
         let mut runs: Vec<&[Frame]> = items.chunks(width).collect();
@@ -410,7 +412,7 @@ impl Frame {
         Frame::Aggregate(*kind, runs.concat())
     }
 
-    /// Removes the times and the details of the encoding from a reply of `XINFO` or `XPENDING`.
+    /// Removes timing fields and encoding details from an `XINFO` or `XPENDING` reply.
     fn without_times(&self) -> Frame {
         let Frame::Aggregate(kind, items) = self else { return self.clone() };
         let is_unstable = |index: usize| match &items[..] {
@@ -437,7 +439,8 @@ impl fmt::Debug for Frame {
     }
 }
 
-/// Removes from a reply what may differ between two correct servers: random choices, times and unspecified order.
+/// Normalizes the parts of a reply that may differ between two correct servers: random choices, times and
+/// unspecified ordering.
 fn normalize(command: &[String], reply: &Frame) -> Frame {
     let has = |argument: &str| command.iter().any(|candidate| candidate == argument);
     let shape =
@@ -512,7 +515,7 @@ fn show(command: &[String]) -> String {
     command.iter().map(|argument| format!("'{argument:.70}'")).collect::<Vec<_>>().join(" ")
 }
 
-/// Commands that read all data.
+/// Returns commands that read all the data.
 fn dump() -> Vec<Command> {
     let mut commands = Vec::new();
     for database in DATABASES {
@@ -565,7 +568,7 @@ struct Client {
 }
 
 impl Client {
-    /// Returns the replies of catstore and of Redis.
+    /// Sends `pipeline` to both servers. Returns the replies from catstore, followed by those from Redis.
     fn send(&mut self, pipeline: &[Command]) -> [Vec<Frame>; 2] {
         let bytes: Vec<u8> = pipeline.iter().flat_map(|command| encode_command(command)).collect();
         self.ours.send(&bytes).and_then(|()| self.theirs.send(&bytes)).unwrap();
@@ -573,8 +576,8 @@ impl Client {
             .map(|server| pipeline.iter().map(|_| Frame::read(server)).collect())
     }
 
-    /// Returns the messages that Redis has delivered, and the same number from catstore. An extra message from
-    /// catstore is later read as a reply, which then fails the comparison.
+    /// Reads all the messages that Redis has delivered, and then reads the same number of messages from catstore.
+    /// An extra message from catstore is later read as a reply, which then fails the comparison.
     fn receive_messages(&mut self) -> [Vec<Frame>; 2] {
         self.theirs.send(&encode_command(&["PING", "end"])).unwrap();
         let theirs: Vec<Frame> = std::iter::repeat_with(|| Frame::read(&mut self.theirs))
@@ -588,8 +591,8 @@ fn compare_random_commands(protocol: &str) {
     const SUBSCRIBER: usize = 2;
     let servers = Servers::start();
     let (worker, master) = (servers.cluster.worker.port, servers.cluster.master.port);
-    // Two clients interleave, so that one changes the keys that the other watches. One connects through the
-    // master, which forwards its commands.
+    // The commands of two clients are interleaved, so that each client modifies keys that the other is watching.
+    // One of them connects through the master, which forwards its commands.
     let mut clients = [worker, master, worker].map(|port| servers.connect(port, protocol));
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
     let (mut rng, mut history) = (Rng::from_env(), VecDeque::new());

@@ -44,7 +44,7 @@ fn assert_error(value: Value, expected: &str) {
     assert!(matches!(&value, Value::Error(text) if text.contains(expected)), "{:.200}", format!("{value:?}"));
 }
 
-/// Stores `count` keys that start with `prefix`. `arguments` is the value and the options of `SET`.
+/// Stores `count` keys that start with `prefix`. `arguments` holds the value, followed by any `SET` options.
 fn fill(redis: &mut Redis, prefix: &str, count: usize, arguments: &[&str]) {
     let set = |index| encode_command(&[&["SET", &format!("{prefix}{index}")], arguments].concat());
     redis.send(&(0..count).flat_map(set).collect::<Vec<_>>()).unwrap();
@@ -57,7 +57,8 @@ fn scan(redis: &mut Redis, cursor: &str, options: &str) -> (String, usize) {
     (text(reply.remove(0)), items(reply.remove(0)).len())
 }
 
-/// Checks `DBSIZE` and `INFO` against (database, keys, keys with a TTL) at every node.
+/// Checks `DBSIZE` and `INFO` on every node. Each entry of `expected` holds a database number, its number of keys,
+/// and its number of keys with a TTL.
 #[track_caller]
 fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
     let line = |(database, keys, expires): &(u8, i64, i64)| {
@@ -99,7 +100,9 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     (0..50).for_each(|index| drop(redis.query(&format!("BITOP NOT aborted{index} sparse")).unwrap()));
     let reply = format!("{:?}", redis.query("EXEC").unwrap());
     assert!(reply.contains("Error"), "{reply}");
-    wait_until("brief keys expire", || (redis.query("DBSIZE").unwrap() == Value::Integer(99)).then_some(()));
+    wait_until("the short-lived keys expire", || {
+        (redis.query("DBSIZE").unwrap() == Value::Integer(99)).then_some(())
+    });
     let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     let expected = [(0, 99, 28), (3, 1, 1)];
     assert_counts(&[&cluster.master, &cluster.worker, &clone], &expected);
@@ -195,7 +198,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
     let cluster = Cluster::start();
     let (mut job, mut flood) = (connect(&cluster.worker), connect(&cluster.worker));
     fill(&mut job, "job", 30, &["x"]);
-    // Cursors of long keys fill the table quickly.
+    // Cursors that point to long keys fill the cursor table quickly.
     fill(&mut job, &"z".repeat(4000), 2, &["x"]);
     let (mut cursor, mut found) = scan(&mut job, "0", "MATCH job*");
     let (oldest, _) = scan(&mut flood, "0", "MATCH z* COUNT 1");

@@ -6,7 +6,7 @@ use crate::common::{Cluster, Group, TestEnv, slot_counts, wait_until};
 
 const MIB: usize = 1 << 20;
 
-/// Returns `command` followed by `count` distinct keys of `length` bytes, each with `value` if there is one.
+/// Returns `command` followed by `count` distinct keys of `length` bytes, each followed by `value` if one is given.
 fn with_keys(command: &str, count: usize, length: usize, value: Option<&str>) -> Vec<String> {
     let arguments = |number| [Some(format!("{number:0length$}")), value.map(str::to_owned)];
     [command.to_owned()].into_iter().chain((0..count).flat_map(arguments).flatten()).collect()

@@ -53,7 +53,7 @@ impl Client<'_> {
     }
 }
 
-/// Sends the commands and returns the last reply, which is that of `EXEC` if there are several.
+/// Sends the commands and returns the last reply, which is the reply to `EXEC` if there are several commands.
 fn exchange(connection: &mut Redis, commands: &[String]) -> std::io::Result<Value> {
     if let [command] = commands {
         return connection.query(command);
@@ -209,8 +209,8 @@ impl Specification for PairModel {
     }
 }
 
-/// An operation with its invocation and response times. An indeterminate operation responds after all others,
-/// because taking effect last is indistinguishable from never taking effect.
+/// An operation with its invocation and response times. An indeterminate operation is recorded as completing after
+/// all the others, because taking effect last is indistinguishable from never taking effect.
 type Event = (Duration, Duration, Operation);
 
 fn is_linearizable(events: &[Event]) -> bool {

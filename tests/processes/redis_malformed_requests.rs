@@ -100,7 +100,8 @@ fn check_many_arguments(node: &Node) {
     assert_unaffected("many arguments", node);
 }
 
-/// Cross-protocol attack: a web page could make a browser send Redis commands in the body of a form.
+/// Checks for a cross-protocol attack, in which a web page makes a browser send Redis commands in the body of a
+/// form.
 fn check_mixed_protocols(node: &Node) {
     let evil = encode_command(&["SET", "evil", "1"]);
     let mut connection = Redis::connect(node.port).unwrap();
@@ -133,8 +134,8 @@ fn check_binary_keys(node: &Node) {
     assert!(matches!(call(&[b"SET", &[b'k'; 4097], b"v"]), Value::Error(_)));
 }
 
-/// A client that sends a long pipeline before reading must not deadlock, and its buffered replies are
-/// bounded.
+/// Checks that a client that sends a long pipeline before reading does not deadlock, and that the memory used for
+/// its buffered replies is bounded.
 fn check_unread_pipeline(node: &Node) {
     const COUNT: usize = 20_000;
     let mut connection = Redis::connect(node.port).unwrap();

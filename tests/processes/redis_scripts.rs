@@ -57,7 +57,7 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
         assert_eq!(redis.query("EXISTS k").unwrap(), Value::Integer(0));
         assert_eq!(redis.query("SET other 1").unwrap(), Value::ok());
     }
-    // The deepest recursion that a script can cause fits the stack of the replica's thread.
+    // The deepest recursion that a script can cause must not overflow the stack of the replica thread.
     let recursion = "local t = {} t[1] = t \
         local function f() pcall(cjson.encode, t) return (('x'):gsub('.', f)) end return f()";
     redis.call(&["EVAL", recursion, "0"]).assert_error("ERR");

@@ -166,7 +166,7 @@ fn multi_across_groups_can_be_split_per_group() {
 }
 
 #[test]
-fn an_aborted_transaction_does_not_flush() {
+fn aborted_transaction_does_not_flush_the_database() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
     redis.query("SET k v").unwrap();

@@ -75,7 +75,7 @@ fn resumed_leader_serves_no_stale_reads() {
         for stream in pending {
             let reply = read_reply(&mut BufReader::new(stream), false).expect("a reply");
             match reply.status {
-                200 => assert_eq!(reply.text(), after, "a stale read"),
+                200 => assert_eq!(reply.text(), after, "the old leader served a stale read"),
                 status => assert!(matches!(status, 408 | 503), "{status} {}", reply.text()),
             }
         }

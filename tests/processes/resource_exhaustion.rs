@@ -11,7 +11,7 @@ const LARGE_VALUE_SIZE: usize = 3 << 20;
 /// Enough keys to fill several tables.
 const KEYS: usize = 600;
 
-/// Sends reads, writes and lists for `duration`. Every reply must be a success or a 503.
+/// Sends read, write and list requests for `duration`. Every reply must be a success or a 503.
 fn send_requests_for(worker: &Node, duration: Duration) {
     let start = Instant::now();
     while start.elapsed() < duration {
@@ -55,7 +55,7 @@ fn worker_recovers_from_file_descriptor_exhaustion() {
     for number in 0..KEYS {
         session.request("PUT", &kv(number.to_string()), &[], Some(&value(number))).assert_status(201);
     }
-    // After a restart, the caches are empty and almost no table is open.
+    // After a restart, the caches are empty and almost no tables are open.
     cluster.worker.stop();
     cluster.worker.restart();
     let pid = Pid::from_raw(cluster.worker.pid() as i32);

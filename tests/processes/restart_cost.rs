@@ -20,7 +20,7 @@ fn bytes_read(node: &Node) -> u64 {
 fn stale_values_that_look_like_frame_headers_are_read_once() {
     let mut cluster = Cluster::start();
     let worker = &mut cluster.worker;
-    // At any alignment, these bytes read as a plausible length: 65,793 bytes or about 16 MiB.
+    // At any alignment, these bytes decode to a plausible frame length: 65,793 bytes or about 16 MiB.
     let value: Vec<u8> = [1, 1, 1, 0].repeat(1 << 18);
     let mut session = Session::new(worker.port);
     let recycled = (0..2000).any(|_| {

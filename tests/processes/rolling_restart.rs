@@ -1,6 +1,6 @@
-//! Each member in turn is stopped, closed, killed or paused, and then brought back. No request may fail,
-//! either for clients without retries that use the remaining nodes, or for the client library, which fails
-//! over by itself.
+//! Each member in turn is stopped, closed, killed or paused, and then brought back. No request may fail. This is
+//! checked both with clients that use the remaining nodes and never retry, and with the client library, which fails
+//! over automatically.
 
 use crate::common::fleet::voter_count;
 use crate::common::library_load::LibraryLoad;
@@ -20,8 +20,8 @@ const CLOSE: Disruption = (
 const KILL: Disruption = (|node, _| node.kill(), |node, _| node.restart());
 const PAUSE: Disruption = (|node, _| node.signal(Signal::STOP), |node, _| node.signal(Signal::CONT));
 
-/// Applies each disruption to every member under load. `request_id_percent` is the share of writes that carry
-/// a request ID.
+/// Applies each disruption to every member under load. `request_id_percent` is the percentage of writes that
+/// carry a request ID.
 fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruptions: [Disruption; 2]) {
     let mut fleet = Fleet::new(1, members);
     let workload =
@@ -49,17 +49,17 @@ fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruption
 }
 
 #[test]
-fn no_request_fails_when_one_of_three_is_restarted_or_closed() {
+fn no_request_fails_when_one_of_three_members_is_restarted_or_closed() {
     assert_no_failed_requests(3, 0, [RESTART, CLOSE]);
 }
 
 #[test]
-fn no_request_fails_when_one_of_two_is_restarted() {
+fn no_request_fails_when_one_of_two_members_is_restarted() {
     assert_no_failed_requests(2, 0, [RESTART, RESTART]);
 }
 
 /// A write with an unknown outcome is retried only if it carries a request ID, so all writes need one here.
 #[test]
-fn no_request_fails_when_one_of_three_is_killed_or_paused() {
+fn no_request_fails_when_one_of_three_members_is_killed_or_paused() {
     assert_no_failed_requests(3, 100, [KILL, PAUSE]);
 }

@@ -18,8 +18,8 @@ fn size(node: &Node, directory: &str) -> u64 {
     list_files(&node.data.join(directory)).iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
-/// Runs `command KEY arguments...` for `count` keys. The keys are long, so that few of them make a large
-/// index.
+/// Runs `command KEY arguments...` for `count` keys. The keys are long, so that even a small number of
+/// them produces a large index.
 fn for_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
     let (mut redis, mut rng) = (Redis::connect(node.port).unwrap(), Rng::new(1));
     for _ in 0..count / 500 {
@@ -52,7 +52,8 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
     group.wait_stable();
     group.workers[(leader + 1) % 3].kill_and_restart();
 
-    // The leader holds the snapshots that it sent to the others for a minute, and keeps its files until then.
+    // Check only the followers: the leader retains the snapshots that it sent to them for a minute, and cannot
+    // delete its files until then.
     let wait_for_followers = |directory: &str, limit: u64| {
         wait_up_to(2 * WAIT_TIMEOUT, &format!("{directory}/ has shrunk on both followers"), || {
             (group.workers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
@@ -97,7 +98,7 @@ fn full_disk_accepts_writes_again_after_its_keys_expire() {
     let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
     let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
     for_keys(&worker, 40_000, "SET", &[&[b'v'; 250]]);
-    // Writes resume only if all but 8 MiB of the node's files are released.
+    // Fill the disk so that writes can resume only after the node's files have shrunk to 8 MiB.
     let ballast = free_bytes(&disk.path) as u64 + size(&worker, "") - (128 + 8) * MIB;
     std::fs::write(disk.path.join("ballast"), vec![0; ballast as usize]).unwrap();
     let put = || worker.request("PUT", "/kv/probe", &[], Some(b"x")).status;

@@ -84,7 +84,7 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     let cluster = TenantCluster::start(1);
     let (master, worker) = (&cluster.master, &cluster.workers[0]);
     let session = |number: usize| format!("{:032x}", number + 1);
-    // Enough keys that some of them move.
+    // Write enough keys that some of them are migrated.
     let write_all = |node| -> Vec<u64> {
         let write = |number: usize| {
             let numbered =
@@ -109,7 +109,7 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
         (has_slots && view["migrations"].as_array().is_none_or(Vec::is_empty)).then_some(())
     });
     assert_eq!(write_all(worker), versions, "each retry returns the original reply");
-    // The quota is per group, and the uploads that moved count in their new group only.
+    // The quota is per group, and migrated uploads count only against the quota of their new group.
     wait_until("both groups are at their quota", || {
         start_uploads(PREFIX_WRITER, master, 2400);
         let open = flood(master, 2400, |session, number| {

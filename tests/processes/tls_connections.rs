@@ -1,5 +1,5 @@
-//! TLS for HTTP, Redis and node-to-node traffic. Invalid certificates are rejected with the reason, and
-//! tokens, certificates and the CA can be rotated while the cluster serves requests.
+//! TLS for HTTP, Redis and node-to-node traffic. Invalid certificates are rejected with an error that states
+//! the reason, and tokens, certificates and the CA can be rotated while the cluster serves requests.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{BINARY, CmdOutput, Node, Rng, TestEnv, free_port, run_command, wait_until};
@@ -68,7 +68,7 @@ fn http_and_redis_require_tls() {
 }
 
 #[test]
-fn invalid_certificate_is_rejected_with_the_reason() {
+fn invalid_certificate_is_rejected_with_a_descriptive_error() {
     let env = TestEnv::new();
     let master = &start_cluster(&env, 0)[0];
     let assert_rejected = |node: &Node, line: &str, reason: &str| {

@@ -1,6 +1,6 @@
-//! The worker that owns the keys is paused. A node with a thousand requests pending for it keeps serving
-//! other clients in bounded memory, and every request ends with an accurate error. The same holds for CLI
-//! commands, and for a worker whose master is unreachable.
+//! The worker that owns the keys is paused. A node that is forwarding a thousand requests to that worker keeps
+//! serving other clients with bounded memory usage, and every pending request fails with an accurate error. CLI
+//! commands also fail with an accurate error, as does a worker whose master is unreachable.
 
 use crate::common::http_client::{connect, encode_request, read_reply};
 use crate::common::{Cluster, Session, free_port, rss_bytes, wait_until};

@@ -94,8 +94,8 @@ fn upload_is_atomic_when_a_replica_is_killed() {
     }
 }
 
-/// A slow reader gets the complete old value even if the key is overwritten meanwhile. The space is reclaimed
-/// afterwards.
+/// A slow reader gets the complete old value even if the key is overwritten during the read. The space is
+/// reclaimed afterwards.
 #[test]
 fn slow_reader_gets_the_complete_old_value() {
     let group = Group::start(3, &[]);

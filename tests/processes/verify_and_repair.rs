@@ -46,7 +46,7 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     assert_eq!(second_run.matches(": 51 keys, ").count(), 3, "{second_run}");
     assert_eq!(second_run.matches(": intact").count(), 3, "{second_run}");
     group.nodes().iter().for_each(|(_, node)| node.assert_value("large", &large));
-    // With every replica corrupt, the key is reported and its value is never served.
+    // If every replica is corrupt, `verify` reports the key, and its value is never served.
     group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &large[..CHUNK_SIZE]) > 0));
     let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
     assert!(output.contains("1 key is corrupt and could not be repaired: large;"), "{output}");
@@ -122,7 +122,7 @@ fn corrupt_table(node: &mut Node) {
     file.write_all_at(&[byte[0] ^ 4], 300).expect("write the flipped byte");
 }
 
-/// A worker exits when it reads a corrupt table. The other members keep serving, and it can be replaced.
+/// A worker exits when it reads a corrupt table. The other members keep serving, and the worker can be replaced.
 #[test]
 fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     let (mut group, large) = start_group();

@@ -29,7 +29,7 @@ fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
 }
 
 #[test]
-fn watchers_follow_slots_to_a_new_group_and_back_when_it_is_drained() {
+fn watchers_survive_adding_and_draining_a_group() {
     let env = TestEnv::new();
     let master = env.start("master", &["--move-rate", "300000"]);
     let first = env.worker(&master);
@@ -50,7 +50,7 @@ fn watchers_follow_slots_to_a_new_group_and_back_when_it_is_drained() {
     workload.finish_and_check(master.port);
 }
 
-/// Starts watchers at different stages of the migrations that lead to the `expected` slot counts.
+/// Waits until the slot counts equal `expected`, starting watchers at different stages of the migrations.
 fn wait_for_slots(workload: &mut WatchWorkload, ports: &[u16], expected: &[(u64, u64)]) {
     let mut stages = Vec::new();
     wait_until(&format!("the slot counts are {expected:?}"), || {

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 
-/// The name and the data of the next event.
+/// Returns the name and data of the next event.
 #[track_caller]
 fn next(stream: &mut EventStream) -> (String, Value) {
     let event = stream.next_event();
@@ -17,7 +17,7 @@ fn next(stream: &mut EventStream) -> (String, Value) {
     (event.name, event.data)
 }
 
-/// Asserts that the node ends the stream without another change.
+/// Asserts that the node ends the stream without sending any further changes.
 #[track_caller]
 fn assert_ends(stream: &mut EventStream) {
     wait_until("the stream ends", || match stream.read() {
@@ -77,7 +77,7 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
     });
     let query = format!("initial=true&since={}", cursors[0]);
     assert_eq!(EventStream::open(worker.port, &query).next_event().key(), Some("2"));
-    // An `EventSource` keeps its URL and adds the header.
+    // When an `EventSource` reconnects, it reuses its original URL and adds the `Last-Event-ID` header.
     let resumed = EventStream::try_open(worker.port, &query, &[("Last-Event-ID", &cursors[1])]);
     assert_eq!(resumed.unwrap().unwrap().next_event().key(), Some("3"));
 
@@ -103,7 +103,7 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
 }
 
 #[test]
-fn cursor_that_names_groups_that_never_existed_is_rejected() {
+fn cursor_with_nonexistent_groups_is_rejected() {
     let Cluster { master, worker, .. } = &Cluster::start();
     let cursor = EventStream::open(master.port, "prefix=").read().unwrap().id.unwrap();
     let forge = |added_groups: u8, is_removed: bool| {

@@ -7,11 +7,11 @@ use rustix::process::Signal;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A watcher that is not woken continues only with its next progress event, after 10 seconds.
+/// Shorter than the 10 seconds for which a watcher that misses a wakeup would stall until its next progress event.
 const DEADLINE: Duration = Duration::from_secs(9);
 
 #[test]
-fn synced_does_not_wait_for_the_progress_timer_while_other_keys_change() {
+fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
     let cluster = Cluster::start();
     let (master, worker) = (cluster.master.port, cluster.worker.port);
     // Keeps the feed running.
@@ -54,7 +54,7 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
     let key = keys.find(|key| slots.contains(&u64::from(slot(key.as_bytes())))).unwrap();
     let cursor = EventStream::open(cluster.worker.port, "prefix=k").read().unwrap().id.unwrap();
 
-    // The master has no feed yet, so its watcher has to query the stopped group itself.
+    // The master has no feed yet, so its watcher has to query the paused group directly.
     second.signal(Signal::STOP);
     let mut stream = EventStream::open(cluster.master.port, &format!("prefix=k&since={cursor}"));
     let mut waited = Duration::ZERO;
@@ -63,6 +63,6 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
         let start = Instant::now();
         assert_eq!(stream.next_event().data["version"], version);
         waited += start.elapsed();
-        assert!(waited < DEADLINE, "events wait for requests to the stopped group to time out");
+        assert!(waited < DEADLINE, "events were delayed by requests to the paused group");
     }
 }

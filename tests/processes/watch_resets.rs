@@ -1,4 +1,5 @@
-//! When the feed cannot be continued, a connected watcher gets `reset` and a cursor gets 410.
+//! When the change feed has a gap, a connected watcher receives a `reset` event, and an attempt to resume from a
+//! cursor fails with 410.
 
 use crate::common::watcher::{Event, EventStream};
 use crate::common::{Cluster, Node, WAIT_TIMEOUT, slot_counts, wait_until};
@@ -34,7 +35,7 @@ fn assert_expired(node: &Node, cursor: &str) {
 }
 
 #[test]
-fn clear_is_reported() {
+fn clearing_a_group_resets_watchers() {
     let cluster = Cluster::start();
     let (mut stream, cursor) = watch_one_change(&cluster.master);
     cluster.master.request("POST", "/clear/0", &[], None).assert_status(200);
@@ -47,7 +48,7 @@ fn clear_is_reported() {
 }
 
 #[test]
-fn promotion_is_reported_although_the_log_grows_past_the_cursor() {
+fn forced_promotion_resets_watchers_even_if_the_log_grows_past_the_cursor() {
     let mut cluster = Cluster::start();
     let mut learner = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     wait_until("the clone is a learner", || {
@@ -122,7 +123,7 @@ fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
 }
 
 #[test]
-fn value_that_has_left_the_log_is_omitted_instead_of_causing_a_reset() {
+fn value_truncated_from_the_log_is_omitted_instead_of_causing_a_reset() {
     let Cluster { master, worker, .. } = &Cluster::start_with(&["--watch-history", "500ms"]);
     let mut stalled = EventStream::open(master.port, "key=k&values=true");
     let mut attentive = EventStream::open(master.port, "key=k");

@@ -18,8 +18,8 @@ fn overwrite(node: &Node, key: &str, count: usize, size: usize) -> Vec<u64> {
     (0..count).map(&mut put).collect()
 }
 
-/// Reads a stream that has fallen behind, and resumes it if the node has closed it. Asserts that it has no
-/// gap, and returns whether it delivered all `versions` with their values, which only the log has.
+/// Reads a stream that has fallen behind, resuming it if the node has closed it, and asserts that no change is
+/// skipped. Returns whether all `versions` were delivered with their values, which are available only in the log.
 fn catches_up(node: &Node, mut stream: EventStream, versions: &[u64]) -> bool {
     let (mut remaining, mut cursor) = (versions, None::<String>);
     while let Some((expected, rest)) = remaining.split_first() {
@@ -60,7 +60,7 @@ fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watch
     let attentive = nodes.map(|node| Watcher::start(&[node.port], "prefix=hot", usize::MAX));
     attentive.iter().for_each(Watcher::wait_until_synced);
 
-    // These values fill the socket buffers, and whatever the node buffers.
+    // These values fill the socket buffers and the node's internal buffers.
     let mut versions = overwrite(&cluster.worker, "hot", 200, 200_000);
     let before = nodes.map(|node| anon_rss_bytes(node.pid()));
     versions.extend(overwrite(&cluster.worker, "hot", 600, 200_000));
@@ -81,7 +81,7 @@ fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watch
     }
 }
 
-/// Starts a cluster whose worker has a disk of its own, and rejects writes unless 128 MiB of it are free.
+/// Starts a cluster whose worker has a dedicated disk and rejects writes when less than 128 MiB is free.
 fn start_on_disk(size: &str) -> Option<(Cluster, Tmpfs)> {
     let env = TestEnv::new();
     let disk = Tmpfs::mount(env.path("disk"), &format!("size={size}"))?;

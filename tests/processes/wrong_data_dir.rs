@@ -43,7 +43,8 @@ fn wrong_data_directory_is_rejected_and_left_unchanged() {
     assert!(before == contents(&data), "a rejected directory was modified");
     let mut other = env.master();
     let foreign_worker = env.node_spec("worker", cluster.worker.port, &["--master", &other.port.to_string()]);
-    // This could be the worker's own master after losing its data directory, so the hint mentions `--recover`.
+    // The other master could be the worker's original master, restarted after losing its data directory, so the
+    // hint mentions `--recover`.
     assert!(assert_rejected(&foreign_worker.data(&data), &id).contains("--recover 127.0.0.1:"));
     assert_rejected(
         &cluster.worker.spec.clone().data(&env.path("fresh")),

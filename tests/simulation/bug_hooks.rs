@@ -23,8 +23,8 @@ pub fn log_metadata(log: &dyn RaftLog) -> (u64, LogWrite) {
     (log.last_index(), LogWrite { hard_state, membership, ..LogWrite::default() })
 }
 
-/// [`Bug::SendBeforeTerm`] and [`Bug::UnsyncedMembership`]: records the metadata from `before` a round, so
-/// that the next start can roll back to it.
+/// [`Bug::SendBeforeTerm`] and [`Bug::UnsyncedMembership`]: records the log metadata as it was `before` a round,
+/// so that the node can roll back to it when it restarts.
 pub fn record_unsynced(
     bug: Bug,
     unsynced: &mut LogWrite,
@@ -78,7 +78,7 @@ pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
     }
 }
 
-/// [`Bug::ScriptWriteLost`]: parses the commands of scripts, but turns `SET` into a no-op.
+/// [`Bug::ScriptWriteLost`]: parses a command issued by a script, but turns `SET` into a no-op.
 pub fn parse_without_sets(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
     match &arguments[0][..] {
         b"SET" => Ok(ScriptCall::Reply(Reply::Ok)),
@@ -126,7 +126,7 @@ impl World {
         }
     }
 
-    /// [`Bug::ExpireImported`]: the target deletes each chunked value that its imported copy shows as expired.
+    /// [`Bug::ExpireImported`]: the target deletes each chunked value whose imported copy has expired.
     /// The deletions are prepended to the next batch of imported rows.
     pub fn expire_imported(&self, import: &mut Import) {
         let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);

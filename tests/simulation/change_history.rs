@@ -1,6 +1,6 @@
-//! The committed changes of every key, and the checks of a watcher's events against them.
+//! The committed changes of every key, and checks that compare a watcher's events with those changes.
 //!
-//! The history is derived from the rows that applying an entry writes, not from the tags that the change feed
+//! The history is derived from the rows written when an entry is applied, not from the tags that the change feed
 //! reads. Every write to a record in a slot that the group owns is a change.
 
 use crate::watch_feed::RetentionPromise;
@@ -114,7 +114,7 @@ impl ChangeHistory {
         self.changes.iter().map(|(key, changes)| (key.clone(), changes.len())).collect()
     }
 
-    /// Returns the number of changes up to the given log indexes, which were collected after `earlier`.
+    /// Returns the number of changes to each key up to the log `indexes`, which must be more recent than `earlier`.
     /// For groups that are not in `indexes`, only the changes included in `earlier` are counted.
     pub fn at(&self, indexes: &BTreeMap<u32, u64>, earlier: &Offsets) -> Offsets {
         let count = |(key, changes): (&Vec<u8>, &Vec<Committed>)| {
@@ -127,7 +127,7 @@ impl ChangeHistory {
         self.changes.iter().map(count).collect()
     }
 
-    /// Returns the key's last change among the first `count`.
+    /// Returns the last of the first `count` changes to `key`.
     fn last_of(&self, key: &[u8], count: usize) -> Option<&Committed> {
         self.changes.get(key)?.get(count.checked_sub(1)?)
     }
@@ -147,13 +147,14 @@ impl Mirror {
         Mirror { prefix: prefix.to_vec(), seen: start, latest: BTreeMap::new() }
     }
 
-    /// Applies a key of the initial listing, which must match the key's state when the watch started.
+    /// Applies an event from the initial listing, which must match the key's state when the watch started.
     pub fn apply_listed(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<(), String> {
         let expected = history.last_of(&event.key, self.seen(&event.key));
         self.apply(event, expected)
     }
 
-    /// Applies a change, which must be the key's next one. Returns whether another group made the previous one.
+    /// Applies `event`, which must be the next change to its key. Returns whether the previous change was made by
+    /// a different group.
     pub fn apply_change(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<bool, String> {
         let seen = self.seen(&event.key);
         let (previous, expected) = (history.last_of(&event.key, seen), history.last_of(&event.key, seen + 1));
@@ -199,7 +200,7 @@ impl Mirror {
     pub fn check_reached(&self, history: &ChangeHistory, offsets: &Offsets) -> Result<(), String> {
         for (key, count) in offsets.iter().filter(|(key, _)| key.starts_with(&self.prefix)) {
             let seen = self.seen(key);
-            // A listing leaves out keys that have expired but are not removed yet.
+            // A listing leaves out keys that have expired but have not been removed yet.
             let is_permanent =
                 |change: &&Committed| change.stored().is_some_and(|meta| meta.expires.is_none());
             let missed = match seen < *count {

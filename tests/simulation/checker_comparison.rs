@@ -1,4 +1,5 @@
-//! Compares the single-key linearizability checker of the end-to-end tests with the one in `todc-utils` on random histories.
+//! Compares the single-key linearizability checker of the end-to-end tests with the one in `todc-utils` on random
+//! histories.
 
 use crate::doubles::SeededRng;
 use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
@@ -23,8 +24,8 @@ impl Specification for KeySpec {
     }
 }
 
-/// Returns the verdict of the reference checker. An operation with an unknown outcome returns after all
-/// others, because taking effect last is indistinguishable from never taking effect.
+/// Returns the verdict of the reference checker. An operation with an unknown outcome is treated as returning
+/// after all others, because taking effect last is indistinguishable from never taking effect.
 fn reference_verdict(ops: &[Op]) -> bool {
     let mut actions = Vec::new();
     for (process, op) in ops.iter().enumerate() {

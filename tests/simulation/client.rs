@@ -76,18 +76,18 @@ struct Task {
 enum Purpose {
     /// Record the results in the history.
     Record,
-    /// Like `Record`, for a blocking command that waits.
+    /// Like `Record`, but for a blocking command.
     Block,
     /// Discard the results.
     Ignore,
     StaleRead,
-    /// The outcome must equal that of the original request.
+    /// Check that the outcome matches the outcome of the original request.
     Replay(Outcome),
     /// Use the results as the preconditions of this transaction.
     Watch(Transaction),
-    /// The upload continues if its chunks were stored.
+    /// Continue the upload if its chunks were stored.
     Chunks(Box<Upload>),
-    /// Record the results as those of this equivalent transaction.
+    /// Record the results as if this equivalent transaction had produced them.
     FinishUpload(Transaction),
 }
 
@@ -166,7 +166,7 @@ impl World {
         self.run_client(number);
     }
 
-    /// Ends the wait of a blocking command, as `CLIENT UNBLOCK` does.
+    /// Interrupts a blocking command, as `CLIENT UNBLOCK` does.
     fn interrupt(&mut self, number: u64, pipeline: u64) {
         let running = self.clients[number as usize].running.as_mut();
         let Some(running) = running.filter(|running| running.pipeline.id == pipeline) else { return };
@@ -182,7 +182,7 @@ impl World {
 }
 
 impl Running {
-    /// Gives up on an attempt. If it is parked, its worker may or may not notice that.
+    /// Gives up on an attempt. If the attempt is parked, the worker may or may not learn of the cancellation.
     fn lose_attempt(&mut self, sys: &mut System, client: u64, attempt: u64) {
         self.has_lost_attempt = true;
         if matches!(self.purpose, Purpose::Block) && sys.one_in(2) {
@@ -451,12 +451,12 @@ impl Client {
 
         // The connection may also break before the timeout.
         let timeout = timeout.as_micros() as u64;
-        let gives_up = match () {
+        let give_up_after = match () {
             () if in_burst => sys.between(20, 120) * MS,
             () if sys.one_in(6) => sys.between(50, 500) * MS,
             () => timeout,
         };
-        sys.after(timeout.min(gives_up), move |world| world.on_attempt_response(client, attempt, None));
+        sys.after(timeout.min(give_up_after), move |world| world.on_attempt_response(client, attempt, None));
 
         let origin = running.host.map_or(Endpoint::Client(client), Endpoint::Worker);
         let to = match destination {
@@ -616,7 +616,7 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
     }
 }
 
-/// Describes a running worker to the router.
+/// Returns the router's view of worker `id`, or `None` if the worker is not running.
 fn local_member(workers: &Nodes<Instrumented>, id: u64) -> Option<LocalMember<'_>> {
     let (node, process) = workers.process(id)?;
     let leader = match index_of(process.status.leader) {

@@ -1,7 +1,7 @@
 //! The sequential specification of collections and block strings.
 //!
-//! A blocking command takes effect at one instant, like any other. Because elements are unique, one that is lost or
-//! delivered twice contradicts a later reply.
+//! A blocking command takes effect at a single instant, like any other command. Because elements are unique, losing
+//! an element or delivering it twice causes a later reply to contradict the model.
 
 use crate::keys::{self, COLLECTION_COUNT};
 use crate::model::{Check, earliest_expiry, ensure};
@@ -18,12 +18,12 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The value of a key. Only the fields of its kind are used, and the default stands for an absent key.
+/// The value of a key. Only the fields for the key's type are used, and the default value represents an absent key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Contents {
     /// The elements of a list, or the values of the entries of a stream.
     pub list: VecDeque<Blob>,
-    /// The fields of a hash, or the members of a set with empty values.
+    /// The fields of a hash, or the members of a set (each mapped to an empty value).
     pub members: BTreeMap<Blob, Blob>,
     scores: BTreeMap<Blob, i64>,
     bytes: Vec<u8>,
@@ -48,7 +48,7 @@ static ABSENT: Contents = Contents {
     group: None,
 };
 
-/// An existing key. The checker clones and hashes all keys in each step, so both must be cheap.
+/// An existing key. The checker clones and hashes all keys in each step, so both operations must be cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Stored {
     digest: u64,
@@ -67,7 +67,7 @@ impl Hash for Stored {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Collections(Arc<[Option<Stored>; COLLECTION_COUNT]>);
 
-/// Whether `transaction` is a blocking command that found nothing.
+/// Returns whether `transaction` is a blocking command that timed out without finding an element.
 pub fn is_timeout(transaction: &Transaction, outcome: &Outcome) -> bool {
     matches!(&transaction.commands[..], [command] if command.block_timeout_ms().is_some())
         && matches!(outcome, Outcome::Executed(replies) if replies[..] == [Reply::NilArray])
@@ -85,7 +85,7 @@ fn bytes(value: &Blob) -> Reply {
     Reply::Bytes(value.clone())
 }
 
-/// Converts inclusive indexes, which count from the end if they are negative.
+/// Converts the inclusive indexes `start` and `stop` to a range. Negative indexes count from the end.
 fn index_range(start: i64, stop: i64, length: usize) -> Range<usize> {
     let absolute = |index: i64| if index < 0 { index + length as i64 } else { index };
     let end = (absolute(stop) + 1).clamp(0, length as i64);
@@ -105,14 +105,14 @@ impl Contents {
         }
     }
 
-    /// The members of a sorted set by rank.
+    /// Returns the members of a sorted set in rank order.
     fn ranked(&self) -> Vec<(i64, Blob)> {
         let mut ranked: Vec<_> = self.scores.iter().map(|(member, score)| (*score, member.clone())).collect();
         ranked.sort();
         ranked
     }
 
-    /// The numbers of the entries of a stream.
+    /// Returns the sequence numbers of a stream's entries.
     fn entries(&self) -> Range<u64> {
         self.added - self.list.len() as u64..self.added
     }
@@ -133,7 +133,7 @@ impl Collections {
         &mut Arc::make_mut(&mut self.0)[number(key)]
     }
 
-    /// Changes the value of a key, and deletes the key if nothing remains.
+    /// Changes the value of a key, and deletes the key if the value becomes empty.
     pub fn edit<T>(&mut self, key: &Key, change: impl FnOnce(&mut Contents) -> T) -> T {
         let (mut contents, stored) = (self.get(key).clone(), self.slot_mut(key));
         let (result, expires) = (change(&mut contents), stored.as_ref().and_then(|stored| stored.expires));
@@ -146,7 +146,7 @@ impl Collections {
         Arc::make_mut(&mut self.0)[number] = None;
     }
 
-    /// Returns the numbers of the keys that `transaction` names and that may have expired by `time`.
+    /// Returns the numbers of the keys in `transaction` that may have expired by `time`.
     pub fn expirable_keys(&self, transaction: &Transaction, time: u64) -> impl Iterator<Item = usize> {
         let is_due = move |stored: &Stored| stored.expires.is_some_and(|expires| expires <= time);
         (0..COLLECTION_COUNT).filter(move |number| {

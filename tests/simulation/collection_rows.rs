@@ -1,4 +1,4 @@
-//! Inspects the rows of collections: to check invariants that replies do not reveal, and to track coverage.
+//! Inspects the rows of collections to check invariants that replies do not reveal, and to track coverage.
 
 use catstore::cluster::slots::slot;
 use catstore::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand, ValueType};
@@ -9,7 +9,7 @@ use catstore::store::state::{Batch, State, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// Checks that each collection has as many rows as its header counts, and that all others are marked as garbage.
+/// Checks that each collection's row count matches its header, and that other member rows are marked as garbage.
 pub fn check(state: &dyn State) -> Result<(), String> {
     let (mut counted, mut found, mut garbage) =
         (BTreeMap::new(), BTreeMap::<_, [u64; 2]>::new(), BTreeSet::new());
@@ -31,13 +31,13 @@ pub fn check(state: &dyn State) -> Result<(), String> {
     }
 }
 
-/// Whether `row` is a member of a collection that is marked for background deletion.
+/// Returns whether `row` is a member of a collection that is marked for background deletion.
 pub fn is_dropped(state: &dyn State, row: &[u8]) -> bool {
     decode_member(row)
         .is_some_and(|(_, slot, id, _)| matches!(state.get(&keys::garbage(slot, id)), Ok(Some(_))))
 }
 
-/// Returns a key that could serve `request`, if that is a blocking pop.
+/// Returns a key that could serve `request`, if the request is a blocking pop.
 pub fn ready_key<'a>(view: &dyn View, request: &'a Request) -> Option<&'a Key> {
     let keys = match request.as_blocking()?.0 {
         Command::List(ListCommand::Move { source, .. }) => std::slice::from_ref(source),
@@ -50,8 +50,8 @@ pub fn ready_key<'a>(view: &dyn View, request: &'a Request) -> Option<&'a Key> {
     keys.iter().find(|key| view.get(&keys::record(key)).ok().flatten().is_some_and(is_permanent))
 }
 
-/// Returns the coverage events for a log entry's changes to collections. `state` is from before the entry, and
-/// `is_internal` means that no client caused it.
+/// Returns the coverage events for a log entry's changes to collections. `state` is the state before the entry is
+/// applied, and `is_internal` is true if the entry did not originate from a client.
 pub fn events(
     state: &dyn State,
     keyspace: &Keyspace,

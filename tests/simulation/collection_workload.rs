@@ -15,7 +15,7 @@ use catstore::server::SCRIPT_PARSER;
 
 /// The number of distinct member names in most commands. It is small, so that lookups often succeed.
 const MEMBERS: u64 = 12;
-/// Enough members to exceed the default limits of packing and of inline deletion.
+/// Enough members to exceed the default limits for packing and inline deletion.
 const BULK_MEMBERS: u64 = 140;
 
 /// Parses a Redis command whose arguments are separated by spaces.
@@ -36,7 +36,7 @@ impl Generator<'_> {
         self.sys.random.up_to(COLLECTION_SLOTS - 1)
     }
 
-    /// Picks a kind, and returns it with the keys of that kind in a random slot and in the next slot.
+    /// Picks a collection kind and returns it with two keys of that kind, from a random slot and the next one.
     fn collection_keys(&mut self) -> (Kind, Key, Key) {
         use Kind::{Blocks, Hash, List, Queue, Set, SortedSet, Stream};
         let kinds = [Queue, Queue, List, Hash, Set, SortedSet, Stream, Stream, Blocks];
@@ -48,7 +48,7 @@ impl Generator<'_> {
         format!("member{}", self.sys.between(1, MEMBERS))
     }
 
-    /// Returns an offset near the boundary of a block, at which a string is too long to be stored as a whole.
+    /// Returns an offset near a block boundary. It is large enough that the string must be stored in blocks.
     fn block_offset(&mut self) -> u64 {
         1024 * self.sys.between(4, 6) + if self.sys.one_in(4) { 1020 } else { self.sys.between(0, 20) }
     }
@@ -70,7 +70,7 @@ impl Generator<'_> {
         (0..count).map(&mut element).collect::<Vec<_>>().join(" ")
     }
 
-    /// Returns a read of a whole collection, or of a part that also fits into small budgets.
+    /// Returns a command that reads either a whole collection or a part that is small enough for any budget.
     pub fn collection_read(&mut self) -> Command {
         let (kind, key, _) = self.collection_keys();
         let (key, is_whole, member) = (text(&key), self.sys.one_in(2), self.member());
@@ -93,8 +93,8 @@ impl Generator<'_> {
         })
     }
 
-    /// Returns a write. The transaction first reveals whether its keys have expired, so that the checker does
-    /// not have to backtrack.
+    /// Returns a write transaction. It starts with an `EXISTS` for each key, which reveals whether the key has
+    /// expired, so that the checker does not have to backtrack.
     pub fn collection_write(&mut self) -> Transaction {
         let (kind, key, other) = self.collection_keys();
         let command = match self.sys.between(0, 29) {
@@ -178,7 +178,7 @@ impl Generator<'_> {
         }
     }
 
-    /// Returns a script on several keys, which are usually in one slot.
+    /// Returns a script that accesses several keys, which are usually in the same slot.
     pub fn script(&mut self) -> Command {
         let (slot, argument): (usize, Blob) = (self.slot(), self.value());
         let string = if self.sys.one_in(4) { self.key() } else { keys::key(slot) };

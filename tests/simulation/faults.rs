@@ -152,8 +152,8 @@ impl World {
                 self.partition(group, &[membership.learners, vec![leader]].concat());
             }
             SplitJoint => self.triggers.push(Box::new(move |world| {
-                // Partition the leader together with the members that vote only in the incoming
-                // configuration.
+                // Cut off the leader and the members that vote only in the incoming configuration from the
+                // rest of the group.
                 let joint = world
                     .workers
                     .leader_membership(group)
@@ -244,8 +244,8 @@ impl World {
         side.iter().for_each(|chosen| self.sys.net.isolate(Endpoint::Worker(*chosen), &others, until));
     }
 
-    /// Cuts the other followers off from the leader until they start an election. Then restarts the remaining
-    /// follower immediately, while the leader cannot reach it.
+    /// Cuts all but one follower off from the leader until they start an election. Then kills and immediately
+    /// restarts the remaining follower while the leader cannot reach it.
     fn restart_follower_quickly(&mut self, group: u32) {
         let Some((leader, membership)) = self.workers.leader_membership(group) else { return };
         let others: Vec<u64> = membership.voters.into_iter().filter(|id| *id != leader).collect();
@@ -363,7 +363,7 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
             node.slow_disk = (sys.between(5, 1500) * MS, sys.now + sys.between(500, 5000) * MS);
         }
         ClockJump => {
-            // An error of more than 30 days is not mistaken for downtime.
+            // Include clock errors of more than 30 days, which a node does not mistake for downtime.
             let max = [2000, 25 * DAY_MS, 400 * DAY_MS][sys.random.up_to(2)];
             node.clock.wall_offset_ms = sys.between(0, 2 * max) as i64 - max as i64;
             if max > 2000 {

@@ -17,15 +17,15 @@ use std::collections::BTreeMap;
 pub struct Pipeline {
     pub id: u64,
     pub invoked: u64,
-    /// Distinct writes, of which at most one may be split across groups, and any reads.
+    /// The pipeline's reads and writes. The writes are distinct, and at most one may be split across groups.
     pub transactions: Vec<Transaction>,
     /// The results so far, and when they were delivered.
     pub results: Vec<(u64, Result<Outcome>)>,
-    /// For the last step of an upload, the `SET` that the whole upload amounts to.
+    /// For the last step of an upload, the `SET` that is equivalent to the whole upload.
     pub equivalent: Option<Transaction>,
-    /// Whether the router split a transaction. Only then may one have taken effect non-atomically.
+    /// Whether the router split a transaction. Only a split transaction may take effect non-atomically.
     pub was_split: bool,
-    /// Whether the router contacted several groups. Order then holds only within each slot.
+    /// Whether the router contacted several groups. If so, ordering is guaranteed only within each slot.
     pub spans_groups: bool,
 }
 
@@ -34,7 +34,7 @@ pub struct Pipeline {
 pub struct History {
     pub pipelines: Vec<Pipeline>,
     last_id: u64,
-    /// The checksum of the value of each key and version.
+    /// The checksum of each value, by key and version.
     checksums: BTreeMap<(Key, u64), u32>,
     /// Transactions with unique request IDs, and their original outcomes.
     pub replayable: Vec<(Transaction, Outcome)>,
@@ -108,7 +108,7 @@ impl Pipeline {
         }
     }
 
-    fn is_share(&self, execution: &Execution) -> bool {
+    fn is_fragment(&self, execution: &Execution) -> bool {
         !self.transactions.contains(&execution.transaction)
     }
 
@@ -166,8 +166,8 @@ impl Pipeline {
                 .iter()
                 .filter(|execution| execution.is_committed && !execution.transaction.is_read_only())
         };
-        let shares = committed()
-            .filter(|execution| transaction.atomicity == Atomicity::PerGroup && self.is_share(execution));
+        let fragments = committed()
+            .filter(|execution| transaction.atomicity == Atomicity::PerGroup && self.is_fragment(execution));
         // A retry must not take effect again, so only the first execution counts.
         let whole = committed().find(|execution| {
             execution.transaction == *transaction && !is_timeout(transaction, &execution.outcome)
@@ -175,7 +175,7 @@ impl Pipeline {
         let to_part = |execution: &Execution| {
             (execution.transaction.clone(), execution.outcome.clone(), execution.sequence)
         };
-        shares.chain(whole).map(to_part).collect()
+        fragments.chain(whole).map(to_part).collect()
     }
 }
 

@@ -7,9 +7,9 @@ use crate::runner;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     None,
-    /// The merge delivers changes from a migration's target before the remaining changes from its source.
+    /// `Merge` delivers changes from a migration's target before the remaining changes from its source.
     WatchIgnoresBarrier,
-    /// The merge is not notified of which group has received slots.
+    /// `Merge` is not told which group has received the migrated slots.
     WatchMissesNewGroup,
     /// Imported records are reported as changes.
     WatchImportedRows,
@@ -19,7 +19,7 @@ pub enum Bug {
     WatchSkipsTruncated,
     /// A watcher resumes from the cursor before its last event.
     WatchResumeRepeats,
-    /// A cursor within an entry resumes after that entry.
+    /// Resuming from a cursor in the middle of an entry skips the rest of that entry.
     WatchResumeSkips,
     /// The initial listing includes keys that the feed will also report.
     WatchListsNewerKeys,
@@ -77,13 +77,13 @@ pub enum Bug {
     TornRead,
     /// The first two transactions of a pipeline are swapped.
     ReorderedPipeline,
-    /// Evaluation ignores that a slot is frozen.
+    /// Writes are evaluated even if their slot is frozen.
     WriteToFrozenSlot,
     /// The attempts of a blocking pop lack their request ID, so a retry loses an element.
     PopWithoutRequestId,
     /// Changes to the members of collections are not sent after the copy phase of a migration.
     MemberChangesNotMigrated,
-    /// The cleanup does not delete the members of a dropped collection.
+    /// Background cleanup does not delete the members of a dropped collection.
     MembersLeaked,
     /// Only some of the writes of a script take effect.
     ScriptWriteLost,

@@ -1,5 +1,5 @@
-//! A wrapper around the production keyspace that journals which transactions commit, and that hosts the bugs
-//! which are injected into evaluation.
+//! A wrapper around the production keyspace that records which transactions commit. It also implements the injected
+//! bugs that affect evaluation.
 
 use crate::change_history::ChangeHistory;
 use crate::collection_rows;
@@ -47,7 +47,7 @@ pub struct Journal {
     pub deferred_requests: u64,
     /// Events for [`crate::system::System::counts`].
     pub events: Vec<&'static str>,
-    /// The first invariant violation that a state machine has noticed.
+    /// The first invariant violation detected by a state machine.
     pub violation: Option<String>,
     /// The changes that watchers must receive.
     pub changes: ChangeHistory,
@@ -75,7 +75,7 @@ impl Journal {
         }
     }
 
-    /// Notes that clients can see the entries of `group` up to `index`. That can be long after they commit.
+    /// Records that clients can see the entries of `group` up to `index`. This can happen long after they commit.
     pub fn expose(&mut self, group: u32, index: u64) {
         while let Some((&entry, _)) = self.committed.range((group, 0)..=(group, index)).next() {
             self.sequence += 1;
@@ -169,7 +169,7 @@ impl StateMachine for Instrumented {
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
         let Instrumented { keyspace, config, outdated_view, unfrozen, parked } = self;
-        // Waiters that a write has signaled may be left for the next batch, which makes them due immediately.
+        // Waiters that a write has signaled may be deferred to the next batch. In that case `parked_due` returns 0.
         if config.bug == Bug::None
             && keyspace.parked_due().is_some_and(|due| due > 0)
             && let Some(key) =
@@ -185,7 +185,7 @@ impl StateMachine for Instrumented {
             .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
             .flatten();
         Batch {
-            honest: keyspace.begin_batch(outdated_view.as_deref().unwrap_or(view), context),
+            normal: keyspace.begin_batch(outdated_view.as_deref().unwrap_or(view), context),
             unfrozen: unfrozen.as_mut().map(|unfrozen| unfrozen.begin_batch(view, context)),
             evaluated: Vec::new(),
             journal: &config.journal,
@@ -275,8 +275,8 @@ impl StateMachine for Instrumented {
 }
 
 pub struct Batch<'a> {
-    honest: kv::Batch<'a>,
-    /// Takes the place of `honest` unless the batch begins with an internal request.
+    normal: kv::Batch<'a>,
+    /// Used instead of `normal` unless the batch begins with an internal request.
     unfrozen: Option<kv::Batch<'a>>,
     evaluated: Evaluated,
     journal: &'a Mutex<Journal>,
@@ -284,7 +284,7 @@ pub struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Journals the responses to parked requests among `responses`.
+    /// Records in the journal each of the `responses` that belongs to a parked request.
     fn record_woken(&mut self, responses: &[(Ticket, Response)]) {
         for (ticket, response) in responses {
             let Some(tagged) = self.parked.remove(ticket) else { continue };
@@ -316,11 +316,11 @@ impl Evaluator<Instrumented> for Batch<'_> {
         {
             self.unfrozen = None;
         }
-        // Nothing would wake a request that is parked in the copy.
+        // Nothing would wake a request that is parked in the unfrozen copy of the keyspace.
         if tagged.request.as_blocking().is_some() && self.evaluated.is_empty() {
             self.unfrozen = None;
         }
-        let (batch, first) = (self.unfrozen.as_mut().unwrap_or(&mut self.honest), callers.responses.len());
+        let (batch, first) = (self.unfrozen.as_mut().unwrap_or(&mut self.normal), callers.responses.len());
         let is_evaluated = batch.evaluate_or_park(ticket, &tagged.request, effort, callers);
         let responses = &callers.responses[first..];
         match (responses.iter().find(|(other, _)| Some(*other) == ticket), ticket) {
@@ -340,17 +340,17 @@ impl Evaluator<Instrumented> for Batch<'_> {
 
     fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {
         let first = callers.responses.len();
-        let has_resumed = self.unfrozen.as_mut().unwrap_or(&mut self.honest).resume_parked(callers);
+        let has_resumed = self.unfrozen.as_mut().unwrap_or(&mut self.normal).resume_parked(callers);
         self.record_woken(&callers.responses[first..]);
         has_resumed
     }
 
     fn is_full(&self) -> bool {
-        self.unfrozen.as_ref().unwrap_or(&self.honest).is_full()
+        self.unfrozen.as_ref().unwrap_or(&self.normal).is_full()
     }
 
     fn finish(self) -> Result<Proposal> {
-        let mut proposal = self.unfrozen.unwrap_or(self.honest).finish()?;
+        let mut proposal = self.unfrozen.unwrap_or(self.normal).finish()?;
         let mut journal = self.journal.lock();
         journal.sequence += 1;
         let id = journal.sequence;

@@ -1,6 +1,7 @@
-//! Watchers: the counterpart of the router's asynchronous watch code, around the production feed and merge.
+//! Simulated watchers. This module stands in for the router's asynchronous watch code, and drives the production
+//! feed and merge logic.
 //!
-//! A watcher lists the keys, follows their changes, and often reconnects to another node with nothing but its
+//! A watcher lists the keys, follows their changes, and often reconnects to another node using only its
 //! cursor. It reads each group's changes from random members, and some batches arrive late or twice.
 //! `change_history` checks every event.
 //!
@@ -25,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const CLUSTER: &str = "c";
 /// The prefix of each watcher.
 const PREFIXES: [&str; 3] = ["", "", "{b}"];
-/// The number of steps in which a watcher must catch up with a quiescent cluster.
+/// The number of steps within which a watcher must catch up with a quiescent cluster.
 const FINAL_STEPS: usize = 300;
 
 type Checked<T = ()> = Result<T, String>;
@@ -41,10 +42,10 @@ struct Gather {
 }
 
 enum Phase {
-    /// Collects heads until two consecutive cuts agree.
+    /// Collecting the groups' log heads until two consecutive cuts agree.
     Starting(Option<Cut>),
     Listing(Merge, Listing),
-    /// Collects the cut at which the listing is complete.
+    /// Collecting the cut that marks the end of the initial listing.
     Syncing(Merge),
     Following(Merge),
 }
@@ -55,7 +56,7 @@ pub struct Watcher {
     random: SeededRng,
     filter: Filter,
     mirror: Mirror,
-    /// The changes that must precede `synced`, until it has arrived.
+    /// The changes that must be delivered before the `synced` event. Cleared when that event arrives.
     awaited: Option<Offsets>,
     /// The cursors of the last two events that the client received, in their text form.
     cursors: [Option<String>; 2],
@@ -67,7 +68,7 @@ pub struct Watcher {
     in_flight: BTreeMap<(u64, u32), Batch>,
     /// The time until which each group's replies are delayed.
     stalled_until: BTreeMap<u32, u64>,
-    /// The members that lack an entry, by group and log index.
+    /// The members that have already truncated a requested entry, by group and log index.
     truncated: BTreeMap<(u32, u64), BTreeSet<u64>>,
 }
 
@@ -206,8 +207,8 @@ impl Watcher {
         self.truncated.clear();
     }
 
-    /// Does the serving node's next piece of work, and delivers the resulting events. If `is_final`, time
-    /// stands still and nothing is delayed.
+    /// Runs one step on the serving node and delivers the resulting events. If `is_final` is set, virtual time no
+    /// longer advances, so delays are ignored.
     fn step(&mut self, sys: &mut System, workers: &mut Nodes<Instrumented>, is_final: bool) -> Checked {
         let mut feed = Feed { sys, workers, reader: Endpoint::Worker(self.node), is_final };
         let (mut events, is_listing) = (Vec::new(), matches!(self.phase, Phase::Listing(..)));
@@ -292,7 +293,7 @@ impl Watcher {
         Ok(Phase::Listing(Merge::start(CLUSTER, &cut, true), Listing::new(cut, self.filter.clone(), true)))
     }
 
-    /// Returns a short page of the keys of all groups.
+    /// Lists a small page of keys, merged across all groups.
     fn list(&mut self, feed: &mut Feed<'_>, query: ListQuery) -> Checked<Option<Page>> {
         let query = ListQuery { limit: 2 + self.random.up_to(8), ..query };
         let Some(gather) = self.gather(feed, KeyspaceCommand::List(query))? else { return Ok(None) };
@@ -360,7 +361,7 @@ impl Watcher {
             merge.on_batch(group, batch, events);
             match events[known..].last().map(|event| &event.kind) {
                 Some(EventKind::Reset(ResetReason::Cleared)) if may_clear => {}
-                // A group that was removed while it seemed to have no slots may have had some in between.
+                // A group that was removed while it appeared to own no slots may have owned some in the meantime.
                 Some(EventKind::Reset(ResetReason::GroupRemoved))
                     if feed.workers.0.values().any(|node| feed.is_removed(node.group)) => {}
                 // A merge cannot resume from a position before the last time that a group owned no slots.

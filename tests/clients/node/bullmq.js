@@ -1,4 +1,4 @@
-// Tests delays, priorities, retries, flows, events and the list of workers with BullMQ.
+// Tests delays, priorities, retries, flows, events and worker listing with BullMQ.
 import assert from "node:assert/strict";
 import { FlowProducer, Queue, QueueEvents, Worker } from "bullmq";
 import { fail, runId, url, waitUntil } from "./support.js";

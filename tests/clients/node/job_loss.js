@@ -77,7 +77,7 @@ async function blmove() {
   async function consume(client, processing) {
     const id = await client.blmove("jobs", processing, "RIGHT", "LEFT", 1);
     if (id === null) {
-      // A job stays in this list if a reply was lost or its completion failed.
+      // A job stays in this list if a reply was lost or the job could not be marked as completed.
       while (await client.lmove(processing, "jobs", "RIGHT", "LEFT"));
     } else {
       run(id);
@@ -115,7 +115,7 @@ let [unclaimed, nextId] = [Number(jobCount), 0];
 async function produce() {
   while (unclaimed-- > 0) {
     const pause = sleep(PRODUCER_INTERVAL_MS);
-    // A failed job is replaced with a new one, so that a retry cannot hide a lost write.
+    // If adding a job fails, retry with a new ID, so that a retry cannot hide a lost write.
     await retry(async () => {
       const id = `job-${nextId++}`;
       await queue.add(id);

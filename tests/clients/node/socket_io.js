@@ -1,4 +1,4 @@
-// Tests that the Redis adapter of Socket.IO reaches a client of another server.
+// Tests that the Socket.IO Redis adapter delivers events to a client that is connected to another server.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";

@@ -1,11 +1,11 @@
-// Utilities for the application tests. They may run repeatedly on one server, so each run uses its own names.
+// Utilities for the application tests. Each run uses unique names, because runs may share a server.
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 export const url = process.env.REDIS_URL;
 export const runId = randomUUID().slice(0, 8);
 
-// Some libraries only log the errors that nothing listens for.
+// Fails the test. Use this as an error listener, because some libraries only log unhandled errors.
 export function fail(error) {
   console.error(error);
   process.exit(1);

@@ -12,7 +12,7 @@ ini_set('session.cache_limiter', '');
 ini_set('redis.session.locking_enabled', '1');
 ini_set('redis.session.lock_retries', '5');
 
-// Returns the number of earlier visits, and adds to it.
+// Adds $increment to the session's visit count and returns the previous count.
 function visit(string $id, int $increment): int
 {
     session_id($id);

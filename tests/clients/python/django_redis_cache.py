@@ -26,7 +26,7 @@ session["user"] = 7
 session.save()
 assert SessionStore(session.session_key)["user"] == 7
 
-# If its script fails, django-redis silently falls back to GET and SET. Only a race reveals that.
+# django-redis silently falls back to GET and SET if its Lua script fails. Increment concurrently to detect this.
 cache.set("counter", 0)
 with ThreadPoolExecutor(8) as pool:
     list(pool.map(lambda _: cache.incr("counter"), range(400)))

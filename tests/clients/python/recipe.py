@@ -1,7 +1,8 @@
 """Runs a recipe from docs/job-queues.md. Usage: recipe.py HEADING DIRECTORY
 
-A recipe is a source file, whose first line is a comment with its name, and two commands: one starts a worker,
-and the other adds a job. The file is written below DIRECTORY, where Node.js can find its packages.
+A recipe consists of a source file and two commands: one starts a worker, and the other adds a job. The first line
+of the file is a comment that gives the file name. The file is written under DIRECTORY, so that Node.js can
+find the installed packages.
 """
 
 import os

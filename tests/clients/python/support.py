@@ -1,4 +1,4 @@
-"""Utilities for the application tests. They may run repeatedly on one server, so each run uses its own names."""
+"""Utilities for the application tests. Each run uses unique names, because runs may share a server."""
 
 import contextlib
 import os

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 const SECTOR_SIZE: usize = 512;
 
-/// The files of a disk, keyed by inode number, and the directory that names them.
+/// The files of a disk, keyed by inode number, and the directory that maps names to inode numbers.
 #[derive(Default)]
 pub(super) struct Files {
     files: BTreeMap<u64, File>,
@@ -47,7 +47,7 @@ impl File {
         self.lost.remove(&sector);
     }
 
-    /// Writes the dirty sectors to the disk. With `failure_rng`, the sync fails and writes only a random
+    /// Writes the dirty sectors to the disk. If `failure_rng` is given, the sync fails and writes only a random
     /// subset.
     fn sync(&mut self, failure_rng: Option<&mut SeededRng>) {
         let dirty = std::mem::take(&mut self.dirty);
@@ -100,7 +100,7 @@ impl Files {
 }
 
 impl SimDisk {
-    /// Flips a durable bit in the last file whose name ends with `suffix`. The bit is near the start of a
+    /// Flips a bit on disk in the last file whose name ends with `suffix`. The bit is near the start of a
     /// sector, where frame headers are.
     pub fn corrupt_newest_file(&self, suffix: &str, rng: &mut SeededRng) {
         let Files { files, names, .. } = &mut self.lock().files;
@@ -113,7 +113,7 @@ impl SimDisk {
     }
 }
 
-/// A process's handle to the file system, valid until the next crash or open.
+/// A process's handle to the file system, valid until the disk crashes or is reopened.
 pub(super) struct MemoryFiles {
     pub(super) disk: SimDisk,
     pub(super) epoch: u64,

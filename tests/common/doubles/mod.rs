@@ -3,8 +3,8 @@
 //! A [`SimDisk`] tracks which data is durable and which a power loss may discard:
 //!
 //! - The production Raft log and value log run on simulated files, which may lose any unsynced sector.
-//! - The state loses the tail of *each* write-ahead log independently, because LevelDB abandons the log of a
-//!   full memtable without syncing it. A later batch can therefore survive an earlier one.
+//! - The state store may lose the tail of *each* write-ahead log independently, because LevelDB does not sync
+//!   the log of a full memtable. A later batch can therefore survive an earlier one.
 //! - Generations other than the live one are discarded on recovery.
 //!
 //! Every operation that modifies the disk is a *step*. A step that is hit by an injected fault may or may not
@@ -30,7 +30,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use state::GenerationImage;
 pub use state::{MemoryBuilder, MemoryGenerations};
 
-/// The frame authentication secret of every simulated log.
+/// The secret used to authenticate frames in all simulated logs.
 const LOG_SECRET: u64 = 0x00c0_ffee;
 
 /// A simulated disk that holds one member's log and state. Clones refer to the same disk.
@@ -92,7 +92,7 @@ struct Step {
 
 struct DiskState {
     rng: SeededRng,
-    /// Incremented by every crash and every open. Handles from an earlier epoch return errors.
+    /// Incremented whenever the disk crashes or is opened. Handles from an earlier epoch return errors.
     epoch: u64,
     fault: Option<(u64, Fault)>,
     /// Whether a fault has triggered since the stores were last opened.
@@ -199,8 +199,8 @@ impl SimDisk {
         self.lock().files.ignore_identical_writes = enabled;
     }
 
-    /// Returns a 64-bit digest of the rows visible in the live generation. Equal rows have equal digests. The
-    /// digest is maintained incrementally, so this call is cheap.
+    /// Returns a 64-bit digest of the rows visible in the live generation. Identical contents produce the
+    /// same digest. The digest is maintained incrementally, so this call is cheap.
     pub fn digest(&self) -> u64 {
         let disk = self.lock();
         disk.generations.get(&disk.live).map_or(0, |live| live.rows.digest)

@@ -1,4 +1,4 @@
-//! An ordered map that is cheap to clone, because clones share all pages that neither has modified.
+//! An ordered map that is cheap to clone, because clones share each page until it is modified.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn compare_with(key: &[u8]) -> impl Fn(&Entry) -> Ordering {
 
 type Page = Vec<Entry>;
 
-/// Sorted pages, none of which is empty.
+/// An ordered map, stored as a sorted list of non-empty pages.
 #[derive(Clone, Default)]
 pub(super) struct PagedMap(Arc<Vec<Arc<Page>>>);
 
@@ -50,7 +50,7 @@ fn search(page: &Page, key: &[u8]) -> Result<usize, usize> {
 }
 
 impl PagedMap {
-    /// The position of the page that holds `key`, or would hold it.
+    /// Returns the position of the page that holds `key`, or would hold it.
     fn page_of(&self, key: &[u8]) -> usize {
         let compare = compare_with(key);
         self.0.partition_point(|page| compare(&page[0]).is_le()).saturating_sub(1)
@@ -86,7 +86,7 @@ impl PagedMap {
         previous
     }
 
-    /// The entries with `from <= key < to`.
+    /// Returns the entries with `from <= key < to`.
     pub(super) fn range<'a>(
         &'a self,
         from: &'a [u8],

@@ -55,7 +55,7 @@ impl GenerationImage {
         GenerationImage { rows: tables.clone(), tables, logs: Vec::new() }
     }
 
-    /// Recovers the rows from the tables. With `replay_wal`, also replays what remains of each log, in order.
+    /// Recovers the rows from the tables. If `replay_wal` is set, also replays what remains of each log.
     pub(super) fn open(&mut self, replay_wal: bool) {
         if !replay_wal {
             self.logs.clear();
@@ -147,7 +147,7 @@ impl Drop for MemoryBuilder {
     }
 }
 
-/// A generation on a [`SimDisk`]. After being replaced, it stays readable until the next open.
+/// A generation on a [`SimDisk`]. After being replaced, it stays readable until the disk is reopened.
 struct MemoryState {
     disk: SimDisk,
     epoch: u64,
@@ -242,7 +242,7 @@ impl State for MemoryState {
     }
 }
 
-/// A point-in-time view of a generation, valid until the next crash or open.
+/// A point-in-time view of a generation, valid until the disk crashes or is reopened.
 struct MemoryView {
     disk: SimDisk,
     epoch: u64,

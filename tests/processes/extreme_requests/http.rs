@@ -12,7 +12,7 @@ const MIB: usize = 1 << 20;
 const MAX_KEY: usize = 4096;
 const MAX_OPERATIONS: usize = 10_000;
 const MAX_BATCH: usize = 8 * MIB;
-/// Attackers give up early, which also exercises disconnects.
+/// The timeout is short, so that the test also exercises client disconnects.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Request {
@@ -28,8 +28,8 @@ impl Request {
     }
 }
 
-/// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it is
-/// left unread.
+/// Sends a request for a random endpoint, possibly many times in a pipeline. Returns the connection if it
+/// should stay open with its replies unread.
 pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
     let mut chosen = match rng.below(16) {
         0..=2 => put(rng),
@@ -76,7 +76,7 @@ fn key(rng: &mut Rng) -> String {
     format!("{key:k<length$}")
 }
 
-/// Random bytes, or zeros, which take six times the space in JSON.
+/// Returns either random bytes or zeros. Each zero byte takes six bytes when it is escaped in JSON.
 fn value(rng: &mut Rng, limit: usize) -> Vec<u8> {
     let length = extreme(rng, limit);
     if rng.below(2) == 0 { vec![0; length] } else { rng.bytes(length) }
@@ -148,7 +148,7 @@ fn upload(rng: &mut Rng) -> Request {
     }
 }
 
-/// A valid batch whose operation count or size is near its limit.
+/// Builds a well-formed batch whose operation count or size is near its limit.
 fn batch(rng: &mut Rng) -> Request {
     let count = pick(rng, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
     let bytes_each = (pick(rng, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
@@ -167,7 +167,7 @@ fn batch(rng: &mut Rng) -> Request {
     Request::new("POST", "/batch".to_owned(), Some(body.into_bytes()))
 }
 
-/// JSON that is expensive to parse or to quote in an error.
+/// Builds a malformed batch whose JSON is expensive to parse or to quote in an error message.
 fn malformed_batch(rng: &mut Rng) -> Request {
     let shapes = [
         (r#"{"ops":[{"op":"put","key":["#, "[0],", "0]}]}"),
@@ -199,7 +199,7 @@ fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
         endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
     }
     let (method, template) = pick(rng, &endpoints);
-    // A write token without a prefix is entitled to clear group 0, which would remove the bystander's keys.
+    // A write token without a prefix is allowed to clear group 0, which would remove the bystander's keys.
     let may_clear = token.role == "write" && token.prefix.is_empty();
     let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(rng) };
     let filler = "x".repeat(extreme(rng, 20_000));

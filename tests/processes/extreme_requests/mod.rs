@@ -1,5 +1,5 @@
 //! Randomized test: clients with read and write tokens send requests of extreme sizes and counts to a group
-//! of three workers with 1 GiB of memory each. No node may stop, no election may happen, and every request of
+//! of three workers with 1 GiB of memory each. No node may stop, no election may happen, and every request from
 //! an unrelated tenant (the bystander) must succeed.
 //!
 //! `CATSTORE_TEST_SEED` reproduces a run, and `CATSTORE_EXTREME_SECONDS` sets its duration.
@@ -24,20 +24,19 @@ const ATTACKERS: [Token; 6] = [PREFIX_READER, PREFIX_WRITER, PREFIX_WRITER, PREF
 /// Maximum number of connections with unread replies that one attacker keeps open.
 const MAX_STALLED: usize = 50;
 
-/// Sends a random request with a token to the node on a port. It may fail in any way, but must only change
-/// keys under `t/`. Returns the connection if it should stay open without being read.
+/// Sends a random request to the node on the given port, using the given token. The request may fail in any way,
+/// but must only change keys under `t/`. Returns the connection if it should stay open with its replies unread.
 type Attack = fn(&mut Rng, u16, Token) -> Option<TcpStream>;
 
 /// One entry per protocol.
 const ATTACKS: &[Attack] = &[http::send_random_request, redis::send_random_request];
 
-/// A random element of `choices`.
+/// Returns a random element of `choices`.
 fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize]
 }
 
-/// A size or count for a quantity that is limited to `limit`: often at or next to the limit, sometimes far
-/// beyond it.
+/// Returns a random size or count that is often at or near `limit`, and sometimes far beyond it.
 fn extreme(rng: &mut Rng, limit: usize) -> usize {
     let within = rng.below(limit as u64) as usize;
     pick(rng, &[0, 1, within, within, limit - 1, limit, limit, limit + 1, 3 * limit])
@@ -93,7 +92,7 @@ fn extreme_requests_do_not_disturb_the_group() {
     let mut rng = Rng::from_env();
     let seconds =
         std::env::var("CATSTORE_EXTREME_SECONDS").map_or(DEFAULT_SECONDS, |text| text.parse().unwrap());
-    // Without cgroups the peak memory is still checked below.
+    // If cgroups are unavailable, peak memory usage is still checked below.
     let cgroups = [(); 3].map(|()| Cgroup::new("memory"));
     cgroups.iter().flatten().for_each(|cgroup| cgroup.set_limit(&MEMORY_LIMIT.to_string()));
     let mut cluster = TenantCluster::start_with(3, |index, spec| {

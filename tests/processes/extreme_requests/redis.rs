@@ -16,11 +16,11 @@ const MAX_TRANSACTION: usize = 8 * MIB;
 /// Requests are capped at this size to keep the test cheap. It exceeds every size limit except the one for a
 /// plain `SET`.
 const MAX_SENT: usize = 20 * MIB;
-/// Attackers give up early, which also exercises disconnects.
+/// The timeout is short, so that the test also exercises client disconnects.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Argument patterns: `k` is a key, `v` a value, `n` a number, `p` a glob pattern, `s` a script; `...`
-/// repeats all of them. Commands that are not listed get random arguments.
+/// repeats the preceding arguments. Commands that are not listed get random arguments.
 const PATTERNS: &[(&str, &str)] = &[
     ("append getset set setnx", "k v"),
     ("set", "k v GET"),
@@ -46,7 +46,7 @@ const SCRIPT: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
 /// Sends a random command, possibly many times in a pipeline or a transaction. Returns the connection if it
-/// is left unread.
+/// should stay open with its replies unread.
 pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<TcpStream> {
     let mut client = Redis(BufReader::new(connect_with_timeout(port, TIMEOUT).ok()?));
     client.query(&format!("AUTH {}", token.secret)).ok()?;
@@ -93,15 +93,15 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     None
 }
 
-/// The name of a random command from the node's own table.
+/// Returns the name of a random command from the node's command table.
 fn any_command(rng: &mut Rng, client: &mut Redis) -> Option<String> {
     let Value::Array(names) = client.query("COMMAND LIST").ok()? else { return None };
     let Value::Bulk(name) = &names[rng.below(names.len() as u64) as usize] else { return None };
     String::from_utf8(name.clone()).ok()
 }
 
-/// Encodes one command. If `is_small`, the encoding is short, though the command may still be expensive to
-/// execute.
+/// Encodes one command. If `is_small` is true, the encoding is short, though the command may still be
+/// expensive to execute.
 fn command(rng: &mut Rng, name: &str, pattern: &str, is_small: bool) -> Vec<u8> {
     let kinds: Vec<&str> = pattern.split_whitespace().filter(|kind| *kind != "...").collect();
     let repeats = if pattern.ends_with("...") && !is_small { extreme(rng, MAX_KEYS) } else { 1 };
