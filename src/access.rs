@@ -1,7 +1,7 @@
 //! Authorization: who sent a request, and what they may do.
 //!
 //! A protocol adapter authenticates a token and obtains a [`Caller`], which travels with the request to the
-//! group's leader. The leader checks it on every key access.
+//! group's leader. The leader checks the caller's permissions on every key access.
 
 use crate::cluster::slots::split_database;
 use crate::codec::Blob;
@@ -20,7 +20,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The name of the role in a token file.
+    /// Returns the name of the role as it appears in a token file.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Read => "read",
@@ -41,22 +41,23 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// An admin token, another node, or any client of a cluster without tokens.
+    /// Returns an unrestricted caller, which represents an admin token, another node, or any client of a cluster
+    /// that does not use tokens.
     pub const fn admin() -> Caller {
         Caller { role: Role::Admin, prefix: Blob(bytes::Bytes::new()), token_id: None }
     }
 
-    /// A caller that may access only the keys that start with `prefix`, in any database.
+    /// Creates a caller that may access only the keys that start with `prefix`, in any database.
     pub fn new(role: Role, prefix: Blob, token_id: Option<u64>) -> Caller {
         Caller { role, prefix, token_id }
     }
 
-    /// The key prefix that the caller is restricted to. Empty if there is no restriction.
+    /// Returns the key prefix that the caller is restricted to, which is empty if there is no restriction.
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// The tenant that this caller's request IDs and uploads belong to.
+    /// Returns the tenant that this caller's request IDs and uploads belong to.
     pub fn tenant(&self) -> Tenant {
         match self.role {
             Role::Admin => Tenant::ADMIN,
@@ -76,7 +77,7 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`].
+    /// Returns [`ErrorCode::Forbidden`] if the caller has a lower role.
     pub fn check_role(&self, required: Role) -> Result<()> {
         if self.role >= required {
             return Ok(());
@@ -94,7 +95,7 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`].
+    /// Returns [`ErrorCode::Forbidden`] if the key does not start with the caller's prefix.
     pub fn check_key(&self, key: &[u8]) -> Result<()> {
         if key.starts_with(&self.prefix) || split_database(key).1.starts_with(&self.prefix) {
             return Ok(());
@@ -107,7 +108,7 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`] if no such key can start with `prefix`.
+    /// Returns [`ErrorCode::Forbidden`] if the caller may not read any key that starts with `prefix`.
     pub fn narrow<'a>(&'a self, prefix: &'a [u8]) -> Result<&'a [u8]> {
         if self.prefix.starts_with(prefix) {
             Ok(&self.prefix)
@@ -119,9 +120,9 @@ impl Caller {
 
 /// The unit of isolation between tokens: all tokens with the same role and prefix form one tenant.
 ///
-/// Each tenant has its own namespace and quota for request IDs and uploads, so it can neither collide with
-/// another tenant nor exhaust a table that the other needs. There is no overall limit, because the token file
-/// bounds the number of tenants. A tenant's ID is the same on every node and is stored in rows.
+/// Each tenant has its own namespace and quota for request IDs and uploads, so its IDs cannot collide with
+/// another tenant's, and it cannot use up another tenant's capacity. There is no overall limit, because the token
+/// file bounds the number of tenants. A tenant's ID is the same on every node and is persisted on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tenant(pub u64);
 
@@ -137,7 +138,7 @@ impl Tenant {
     /// uploads, which are cheap to create.
     pub const STREAMED: Tenant = Tenant(3);
 
-    /// Maximum number of sessions (request IDs) that one group remembers for this tenant.
+    /// Returns the maximum number of sessions (request IDs) that one group remembers for this tenant.
     pub fn max_sessions(self) -> u64 {
         match self {
             Tenant::ADMIN | Tenant::WRITERS => 1 << 20,
@@ -145,7 +146,7 @@ impl Tenant {
         }
     }
 
-    /// Maximum number of unfinished uploads that this tenant may have in one group.
+    /// Returns the maximum number of unfinished uploads that this tenant may have in one group.
     pub fn max_uploads(self) -> u64 {
         match self {
             Tenant::STREAMED => u64::MAX,
@@ -155,7 +156,7 @@ impl Tenant {
     }
 }
 
-/// Formats untrusted bytes for a message: at most 200 characters, with control characters escaped.
+/// Formats untrusted bytes for use in a message, truncating them to 200 characters and escaping control characters.
 pub fn printable(bytes: &[u8]) -> String {
     const MAX_CHARS: usize = 200;
     let mut text = String::new();

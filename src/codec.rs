@@ -33,7 +33,7 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
 ///
 /// # Errors
 ///
-/// As [`encode`].
+/// Fails in the same cases as [`encode`].
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> postcard::Result<Vec<u8>> {
     postcard::to_io(value, buffer)
 }
@@ -50,7 +50,7 @@ pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
     decoded
 }
 
-/// Returns the offset of `part` in `source`, if it is a subslice of it. Compares addresses, not contents.
+/// Returns the offset of `part` in `source` if `part` is a subslice of `source`. Compares addresses, not contents.
 pub fn position(source: &[u8], part: &[u8]) -> Option<usize> {
     let start = (part.as_ptr() as usize).checked_sub(source.as_ptr() as usize)?;
     (start + part.len() <= source.len()).then_some(start)

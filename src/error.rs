@@ -1,7 +1,7 @@
 //! The error type shared by the server, the client library and the CLI.
 //!
-//! Every [`Error`] has an [`ErrorCode`], a stable identifier that programs can match on, and a message for
-//! people. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
+//! Every [`Error`] has an [`ErrorCode`], a stable identifier that programs can match on, and a
+//! human-readable message. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
 //!
 //! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/http`, to
 //! Redis error prefixes in `server/resp`, and to process exit codes in `main.rs`.
@@ -96,9 +96,9 @@ pub enum ErrorCode {
     IncompatibleDataDir,
     /// The data directory is locked by another process.
     DataDirInUse,
-    /// A node tried to register with a master of a different cluster than its data directory belongs to.
+    /// A node tried to register with a master, but its data directory belongs to a different cluster.
     ClusterMismatch,
-    /// The node, or every node that was tried, did not reply.
+    /// The node did not reply, or none of the nodes that were tried replied.
     Unreachable,
     /// The command line or configuration is invalid.
     Usage,

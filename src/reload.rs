@@ -17,7 +17,7 @@ pub struct Reloadable<T> {
 struct LastRead<T> {
     /// The text of the files, valid or not; `None` if they could not be read.
     text: Option<String>,
-    /// The value of `text`, if it was parsed but failed the check of [`Reloadable::reload_checked`].
+    /// The value parsed from `text`, if it failed the check passed to [`Reloadable::reload_checked`].
     rejected: Option<T>,
 }
 
@@ -45,7 +45,7 @@ impl<T> Reloadable<T> {
         self.current.read().clone()
     }
 
-    /// Returns whether the files hold a value that failed the check of [`Reloadable::reload_checked`] and
+    /// Returns whether the files hold a value that failed the check passed to [`Reloadable::reload_checked`] and
     /// satisfies `predicate`.
     pub fn has_rejected(&self, predicate: impl FnOnce(&T) -> bool) -> bool {
         self.last_read.lock().rejected.as_ref().is_some_and(predicate)

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::thread::{self, Builder};
 
-/// The amount of memory at which budgets reach their full size. With less, they shrink proportionally.
+/// The memory limit at which budgets reach their full size. Below this limit, they are scaled down proportionally.
 const FULL_BUDGET_MEMORY: u64 = 2 << 30;
 /// The memory limit to assume if it cannot be determined.
 const FALLBACK_MEMORY_LIMIT: u64 = 512 << 20;
@@ -151,7 +151,7 @@ fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Io`] if the operating system provides none.
+/// [`ErrorCode::Io`] if the random source is unavailable.
 pub fn random_u64() -> Result<u64> {
     getrandom::u64()
         .map_err(|cause| Error::new(ErrorCode::Io, format!("cannot generate random bytes: {cause}")))

@@ -1,8 +1,8 @@
 //! TLS for outgoing connections, from clients and between nodes. The `server` module handles incoming ones.
 //!
 //! This module provides its own `ureq` connector for two reasons. The built-in one cannot reload its trusted
-//! CAs, and its errors do not distinguish a failed handshake, after which a write is known not to have been
-//! sent, from a connection that broke later.
+//! CAs, and its errors do not distinguish a failed handshake from a connection that broke later. The difference
+//! matters because after a failed handshake, a write is known not to have been sent.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;

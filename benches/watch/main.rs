@@ -91,7 +91,8 @@ fn main() -> Result<()> {
     etcd.stop()
 }
 
-/// Raises the limit on open files, which the servers inherit. catstore lets clients use a third of it.
+/// Raises the limit on open files, which the servers inherit. catstore allows client connections to use a third
+/// of the limit.
 fn raise_file_limit(watchers: u64) -> Result<()> {
     let needed = 3 * (watchers / 2 + 500);
     let limit = getrlimit(Resource::Nofile).maximum.map(|maximum| maximum.max(needed));
@@ -140,7 +141,7 @@ impl Bench {
     /// Returns the p99 delivery latency in milliseconds, with one put in flight at a time.
     fn latency(&self, server: &Server) -> Result<f64> {
         let mut watch = self.run(server.watch(server.port, HOT_KEY))?;
-        // The writer has its own thread, because an event may arrive before the reply.
+        // The writer runs on its own thread, because an event may arrive before the reply to the put.
         let mut latencies = std::thread::scope(|scope| -> Result<Vec<Duration>> {
             let (request_put, requests) = mpsc::channel();
             let (report_start, starts) = mpsc::channel();

@@ -22,7 +22,7 @@ pub struct Server<'a> {
     pub port: u16,
     /// The port and the process ID of each node. Idle watchers are spread over all of them.
     pub nodes: Vec<(u16, u32)>,
-    /// Puts random keys, none of which is watched.
+    /// A wrk script that puts random keys that are not being watched.
     pub put_script: &'a Script,
 }
 

@@ -3,7 +3,7 @@ use catstore::error::Result;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Settings by key.
+/// Maps each key to the value of its setting.
 pub type Config = BTreeMap<String, String>;
 
 /// Calls `apply` with all settings under `prefix`, and again after each change, until it returns `Break`.

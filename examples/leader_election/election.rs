@@ -11,7 +11,7 @@ pub struct Leadership<'a> {
     key: &'a str,
     name: &'a str,
     ttl: Duration,
-    /// The version of the latest renewal.
+    /// The version of the key after the latest renewal.
     version: u64,
 }
 

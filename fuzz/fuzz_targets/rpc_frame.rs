@@ -23,7 +23,7 @@ fuzz_target!(|input: &[u8]| {
             encoded.extend_from_slice(&frame.body);
             assert_eq!(encoded[start..], stream[start..start + HEADER_BYTES + frame.body.len()]);
         }
-        // Memory depends on the bytes received, not on the length that a header announces.
+        // Memory usage must depend on the bytes received, not on the length declared in a header.
         assert!(buffer.capacity() <= 4 * stream.len() + (64 << 10));
     }
     assert_eq!(encoded.len() + buffer.len(), stream.len());

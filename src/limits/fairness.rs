@@ -1,7 +1,8 @@
 //! Divides a node's resources among tenants, so that one tenant's load cannot starve another.
 //!
-//! A [`Quota`] is for resources that are held for a long time and rejects requests beyond it. A [`FairSemaphore`]
-//! is for queues: a tenant's excess requests wait in a queue of their own instead of ahead of other tenants' requests.
+//! A [`Quota`] is for resources that are held for a long time; it rejects requests that exceed the limit. A
+//! [`FairSemaphore`] is for queues: a tenant's excess requests wait in a queue of their own instead of ahead of
+//! other tenants' requests.
 
 use crate::access::Tenant;
 use parking_lot::Mutex;
@@ -22,11 +23,11 @@ pub struct Quota {
 #[derive(Default)]
 struct Usage {
     total: usize,
-    /// Tenants without a share have no entry.
+    /// The amount held by each tenant. Tenants that hold nothing have no entry.
     tenants: HashMap<Tenant, usize>,
 }
 
-/// An amount of a [`Quota`]; released on drop.
+/// An amount acquired from a [`Quota`]; released on drop.
 pub struct QuotaShare {
     quota: Arc<Quota>,
     tenant: Tenant,
@@ -34,17 +35,17 @@ pub struct QuotaShare {
 }
 
 impl Quota {
-    /// Creates an unused quota.
+    /// Creates a quota with the given limit.
     pub fn new(limit: usize) -> Arc<Quota> {
         Arc::new(Quota { limit, usage: Mutex::default() })
     }
 
-    /// The amount beyond which only guaranteed shares are granted.
+    /// Returns the limit. Once it is reached, tenants can acquire only their guaranteed share.
     pub fn limit(&self) -> usize {
         self.limit
     }
 
-    /// The total amount held by all tenants.
+    /// Returns the total amount held by all tenants.
     pub fn held(&self) -> usize {
         self.usage.lock().total
     }

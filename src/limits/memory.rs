@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 /// Size of a budget on a machine with plenty of memory.
 const FULL_SIZE: usize = 256 << 20;
-/// A read or write token may hold this many bytes for each one that is still free: two thirds of the budget if it
-/// is alone. Some memory is therefore left for others, however many tokens use their full share. This is the
-/// dynamic threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
-/// 1998.
+/// A read or write token may hold at most this multiple of the remaining free memory, so a single token can use up
+/// to two thirds of the budget. This leaves some memory free no matter how many tokens use their full share. This
+/// is the dynamic threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
+/// switches", 1998.
 const TOKEN_RATIO: usize = 2;
 /// How long [`Reservation::grow_when_available`] waits, and how often it checks.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub struct MemoryBudget {
     total: Arc<AtomicUsize>,
     /// Bytes held through this budget or view alone.
     own: AtomicUsize,
-    /// Whether this is the view of a token, to which [`TOKEN_RATIO`] applies.
+    /// Whether this is a per-token view, to which [`TOKEN_RATIO`] applies.
     has_quota: bool,
     /// Whether the limit is half of the usual one.
     is_half: bool,
@@ -66,13 +66,15 @@ impl MemoryBudget {
         Arc::clone(views.entry(id).or_insert(Arc::new(view)))
     }
 
-    /// Whether `more` bytes would fit if this budget could hold `ratio` bytes for each one left free.
+    /// Returns whether, after reserving `more` bytes, this budget would hold at most `ratio` times the remaining
+    /// free memory.
     fn fits(&self, more: usize, ratio: usize) -> bool {
         let free = self.limit().checked_sub(self.held() + more);
         free.is_some_and(|free| self.own.load(Ordering::Relaxed) + more <= ratio * free)
     }
 
-    /// Whether a token could take `bytes` more now. An idle budget admits any amount, even beyond its limit.
+    /// Returns whether the token could currently reserve an additional `bytes`. An idle budget admits any amount,
+    /// even beyond its limit.
     pub fn admits(self: &Arc<MemoryBudget>, token_id: Option<u64>, bytes: usize) -> bool {
         self.is_idle() || self.for_token(token_id).reserve().grow(bytes).is_ok()
     }
@@ -104,7 +106,7 @@ impl Reservation {
     ///
     /// # Errors
     ///
-    /// After ten seconds, behaves like [`Reservation::grow`].
+    /// Stops waiting after ten seconds, and then fails under the same conditions as [`Reservation::grow`].
     pub async fn grow_when_available(&mut self, more: usize) -> Result<()> {
         let began = Instant::now();
         while !self.budget.fits(more, 1) && began.elapsed() < WAIT_TIMEOUT {
@@ -117,7 +119,7 @@ impl Reservation {
     ///
     /// # Errors
     ///
-    /// As [`Reservation::grow`].
+    /// See [`Reservation::grow`].
     pub fn grow_to(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes.saturating_sub(self.bytes))
     }

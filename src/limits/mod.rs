@@ -9,7 +9,7 @@ pub use memory::{MemoryBudget, Reservation};
 use crate::error::{Error, ErrorCode, Result};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Increments a gauge for as long as it is alive.
+/// A guard that increments a gauge on creation and decrements it on drop.
 pub struct GaugeGuard<'a>(&'a AtomicU64);
 
 impl<'a> GaugeGuard<'a> {
@@ -31,7 +31,8 @@ impl Drop for GaugeGuard<'_> {
 ///
 /// # Errors
 ///
-/// Those of `work`; [`ErrorCode::Internal`] if it panics; [`ErrorCode::Overloaded`] if the runtime is shutting down.
+/// Returns any error from `work`, [`ErrorCode::Internal`] if it panics, or [`ErrorCode::Overloaded`] if the runtime
+/// is shutting down.
 pub fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> impl Future<Output = Result<T>> {
