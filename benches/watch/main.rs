@@ -9,24 +9,29 @@
 //! `CATSTORE_BENCH_WATCHERS` (10000) set the size of a run. The report is printed and written to
 //! `target/bench/watch.md`.
 
-mod server;
-#[path = "../shared/mod.rs"]
-mod shared;
+mod client;
+#[path = "../../tests/common/mod.rs"]
+mod common;
+mod servers;
+mod wrk;
 
+use client::{HOT_KEY, Server, Watch};
+use common::{Session, anon_rss_bytes};
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use server::{HOT_KEY, Server, Watch};
-use shared::cluster::Cluster;
-use shared::common::{Session, anon_rss_bytes};
-use shared::competitors::Etcd;
-use shared::dataset::Dataset;
-use shared::stats::{self, median};
-use shared::wrk::{self, Script};
-use shared::{CONNECTIONS, Config, Result, VALUE_SIZE, env_number, output, progress};
+use servers::{Catstore, Etcd};
+use std::error::Error;
+use std::fs;
+use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
+use wrk::Script;
 
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The size of each value, in bytes.
+const VALUE_SIZE: usize = 100;
 /// The number of puts in one round of the latency and fan-out measurements.
 const PUTS: usize = 1000;
 const FAN_OUT_WRITERS: usize = 10;
@@ -34,33 +39,38 @@ const FAN_OUT_WRITERS: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() -> Result<()> {
-    if !shared::is_bench_run("watch") {
+    // `cargo test --benches` also runs this executable, and should not spend minutes measuring.
+    if !std::env::args().any(|argument| argument == "--bench") {
+        println!("skipped; run this benchmark with `make bench-watch`");
         return Ok(());
     }
-    let config = Config::new(3, 5)?;
+    let rounds = env_number("CATSTORE_BENCH_ROUNDS", 3)?.max(1);
+    let seconds = env_number("CATSTORE_BENCH_SECONDS", 5)?.max(1);
+    let keys = env_number("CATSTORE_BENCH_KEYS", 100_000)?.max(1000);
     let idle = env_number("CATSTORE_BENCH_WATCHERS", 10_000)?.max(10);
     raise_file_limit(idle as u64)?;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let data = Dataset { keys: config.keys, size: VALUE_SIZE };
-    let cluster = Cluster::start(dir.path());
-    data.load(&cluster.worker);
-    let (etcd, put_script) = (Etcd::start(dir.path(), &data)?, Script::put(dir.path(), &data)?);
-    let nodes = [&cluster.worker, &cluster.master].map(|node| (node.port, node.pid())).into();
+    let (catstore, etcd) = (Catstore::start(dir.path(), keys), Etcd::start(dir.path(), keys)?);
     let servers = [
-        Server { is_etcd: false, port: cluster.worker.port, nodes, put_script: &put_script },
+        Server {
+            is_etcd: false,
+            port: catstore.worker.port,
+            nodes: [&catstore.worker, &catstore.master].map(|node| (node.port, node.pid())).into(),
+            put_script: Script::catstore(dir.path(), keys)?,
+        },
         Server {
             is_etcd: true,
-            port: etcd.port(),
-            nodes: vec![(etcd.port(), etcd.pid())],
-            put_script: etcd.put(),
+            port: etcd.port,
+            nodes: vec![(etcd.port, etcd.pid())],
+            put_script: Script::etcd(dir.path(), keys)?,
         },
     ];
     let bench =
-        Bench { runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?, config };
+        Bench { runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?, seconds };
 
     let mut table = "| | catstore | etcd |\n|---|---:|---:|\n".to_owned();
     let mut add_row = |label: &str, rounds: usize, measure: &dyn Fn(&Server) -> Result<f64>| -> Result<()> {
-        progress(label);
+        eprintln!("bench: {label}");
         let mut samples = [Vec::new(), Vec::new()];
         for index in (0..rounds).flat_map(|_| 0..servers.len()) {
             samples[index].push(measure(&servers[index])?);
@@ -69,7 +79,7 @@ fn main() -> Result<()> {
         table += &format!("| {label} | {catstore:.2} | {etcd:.2} |\n");
         Ok(())
     };
-    let (rounds, fan_out) = (bench.config.rounds, idle / 10);
+    let fan_out = idle / 10;
     // Measure memory first, and only once, because later watchers would reuse memory freed by earlier ones.
     add_row(&format!("Memory of {idle} idle watchers, MiB"), 1, &|server| bench.idle_memory(server, idle))?;
     add_row(&format!("Write throughput with {idle} idle watchers, % of that without"), rounds, &|server| {
@@ -84,11 +94,27 @@ fn main() -> Result<()> {
         &|server| Ok(bench.fan_out_rate(server, fan_out)? / 1000.0),
     )?;
 
-    let (date, machine) = (stats::today(), stats::machine());
-    let note = format!("Medians of {rounds} rounds. etcd is used through its JSON gateway.");
-    output::write_report("watch", &format!("# Watch\n\n{date}, {machine}. {note}\n\n{table}"))?;
-    cluster.stop();
-    etcd.stop()
+    let cpus = std::thread::available_parallelism()?;
+    let note = format!("Medians of {rounds} rounds on {cpus} CPUs. etcd is used through its JSON gateway.");
+    let report = format!("# Watch\n\n{note}\n\n{table}");
+    println!("\n{report}");
+    let output_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench");
+    fs::create_dir_all(&output_dir)?;
+    Ok(fs::write(output_dir.join("watch.md"), report)?)
+}
+
+/// Parses a numeric environment variable.
+fn env_number(variable: &str, default: usize) -> Result<usize> {
+    match std::env::var(variable) {
+        Ok(text) => text.parse().map_err(|_| format!("{variable}={text} is not a number").into()),
+        Err(_) => Ok(default),
+    }
+}
+
+/// Returns the median of at least one value.
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    (values[(values.len() - 1) / 2] + values[values.len() / 2]) / 2.0
 }
 
 /// Raises the limit on open files, which the servers inherit. catstore allows client connections to use a third
@@ -104,7 +130,8 @@ fn raise_file_limit(watchers: u64) -> Result<()> {
 
 struct Bench {
     runtime: Runtime,
-    config: Config,
+    /// The duration of each throughput measurement.
+    seconds: usize,
 }
 
 impl Bench {
@@ -127,14 +154,13 @@ impl Bench {
 
     /// Returns the write throughput with idle watchers, as a percentage of the throughput without them.
     fn relative_write_rate(&self, server: &Server, watchers: usize) -> Result<f64> {
-        let address = format!("127.0.0.1:{}", server.port);
-        let measure = |seconds| wrk::run(server.put_script, &address, CONNECTIONS, seconds);
+        let measure = || server.put_script.run(server.port, self.seconds);
         // The warm-up also lets the server notice that the watchers of the previous round are gone.
-        measure(self.config.seconds)?;
-        let without = measure(self.config.seconds)?.per_second;
+        measure()?;
+        let without = measure()?;
         let _watches = self.watch_idle_keys(server, watchers)?;
-        let with = measure(self.config.seconds)?.per_second;
-        progress(&format!("{without:.0} puts per second without watchers, {with:.0} with them"));
+        let with = measure()?;
+        eprintln!("bench: {without:.0} puts per second without watchers, {with:.0} with them");
         Ok(100.0 * with / without)
     }
 

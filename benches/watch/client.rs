@@ -1,9 +1,9 @@
 //! Writes and watches keys on catstore and on etcd's JSON gateway, with the same client code.
 
-use crate::shared::common::http_client::encode_request;
-use crate::shared::common::{Session, percent_encode};
-use crate::shared::wrk::Script;
-use crate::shared::{Result, VALUE_SIZE};
+use crate::common::http_client::encode_request;
+use crate::common::{Session, percent_encode};
+use crate::wrk::Script;
+use crate::{Result, VALUE_SIZE};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::json;
@@ -16,17 +16,17 @@ use tokio::net::TcpStream;
 pub const HOT_KEY: &str = "k!~";
 
 /// A running server.
-pub struct Server<'a> {
+pub struct Server {
     pub is_etcd: bool,
     /// The port of the node that stores the data.
     pub port: u16,
     /// The port and the process ID of each node. Idle watchers are spread over all of them.
     pub nodes: Vec<(u16, u32)>,
-    /// A wrk script that puts random keys that are not being watched.
-    pub put_script: &'a Script,
+    /// Puts random keys, none of which is watched.
+    pub put_script: Script,
 }
 
-impl Server<'_> {
+impl Server {
     /// Writes [`HOT_KEY`].
     pub fn put(&self, session: &mut Session) -> Result<()> {
         let value = "v".repeat(VALUE_SIZE);

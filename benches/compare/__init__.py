@@ -1,0 +1,12 @@
+"""Compares catstore with Redis, Kvrocks and etcd, and writes docs/performance.md.
+
+    sections.py      what is measured
+    runner.py        interleaved rounds, and the JSON files that hold their results
+    workloads.py     load generators, and the checks that their requests succeeded
+    servers.py       the configuration and life cycle of each server
+    resp.py          a minimal Redis protocol client
+    system.py        processes, cgroups and resource usage
+    results.py       medians of the saved results
+    report.py        fills in page.md, using the text in explanations.md
+    plots.py         the plots; only this module needs a package outside the standard library
+"""

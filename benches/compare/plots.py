@@ -1,0 +1,151 @@
+"""Draws the plots. Error bars span the slowest and the fastest round."""
+
+import matplotlib
+from matplotlib.figure import Figure as Canvas
+from matplotlib.ticker import EngFormatter, NullLocator
+
+from .results import number
+from .sections import VALUE_SIZES
+from .system import MIB
+
+# The Okabe-Ito palette, which readers with color vision deficiency can distinguish.
+COLORS = {
+    "catstore": "#0072b2",
+    "Redis": "#d55e00",
+    "Redis everysec": "#edb999",
+    "Kvrocks": "#009e73",
+    "etcd": "#777777",
+}
+LABELS = {"Redis": "Redis, always", "Redis everysec": "Redis, everysec*"}
+FOOTNOTE = "* Less durable: acknowledges writes before they are on disk."
+STYLE = {
+    "font.size": 9,
+    "axes.titlesize": 10,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "legend.frameon": False,
+    # Keep text as text, and make the output reproducible.
+    "svg.fonttype": "none",
+    "svg.hashsalt": "catstore",
+}
+
+
+def _overview(results):
+    cases = results.headlines()
+    if not cases:
+        return None
+    rows = (len(cases) + 1) // 2
+    canvas = Canvas(figsize=(9, 0.7 + 1.45 * rows), layout="constrained")
+    for index, case in enumerate(cases):
+        axes = canvas.add_subplot(rows, 2, index + 1)
+        figures = {server: figure for server in COLORS if (figure := case.figure(server))}
+        for position, (server, figure) in enumerate(figures.items()):
+            errors = [[figure.median - figure.low], [figure.high - figure.median]]
+            axes.barh(position, figure.median, xerr=errors, color=COLORS[server], error_kw={"linewidth": 0.8})
+            label = {"xytext": (4, 0), "textcoords": "offset points", "va": "center"}
+            axes.annotate(number(figure.median), (figure.high, position), **label)
+        labels = {"Redis": "Redis, 1 server"} if case.section == "replicas" else LABELS
+        axes.set_yticks(range(len(figures)), [labels.get(server, server) for server in figures])
+        axes.set(xticks=[], ylim=(len(COLORS), -0.5))
+        axes.set_title(case.title, loc="left", fontweight="bold")
+        axes.margins(x=0.2)
+        axes.tick_params(length=0)
+        axes.spines[:].set_visible(False)
+    canvas.suptitle("Requests per second with 50 connections (higher is better)")
+    canvas.supxlabel(FOOTNOTE, fontsize=8)
+    return canvas
+
+
+def _line(axes, points, scale=1, **style):
+    """Draws `points`, a dictionary of figures by x. Missing figures are left out."""
+    points = {x: figure for x, figure in points.items() if figure}
+    if points:
+        medians = [figure.median / scale for figure in points.values()]
+        below = [(figure.median - figure.low) / scale for figure in points.values()]
+        above = [(figure.high - figure.median) / scale for figure in points.values()]
+        axes.errorbar(list(points), medians, [below, above], marker="o", markersize=4, elinewidth=0.8, **style)
+
+
+def _finish(axes, title, ticks, scale="log"):
+    """Labels a panel. `ticks` is a dictionary of labels by x."""
+    axes.set_title(title, loc="left", fontweight="bold")
+    axes.set_xscale(scale)
+    axes.set_xticks(list(ticks), list(ticks.values()))
+    axes.xaxis.set_minor_locator(NullLocator())
+    axes.yaxis.set_major_formatter(EngFormatter(sep=""))
+    axes.set_ylim(bottom=0)
+    axes.grid(axis="y", color="#e5e5e5")
+
+
+def _curves(results):
+    if not results.cases("strings"):
+        return None
+    canvas = Canvas(figsize=(9, 5.5), layout="constrained")
+    for name, (by_size, by_connections) in zip(["GET", "SET"], canvas.subplots(2, 2)):
+        sizes = {size: results.case("strings", f"{name} {label}") for label, size in VALUE_SIZES.items()}
+        connections = {
+            1: results.case("connections", f"{name} 100 B, 1 connection"),
+            50: results.case("strings", f"{name} 100 B"),
+            500: results.case("connections", f"{name} 100 B, 500 connections"),
+        }
+        for axes, cases in (by_size, sizes), (by_connections, connections):
+            for server, color in COLORS.items():
+                points = {x: case.figure(server) for x, case in cases.items()}
+                _line(axes, points, color=color, label=LABELS.get(server, server))
+        _finish(by_size, f"{name}/s by value size", {size: label for label, size in VALUE_SIZES.items()})
+        _finish(by_connections, f"{name}/s by connections", {count: str(count) for count in connections})
+    canvas.legend(*by_size.get_legend_handles_labels(), loc="outside upper center", ncols=len(COLORS))
+    canvas.supxlabel(FOOTNOTE, fontsize=8)
+    return canvas
+
+
+def _by_column(case, field="rate"):
+    return {int(column): case.figure(column, field) for column in case.columns}
+
+
+def _scale(results):
+    if not results.cases("keys", "groups"):
+        return None
+    canvas = Canvas(figsize=(9, 3.4), layout="constrained")
+    throughput, memory, groups = canvas.subplots(1, 3)
+    colors = {"GET": "#56b4e9", "SET": "#0072b2"}
+    for name, color in colors.items():
+        _line(throughput, _by_column(results.case("keys", name)), color=color, label=name)
+    _line(memory, _by_column(results.case("keys", "Memory per key"), "memory"), scale=MIB, color=COLORS["catstore"])
+    key_counts = {count: EngFormatter(sep="")(count) for count in _by_column(results.case("keys", "Load"))}
+    _finish(throughput, "Requests/s by keys", key_counts)
+    _finish(memory, "Memory in MiB by keys", key_counts)
+    memory.yaxis.set_major_formatter("{x:,.0f}")
+    group_counts = {}
+    for case in results.cases("groups"):
+        style = "-" if case.title.endswith("owner") else "--"
+        _line(groups, _by_column(case), color=colors[case.title.split()[0]], linestyle=style, label=case.title)
+        group_counts.update({int(column): column for column in case.columns})
+    _finish(groups, "Requests/s by groups", group_counts, scale="linear")
+    for axes in throughput, groups:
+        if axes.has_data():
+            axes.legend(fontsize=7, handlelength=3, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.1))
+    return canvas
+
+
+PLOTS = {
+    "overview": (_overview, "Throughput of catstore, Redis, Kvrocks and etcd in typical workloads"),
+    "curves": (_curves, "GET and SET throughput by value size and by number of connections"),
+    "scale": (_scale, "Throughput and memory by number of keys, and throughput by number of groups"),
+}
+
+
+def write(results, directory):
+    """Saves the plots that have data, and returns the Markdown for each plot by name."""
+    images = {}
+    with matplotlib.rc_context(STYLE):
+        for name, (draw, description) in PLOTS.items():
+            canvas, path = draw(results), directory / f"performance-{name}.svg"
+            images[name] = f"![{description}]({path.name})" if canvas else ""
+            if not canvas:
+                continue
+            if results.is_smoke_test:
+                style = {"size": 36, "color": "red", "alpha": 0.4, "ha": "center", "va": "center"}
+                canvas.text(0.5, 0.5, "SMOKE TEST, NOT REAL", **style)
+            canvas.savefig(path, metadata={"Date": None, "Creator": None})
+    return images

@@ -1,0 +1,225 @@
+"""The sections of the benchmark. Each starts its own servers, so it can be repeated on its own."""
+
+import functools
+import itertools
+import os
+import random
+import time
+from dataclasses import replace
+
+from . import resp
+from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis
+from .system import KIB, MIB, Cgroup, Failure, Process, run
+from .workloads import JobQueue, Mix, PerWorker, RedisBenchmark, get_or_set, string_command, text_value
+
+VALUE_SIZES = {"100 B": 100, "1 KiB": KIB, "10 KiB": 10 * KIB, "60 KiB": 60 * KIB}
+# About the size of a record in YCSB.
+RECORD_SIZE = KIB
+
+
+def _start_redis_servers(runner):
+    """Returns the servers to measure for each kind of command. Reads do not depend on Redis's fsync policy."""
+    durable = [runner.start(kind) for kind in (Catstore, Redis, Kvrocks)]
+    return {"GET": durable, "SET": [*durable, runner.start(Redis, fsync="everysec")]}
+
+
+def _same(workload, servers):
+    return [(server, workload) for server in servers]
+
+
+def strings(runner):
+    """GET and SET by value size, INCR, and pipelines."""
+    servers, etcd, keys = _start_redis_servers(runner), runner.start(Etcd), runner.settings.keys
+    for label, size in VALUE_SIZES.items():
+        data = Dataset(min(keys, keys * KIB // size), size, f"{size}:")
+        runner.load(servers["SET"], data)
+        causes = {"GET": "reads", "SET": "small-writes" if size <= KIB else "large-writes"}
+        for name, cause in causes.items():
+            runner.compare(f"{name} {label}", cause, get_or_set(name, data, [*servers[name], etcd]))
+        if size == 100:
+            for name, cause in causes.items():
+                contenders = get_or_set(name, data, servers[name], pipeline=16)
+                runner.compare(f"{name} {label}, pipelines of 16", cause, contenders)
+            increment = RedisBenchmark(("INCR", "counter:__rand_int__"), keys)
+            runner.compare("INCR", "small-writes", _same(increment, servers["SET"]))
+
+
+def connections(runner):
+    """GET and SET with 1 and 500 connections."""
+    servers, etcd = _start_redis_servers(runner), runner.start(Etcd)
+    data = Dataset(runner.settings.keys, 100)
+    runner.load(servers["SET"], data)
+    for count, label in (1, "1 connection"), (500, "500 connections"):
+        for name, cause in ("GET", "reads"), ("SET", "sequential-writes" if count == 1 else "small-writes"):
+            contenders = get_or_set(name, data, [*servers[name], etcd], connections=count)
+            runner.compare(f"{name} 100 B, {label}", cause, contenders)
+
+
+def replicas(runner):
+    """Three replicas, through the leader, a follower and a master."""
+    catstore, etcd, redis = runner.start(Catstore, replicas=3), runner.start(Etcd, members=3), runner.start(Redis)
+    data = Dataset(runner.settings.keys, 100)
+    runner.load([catstore, redis], data)
+    routes = {
+        "3 replicas": [catstore, etcd],
+        "3 replicas, through a follower": [catstore.view(role="follower"), etcd.view(role="follower")],
+        "3 replicas, through a master": [catstore.view(role="master")],
+    }
+    for route, servers in routes.items():
+        for name, cause in ("GET", "reads"), ("SET", "replication"):
+            cause = cause if servers[0].role == "leader" else "forwarding"
+            runner.compare(f"{name} 100 B, {route}", cause, get_or_set(name, data, [*servers, redis]))
+
+
+def collections(runner):
+    """Collections, a script and a job queue."""
+    servers, keys = _start_redis_servers(runner), runner.settings.keys
+    value, number, members = text_value(100), "__rand_int__", [f"{index:012}" for index in range(keys // 10)]
+    fill = [("HSET", "hash", member, value) for member in members]
+    fill += [("ZADD", "scores", int(member), member) for member in members]
+    fill += [("RPUSH", "list", value)] * 100
+    for server in servers["GET"]:
+        resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
+    reads = {
+        "HGET": ("reads", ("HGET", "hash", number), len(value)),
+        "LRANGE of 100 elements": ("range-reads", ("LRANGE", "list", 0, 99), 100),
+        "ZRANGEBYSCORE of 10 members": ("range-reads", ("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
+    }
+    for title, (cause, command, length) in reads.items():
+        runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers["GET"]))
+    # Kvrocks locks a key until its fsync completes, so writing to a single collection would be unfair to it.
+    writes = {
+        "HSET": ("HSET", f"hash:{number}", number, value),
+        "LPUSH": ("LPUSH", f"list:{number}", value),
+        "SADD": ("SADD", f"set:{number}", number),
+        "ZADD": ("ZADD", f"scores:{number}", number, number),
+        "XADD": ("XADD", f"stream:{number}", "*", "field", value),
+        "EVAL with one INCR": ("EVAL", "return redis.call('INCR', KEYS[1])", 1, f"n:{number}"),
+    }
+    for title, command in writes.items():
+        runner.compare(title, "collection-writes", _same(RedisBenchmark(command, keys // 10), servers["GET"]))
+    runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers["SET"]))
+
+
+def mixed(runner):
+    """Skewed mixes of reads and writes, like YCSB workloads A and B."""
+    servers, data = _start_redis_servers(runner), Dataset(runner.settings.keys, RECORD_SIZE)
+    runner.load(servers["SET"], data)
+    runner.compare("YCSB A: 50% reads, Zipfian", "small-writes", _same(Mix(data, 0.5), servers["SET"]))
+    runner.compare("YCSB B: 95% reads, Zipfian", "reads", _same(Mix(data, 0.95), servers["SET"]))
+    # Shows whether the generator of these mixes keeps up with redis-benchmark.
+    redis = next(server for server in servers["GET"] if isinstance(server, Redis))
+    generators = get_or_set("GET", data, [redis.view(name="redis-benchmark")])
+    runner.compare("Generators", None, [*generators, (redis.view(name="built-in"), Mix(data, 1, skewed=False))])
+
+
+def disk(runner):
+    """A data set ten times as large as the memory limit. Needs root."""
+    limit = runner.settings.memory_limit
+    data = Dataset(round(limit * runner.settings.data_to_memory_ratio / RECORD_SIZE), RECORD_SIZE)
+    cgroups = [runner.enter_context(Cgroup("memory")) for _ in range(2)]
+    for cgroup in cgroups:
+        cgroup.limit_memory(limit)
+    servers = [runner.start(Catstore, cgroups=cgroups[:1]), runner.start(Kvrocks, cgroup=cgroups[1], memory=limit)]
+    runner.load(servers, data)
+    runner.compare("GET, uniform", "disk", get_or_set("GET", data, servers), duration=2)
+    runner.compare("YCSB B: 95% reads, Zipfian", "disk", _same(Mix(data, 0.95), servers), duration=2)
+    runner.compare("YCSB A: 50% reads, Zipfian", "disk", _same(Mix(data, 0.5), servers), duration=2)
+
+
+def files(runner):
+    """put-file and get -o, against cp. Every copy is synced."""
+    catstore, size = runner.start(Catstore), runner.settings.file_size
+    source, target, numbers = runner.directory / "source", runner.directory / "target", itertools.count()
+    with open(source, "wb") as file:
+        for _ in range(size // MIB):
+            file.write(random.randbytes(MIB))
+
+    def timed(action):
+        target.unlink(missing_ok=True)
+        os.sync()
+        started = time.monotonic()
+        action()
+        if target.exists():
+            run("sync", target)
+        return {"rate": size / MIB / (time.monotonic() - started)}
+
+    def copy():
+        return timed(lambda: run("cp", "--reflink=never", source, target))
+
+    def upload():
+        # A new key each time, so that no garbage collection runs during the other measurements.
+        sample = timed(lambda: catstore.cli("put-file", f"file-{next(numbers)}", source))
+        catstore.settle(timeout=2)
+        return sample
+
+    def download():
+        sample = timed(lambda: catstore.cli("get", "file-0", "-o", target))
+        run("cmp", source, target)
+        return sample
+
+    runner.rounds("put-file", "files", {"catstore": upload, "cp": copy})
+    runner.rounds("get -o", "files", {"catstore": download, "cp": copy})
+
+
+def _footprint(server, empty_bytes, data):
+    memory = server.total(Process.memory_bytes)
+    return {"memory_per_key": (memory - empty_bytes) / data.keys, "memory": memory, "empty_memory": empty_bytes}
+
+
+def _restart(server, data, recent_writes):
+    # Without recent writes, there would be no log to replay after the first round.
+    server.load(data, first=data.keys - recent_writes)
+    return {"seconds": server.crash_and_restart(data.key(data.keys - 1))}
+
+
+def footprint(runner):
+    """Memory per key, and the time to restart after kill -9."""
+    servers = [runner.start(kind) for kind in (Catstore, Redis, Kvrocks, Etcd)]
+    data = Dataset(runner.settings.footprint_keys, 100)
+    for server in servers:
+        empty_bytes = server.total(Process.memory_bytes)
+        runner.load([server], data)
+        runner.record("Memory per key", "memory", {server.name: [_footprint(server, empty_bytes, data)]})
+    restarts = {server.name: functools.partial(_restart, server, data, data.keys // 20) for server in servers}
+    runner.rounds("Restart time", "restart", restarts)
+
+
+def keys(runner):
+    """One worker, as it grows to 30 million keys."""
+    catstore, loaded = runner.start(Catstore), 0
+    empty_bytes = catstore.total(Process.memory_bytes)
+    for count in runner.settings.key_counts:
+        data, server, started = Dataset(count, 100), catstore.view(name=str(count)), time.monotonic()
+        server.load(data, first=loaded)
+        runner.record("Load", None, {server.name: [{"rate": (count - loaded) / (time.monotonic() - started)}]})
+        loaded = count
+        server.settle(timeout=15)
+        if resp.call(server.port, "DBSIZE") != count:
+            raise Failure(f"DBSIZE is not {count}")
+        for name in "GET", "SET":
+            runner.compare(name, None, get_or_set(name, data, [server]), duration=2)
+        runner.record("Memory per key", None, {server.name: [_footprint(server, empty_bytes, data)]})
+    runner.rounds("Restart time", None, {server.name: lambda: _restart(server, data, runner.settings.keys // 4)})
+
+
+def groups(runner):
+    """One to eight groups, with each worker limited to a share of a CPU. Needs root."""
+    data, clusters, cgroups = Dataset(runner.settings.keys // 10, 100), [], []
+    for count in runner.settings.group_counts:
+        cgroups += [runner.enter_context(Cgroup("cpu")) for _ in range(count)]
+        server = runner.start(Catstore, groups=count, cgroups=cgroups[-count:]).view(name=str(count))
+        tags = server.hash_tags()
+        for prefix in ["", *tags.values()]:
+            server.load(replace(data, prefix=prefix + data.prefix))
+        clusters.append((server, {"to the owner": tags, "to any worker": dict.fromkeys(tags, "")}))
+    for cgroup in cgroups:
+        cgroup.limit_cpu(runner.settings.worker_cpu_share)
+    for name, route in itertools.product(["GET", "SET"], ["to the owner", "to any worker"]):
+        command = string_command(name, data)
+        contenders = [(server, PerWorker(**command, key_prefixes=routes[route])) for server, routes in clusters]
+        runner.compare(f"{name} {route}", None, contenders, duration=1.5)
+
+
+COMPARISON = [strings, connections, replicas, collections, mixed, disk, files, footprint]
+SCALE = [keys, groups]

@@ -1,0 +1,232 @@
+"""Load generators. Each sends a given number of requests, and raises `Failure` unless all of them succeed."""
+
+import base64
+import functools
+import itertools
+import random
+import re
+import resource
+import struct
+import time
+from dataclasses import dataclass, replace
+
+from . import resp
+from .servers import Dataset, Etcd
+from .system import Failure, run, run_all
+
+CONNECTIONS = 50
+
+
+@dataclass(frozen=True)
+class Run:
+    """The outcome of one run of a generator."""
+
+    requests: int
+    seconds: float
+    p99_ms: float
+    generator_cpu_seconds: float
+
+
+class Workload:
+    """A stream of requests."""
+
+    connections = CONNECTIONS
+    pipeline = 1
+
+    def prepare(self, server):
+        """Runs once before the measurements. Checks that reads will find their keys."""
+
+    def run(self, server, count):
+        """Sends about `count` requests and returns a `Run`."""
+        raise NotImplementedError
+
+
+def text_value(size):
+    """Returns a random value that can be passed on a command line."""
+    return base64.b64encode(random.randbytes(size)).decode()[:size]
+
+
+def _children_cpu_seconds():
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _p99(latencies):
+    return sorted(latencies)[len(latencies) * 99 // 100]
+
+
+@dataclass(frozen=True)
+class RedisBenchmark(Workload):
+    """One command, in which `__rand_int__` is uniform below `keys`. redis-benchmark fails on an error reply.
+
+    For a read, `reply_length` is the expected number of bytes or elements.
+    """
+
+    command: tuple
+    keys: int
+    reply_length: int = None
+    connections: int = CONNECTIONS
+    pipeline: int = 1
+
+    def clients(self, server):
+        """Returns the port and the command of each redis-benchmark process."""
+        return [(server.port, self.command)]
+
+    def prepare(self, server):
+        # redis-benchmark accepts a nil reply, so check both ends of the key range and a sample in between.
+        if self.reply_length is None:
+            return
+        for port, command in self.clients(server):
+            for number in [0, self.keys - 1, *random.choices(range(self.keys), k=20)]:
+                words = [str(word).replace("__rand_int__", f"{number:012}") for word in command]
+                if len(resp.call(port, *words) or "") != self.reply_length:
+                    raise Failure(f"{' '.join(words)} did not return the data that was loaded")
+
+    def run(self, server, count):
+        clients = self.clients(server)
+        count = max(1, count // len(clients) // self.pipeline) * self.pipeline
+        options = ["--csv", "-n", count, "-r", self.keys, "-c", self.connections, "-P", self.pipeline]
+        cpu = _children_cpu_seconds()
+        commands = [["redis-benchmark", "-p", port, *options, *command] for port, command in clients]
+        # redis-benchmark never exits if it cannot connect.
+        outputs = run_all(commands, timeout=resp.TIMEOUT_SECONDS)
+        # The last columns are requests per second, mean, min, p50, p95, p99 and max.
+        rows = [[float(cell.strip('"')) for cell in output.strip().split(",")[-7:]] for output in outputs]
+        # The tool's clock has a resolution of one millisecond.
+        seconds = max(0.001, *(count / row[0] for row in rows))
+        return Run(count * len(clients), seconds, max(row[5] for row in rows), _children_cpu_seconds() - cpu)
+
+
+@dataclass(frozen=True)
+class PerWorker(RedisBenchmark):
+    """Runs one redis-benchmark for each port in `key_prefixes`, with that prefix in front of the key."""
+
+    key_prefixes: dict = None
+
+    def clients(self, server):
+        name, key, *rest = self.command
+        return [(port, (name, prefix + key, *rest)) for port, prefix in self.key_prefixes.items()]
+
+
+@dataclass(frozen=True)
+class EtcdGrpc(Workload):
+    """`Put` or linearizable `Range` over gRPC. h2load repeats one request body, so there is only one key."""
+
+    method: str
+    data: Dataset
+    connections: int = CONNECTIONS
+
+    def prepare(self, server):
+        server.load(replace(self.data, keys=1))
+
+    def _message(self):
+        def field(number, content):
+            """Encodes a length-delimited Protocol Buffers field."""
+            header, length = [number << 3 | 2], len(content)
+            while length >= 0x80:
+                header.append(length & 0x7F | 0x80)
+                length >>= 7
+            return bytes([*header, length]) + content
+
+        message = field(1, self.data.key(0))
+        if self.method == "Put":
+            message += field(2, random.randbytes(self.data.size))
+        return struct.pack(">BI", 0, len(message)) + message
+
+    def run(self, server, count):
+        port, body, log = server.port, server.directory / "request", server.directory / "latencies"
+        body.write_bytes(self._message())
+        log.unlink(missing_ok=True)
+        # gRPC reports errors in a trailer, which h2load ignores, so count the successes on the server.
+        successes = rf'grpc_server_handled_total{{grpc_code="OK",grpc_method="{self.method}",.*}}'
+        before, cpu = server.metric(port, successes), _children_cpu_seconds()
+        options = ["-n", count, "-c", self.connections, "-d", body, f"--log-file={log}"]
+        headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
+        output = run("h2load", *options, *headers, f"http://127.0.0.1:{port}/etcdserverpb.KV/{self.method}")
+        cpu = _children_cpu_seconds() - cpu
+        succeeded = server.metric(port, successes) - before
+        if succeeded != count:
+            raise Failure(f"only {succeeded:.0f} of {count} gRPC requests succeeded")
+        if self.method == "Range" and int(re.search(r"\((\d+)\) data", output)[1]) < count * self.data.size:
+            raise Failure("the replies did not contain the value")
+        latencies_us = [int(line.split()[2]) for line in log.read_text().splitlines()]
+        return Run(count, count / float(re.search(r"([\d.]+) req/s", output)[1]), _p99(latencies_us) / 1000, cpu)
+
+
+def string_command(name, data):
+    """Returns the `RedisBenchmark` arguments for `GET` or `SET` of random keys."""
+    if name == "GET":
+        return {"command": ("GET", data.pattern), "keys": data.keys, "reply_length": data.size}
+    return {"command": ("SET", data.pattern, text_value(data.size)), "keys": data.keys}
+
+
+def get_or_set(name, data, servers, **options):
+    """Pairs each server with the `GET` or `SET` workload for its protocol."""
+
+    def workload(server):
+        if isinstance(server, Etcd):
+            return EtcdGrpc({"GET": "Range", "SET": "Put"}[name], data, **options)
+        return RedisBenchmark(**string_command(name, data), **options)
+
+    return [(server, workload(server)) for server in servers]
+
+
+class Scripted(Workload):
+    """A workload that redis-benchmark cannot express. All requests are encoded before the clock starts."""
+
+    def scripts(self, count):
+        """Returns the argument of `resp.drive`."""
+        raise NotImplementedError
+
+    def run(self, server, count):
+        port, scripts = server.port, self.scripts(count)
+        started, cpu = time.perf_counter(), time.process_time()
+        latencies = resp.drive(port, scripts)
+        seconds, cpu = time.perf_counter() - started, time.process_time() - cpu
+        return Run(len(latencies), seconds, _p99(latencies) * 1000, cpu)
+
+
+@functools.lru_cache(maxsize=1)
+def _zipfian_weights(keys):
+    return list(itertools.accumulate(rank**-0.99 for rank in range(1, keys + 1)))
+
+
+@dataclass(frozen=True)
+class Mix(Scripted):
+    """Reads and overwrites. Skewed keys follow YCSB's Zipfian distribution, with a constant of 0.99."""
+
+    data: Dataset
+    read_share: float
+    skewed: bool = True
+
+    def scripts(self, count):
+        data, value, found = self.data, text_value(self.data.size), resp.bulk(self.data.size)
+        weights = _zipfian_weights(data.keys) if self.skewed else None
+        ranks = random.choices(range(data.keys), cum_weights=weights, k=count)
+        # Multiplying by a large prime scatters the popular keys, as YCSB does by hashing.
+        keys = [data.key(rank * 2_654_435_761 % data.keys) for rank in ranks]
+        placeholder = data.key(0)
+        get, put = (
+            request.replace(placeholder, b"%b")
+            for request in (resp.encode("GET", placeholder), resp.encode("SET", placeholder, value))
+        )
+        steps = [(get % key, found) if random.random() < self.read_share else (put % key, resp.OK) for key in keys]
+        return [iter(steps)] * self.connections
+
+
+class JobQueue(Scripted):
+    """The reliable queue pattern. Each connection enqueues a job, claims one, and acknowledges it."""
+
+    def scripts(self, count):
+        job = text_value(256)
+
+        def script(client):
+            claimed = f"claimed:{client}"
+            steps = [
+                (resp.encode("LPUSH", "jobs", job), resp.INTEGER),
+                (resp.encode("BLMOVE", "jobs", claimed, "RIGHT", "LEFT", 0), resp.bulk(len(job))),
+                (resp.encode("LREM", claimed, 1, job), (b":1\r\n", 4)),
+            ]
+            return iter(steps * max(1, count // len(steps) // self.connections))
+
+        return [script(client) for client in range(self.connections)]

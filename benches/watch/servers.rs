@@ -1,0 +1,81 @@
+//! Starts catstore and etcd, and loads the same keys into both. The servers are killed on drop.
+
+use crate::common::{ChildGuard, Node, Session, TestEnv, free_port, wait_until};
+use crate::{Result, VALUE_SIZE};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::json;
+use std::fs::File;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The number of keys loaded per request. etcd allows at most 128 operations in a transaction.
+pub const BATCH: usize = 100;
+
+/// Returns key `number`. Consecutive keys share a hash tag, so that they can be loaded in batches.
+pub fn key(number: usize) -> String {
+    format!("{{{:05}}}-{number:08}", number / BATCH)
+}
+
+fn batches(keys: usize) -> impl Iterator<Item = impl Iterator<Item = String>> {
+    (0..keys).step_by(BATCH).map(move |first| (first..keys.min(first + BATCH)).map(key))
+}
+
+/// A master and one worker.
+pub struct Catstore {
+    // Fields drop in order: the processes must exit before the environment's directory is removed.
+    pub worker: Node,
+    pub master: Node,
+    _env: TestEnv,
+}
+
+impl Catstore {
+    pub fn start(dir: &Path, keys: usize) -> Catstore {
+        let env = TestEnv::new();
+        let master = env.node_spec("master", free_port(), &[]).data(&dir.join("master")).spawn();
+        let args = ["--master", &master.port.to_string()];
+        let worker = env.node_spec("worker", free_port(), &args).data(&dir.join("worker")).spawn();
+        let (mut session, value) = (Session::new(worker.port), "v".repeat(VALUE_SIZE));
+        for batch in batches(keys) {
+            let puts: Vec<_> = batch.map(|key| json!({"op": "put", "key": key, "value": value})).collect();
+            session.batch(&puts).assert_status(200);
+        }
+        Catstore { worker, master, _env: env }
+    }
+}
+
+/// A single etcd member.
+pub struct Etcd {
+    child: ChildGuard,
+    pub port: u16,
+}
+
+impl Etcd {
+    pub fn start(dir: &Path, keys: usize) -> Result<Etcd> {
+        let port = free_port();
+        let [url, peer_url] = [port, free_port()].map(|port| format!("http://127.0.0.1:{port}"));
+        let child = Command::new("etcd")
+            .args(["--name", "one", "--initial-cluster", &format!("one={peer_url}")])
+            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            .arg("--data-dir")
+            .arg(dir.join("etcd"))
+            .stdout(Stdio::null())
+            .stderr(File::create(dir.join("etcd.log"))?)
+            .spawn()
+            .map_err(|error| format!("cannot run etcd: {error}; run `scripts/setup bench-watch`"))?;
+        let etcd = Etcd { child: ChildGuard(child), port };
+        wait_until("etcd is healthy", || ureq::get(format!("{url}/health")).call().ok());
+        let value = BASE64.encode("v".repeat(VALUE_SIZE));
+        for batch in batches(keys) {
+            let put = |key| json!({"requestPut": {"key": BASE64.encode(key), "value": value}});
+            let body = json!({"success": batch.map(put).collect::<Vec<_>>()}).to_string();
+            ureq::post(format!("{url}/v3/kv/txn")).send(body)?.body_mut().read_to_vec()?;
+        }
+        Ok(etcd)
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.0.id()
+    }
+}
