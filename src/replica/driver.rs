@@ -5,8 +5,10 @@
 //! revoked before any message that lets another member become the leader is sent.
 
 mod background;
+mod release;
 
 use self::background::Reclaimer;
+use self::release::Release;
 use super::core::{Status, TICK_MS};
 use super::envelope;
 use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
@@ -35,6 +37,8 @@ const LINGER: Duration = Duration::from_millis(1);
 const LINGER_POLL: Duration = Duration::from_micros(50);
 /// A batch with this many requests is never delayed.
 const LINGER_MAX_REQUESTS: usize = 1024;
+/// How often a throttled member checks whether it may continue.
+const THROTTLE_POLL: Duration = Duration::from_millis(2);
 /// Bounds the time between two steps while jobs keep arriving.
 const MAX_JOBS_PER_STEP: usize = 16384;
 const TICKS_PER_SPACE_CHECK: u64 = 10;
@@ -63,7 +67,9 @@ where
     let shared = Shared::new(member.core().id(), member.snapshot()?, member.config().queue);
     let (sender, jobs) = channel();
     let inbox = Inbox { jobs: sender, shared: Arc::new(shared) };
-    member.set_disk_admission(DiskAdmission::new((environment.free_space)(), environment.reserve));
+    let has_history = member.may_have_inherited_history();
+    let space = DiskAdmission::new((environment.free_space)(), environment.reserve);
+    member.set_disk_admission(space.awaiting_history(has_history));
     let driver = Driver {
         member,
         environment,
@@ -81,6 +87,7 @@ where
         leaving: None,
         writers: 0,
         reclaimer: Reclaimer::default(),
+        release: Release::new(has_history),
         repairing: Arc::default(),
     };
     std::thread::Builder::new()
@@ -114,6 +121,7 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     /// The number of concurrent writers when the last batch completed.
     writers: usize,
     reclaimer: Reclaimer,
+    release: Release,
     /// Whether corrupt values are being fetched from other members.
     repairing: Arc<AtomicBool>,
 }
@@ -231,9 +239,11 @@ where
     /// Waits for input until `deadline`, and handles all jobs that have arrived. If one of them is a close request,
     /// stops there and returns it.
     fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
-        let timeout = match self.poll_submissions() {
+        // Read this first: if the pause ended in between, a submission would not wake the thread.
+        let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
+        let timeout = match self.poll_submissions() || self.member.has_work() {
             true => Duration::ZERO,
-            false => deadline.saturating_duration_since(Instant::now()),
+            false => deadline.saturating_duration_since(Instant::now()).min(max_wait),
         };
         let mut next = self.jobs.recv_timeout(timeout).ok();
         let (mut handled, mut close) = (0, None);
@@ -398,13 +408,14 @@ where
         let free = (self.environment.free_space)();
         let mut space = DiskAdmission::new(free, self.environment.reserve);
         let is_disk_exhausted = space.admit(0, false).is_err();
-        self.member.set_disk_admission(space);
+        let free = free.map(|free| free.bytes);
+        let awaits_history = self.release_history(free, space.is_short(true), is_disk_exhausted)?;
+        self.member.set_disk_admission(space.awaiting_history(awaits_history));
         if is_disk_exhausted {
             // The remaining space is reserved for the log.
             self.cancel_transfer.store(true, Ordering::Relaxed);
         }
         if self.ticks % TICKS_PER_SPACE_CHECK == 1 {
-            let free = free.map(|free| free.bytes);
             let log_bytes = self.member.check_log_size(free, self.environment.reserve)?;
             self.inbox.shared.stats.lock().log_bytes = log_bytes;
             self.reclaim(free, log_bytes, is_disk_exhausted);

@@ -12,6 +12,7 @@ mod history;
 mod install;
 
 use self::evaluation::InFlight;
+pub(super) use self::history::MIN_FREE_TO_TRUNCATE;
 use super::change::decode_change;
 use super::churn::Churn;
 use super::clock::GroupClock;
@@ -28,7 +29,7 @@ use crate::cluster::membership::{DesiredMembership, next_change};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::gc::{Relocation, relocation_batch};
 use crate::store::log::{RaftLog, check_matches_state};
-use crate::store::state::{Generations, State};
+use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::sync::{Arc, Weak};
@@ -43,6 +44,12 @@ const REPLAY_COST_PER_ROW: u64 = 512;
 const REPLAY_BYTES_PER_COST: u64 = 4;
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
+/// A leader stops evaluating requests at this [write backlog](State::write_backlog). If the index blocked its thread
+/// instead, it would miss heartbeats.
+const MAX_LEADER_BACKLOG: usize = MAX_WRITE_BACKLOG / 4;
+/// A follower ignores new entries at this write backlog. The limit is higher than the leader's, because the follower
+/// then has to wait for a heartbeat before it receives them again.
+const MAX_FOLLOWER_BACKLOG: usize = MAX_WRITE_BACKLOG / 2;
 
 /// A Raft snapshot that is being transferred to this member.
 struct IncomingSnapshot<B> {
@@ -172,6 +179,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             && let Ok(clock) = message.context[..].try_into()
         {
             self.clock.limit(now, u64::from_be_bytes(clock));
+        }
+        if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
+            // The entries might not fit until the history has been released. The leader sends them again.
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgAppend
+            && self.state.write_backlog() >= MAX_FOLLOWER_BACKLOG
+        {
+            return;
         }
         if message.get_msg_type() != MessageType::MsgSnapshot {
             self.core.step(now, message);
@@ -332,6 +348,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(super) fn trim_log(&mut self) {
         self.trim_index = self.machine.position().index;
         self.unflushed = self.config.flush_bytes;
+    }
+
+    /// Whether the flush that [`Member::trim_log`] scheduled has yet to complete.
+    pub(super) fn is_trimming(&self) -> bool {
+        self.flushed < self.trim_index
     }
 
     /// Returns the changes applied since the previous call.

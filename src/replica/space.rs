@@ -2,10 +2,14 @@
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::data_dir::FreeSpace;
+use crate::store::log::MAX_ENTRY_SIZE;
 
 /// Even deletions are rejected below this many free bytes, or below a quarter of the reserve if that is less.
 /// The space is needed to write LevelDB's two memtables to tables during crash recovery.
 const LAST_RESERVE: u64 = 48 << 20;
+
+/// Admitted bytes count this many times against the free space.
+const WRITE_AMPLIFICATION: u64 = 3;
 
 /// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
 const RETAINED_LOG_RANGE: (u64, u64) = (512 << 20, 16 << 30);
@@ -31,13 +35,38 @@ pub struct DiskAdmission {
     free: Option<FreeSpace>,
     reserve: u64,
     admitted: u64,
+    /// Whether the watch history may occupy space that is about to be released.
+    awaits_history: bool,
 }
 
 impl DiskAdmission {
     /// Creates the admission state. `free` is `None` if the free space is unknown. Writes that grow the data are
     /// rejected below `reserve` free bytes.
     pub fn new(free: Option<FreeSpace>, reserve: u64) -> DiskAdmission {
-        DiskAdmission { free, reserve, admitted: 0 }
+        DiskAdmission { free, reserve, admitted: 0, awaits_history: false }
+    }
+
+    /// Sets whether the watch history may occupy space that is about to be released. See
+    /// [`DiskAdmission::must_wait`].
+    pub(super) fn awaiting_history(self, awaits_history: bool) -> DiskAdmission {
+        DiskAdmission { awaits_history, ..self }
+    }
+
+    /// Whether part of the largest possible batch could be rejected for lack of bytes.
+    pub(super) fn is_short(&self, grows: bool) -> bool {
+        let batch = WRITE_AMPLIFICATION * (self.admitted + MAX_ENTRY_SIZE as u64);
+        self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
+    }
+
+    /// Whether writes must wait until the history has been released. Its space cannot be counted as free instead:
+    /// live values may remain in it, and the log must never run out of real space.
+    pub(super) fn must_wait(&self, grows: bool) -> bool {
+        self.awaits_history && self.is_short(grows)
+    }
+
+    /// The free bytes that a write needs.
+    fn required(&self, grows: bool) -> u64 {
+        if grows { self.reserve } else { LAST_RESERVE.min(self.reserve / 4) }
     }
 
     /// Counts `bytes` against the free space unconditionally.
@@ -51,12 +80,10 @@ impl DiskAdmission {
     ///
     /// `DiskFull`.
     pub fn admit(&mut self, bytes: u64, grows: bool) -> Result<()> {
-        const WRITE_AMPLIFICATION: u64 = 3;
         let Some(free) = self.free else { return Ok(()) };
         free.check_inodes(!grows)?;
         let free = free.bytes.saturating_sub(WRITE_AMPLIFICATION * self.admitted);
-        let last_reserve = LAST_RESERVE.min(self.reserve / 4);
-        if free >= if grows { self.reserve } else { last_reserve } {
+        if free >= self.required(grows) {
             self.admitted += bytes;
             return Ok(());
         }
@@ -64,7 +91,7 @@ impl DiskAdmission {
             "free some disk space or lower --reserve; writes need more than {} MiB and deletes more than \
              {} MiB",
             self.reserve >> 20,
-            last_reserve >> 20
+            self.required(false) >> 20
         );
         let detail = format!("only {} MiB of disk space is free on this node", free >> 20);
         Err(Error::new(ErrorCode::DiskFull, detail).hint(reserves))
@@ -90,6 +117,21 @@ mod tests {
         assert!(!should_truncate_for_space(Some(2 << 30), 1 << 30, 3 << 30), "nothing is rejected");
         assert!(!should_truncate_for_space(Some(1 << 20), 1 << 30, 3 << 30), "a flush would fail");
         assert!(!should_truncate_for_space(None, 1 << 30, 3 << 30));
+    }
+
+    #[test]
+    fn writes_wait_for_the_history_before_any_could_be_rejected() {
+        const RESERVE: u64 = 1 << 30;
+        let free = FreeSpace { bytes: RESERVE + (100 << 20), inodes: 100 };
+        let mut space = DiskAdmission::new(Some(free), RESERVE).awaiting_history(true);
+        assert!(!space.must_wait(true));
+        while !space.must_wait(true) {
+            let mut batch = space;
+            assert!(batch.admit(MAX_ENTRY_SIZE as u64 - 1, true).is_ok() && batch.admit(1, true).is_ok());
+            space.charge(1 << 20);
+        }
+        assert!(!space.must_wait(false), "a follower may use the reserve");
+        assert!(!space.awaiting_history(false).must_wait(true), "there is nothing to wait for");
     }
 
     #[test]

@@ -9,6 +9,9 @@ use crate::error::Result;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+/// The [write backlog](State::write_backlog) at which [`State::write`] blocks until the buffers are written.
+pub const MAX_WRITE_BACKLOG: usize = 8;
+
 /// A set of row changes that is applied atomically. If a row appears twice, the later change wins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
@@ -123,6 +126,12 @@ pub trait State: Send + Sync {
     /// Like [`State::write`], but takes ownership of the batch to avoid a copy.
     fn write_owned(&self, batch: Batch) -> Result<()> {
         self.write(&batch)
+    }
+
+    /// Returns how many full write buffers are waiting for a background write to finish. The writer should pause
+    /// before this reaches [`MAX_WRITE_BACKLOG`].
+    fn write_backlog(&self) -> usize {
+        0
     }
 
     /// Makes all earlier writes durable *in tables*, not just in a write-ahead log. Other threads can keep

@@ -101,6 +101,13 @@ fn churn(node: &Node, megabytes: usize) -> Vec<u64> {
     (0..megabytes / 10).flat_map(burst).collect()
 }
 
+/// Takes all but `free` bytes of the disk at once.
+fn fill(disk: &Tmpfs, free: u64) {
+    let ballast = std::fs::File::create(disk.path.join("ballast")).unwrap();
+    let length = free_bytes(&disk.path) as u64 - free;
+    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, length).unwrap();
+}
+
 #[test]
 fn history_neither_fills_a_small_disk_nor_causes_a_rejected_write() {
     let Some((cluster, _disk)) = start_on_disk("576m") else { return };
@@ -116,14 +123,30 @@ fn history_is_released_when_other_files_fill_the_disk() {
     let mut versions = churn(&cluster.worker, 200);
     assert!(catches_up(&cluster.worker, early, &versions), "the history should be retained");
 
-    // This leaves too little space for the history to grow to its limit.
-    let ballast = std::fs::File::create(disk.path.join("ballast")).unwrap();
-    let length = free_bytes(&disk.path) as u64 - (128 + 70) * MIB;
-    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, length).unwrap();
-    // Do not write while waiting: a write could need a new segment before the node rechecks its free space.
-    wait_until("the history is released", || {
-        (free_bytes(&disk.path) as u64 > (128 + 100) * MIB).then_some(())
-    });
+    // Less than the reserve is free until the history has been released.
+    fill(&disk, 100 * MIB);
     versions.extend(churn(&cluster.worker, 100));
     assert!(!catches_up(&cluster.worker, late, &versions), "the disk cannot hold this history");
+}
+
+#[test]
+fn follower_releases_its_history_before_its_log_runs_out_of_space() {
+    let Cluster { master, worker, env } = &Cluster::start();
+    let Some(disk) = Tmpfs::mount(env.path("disk"), "size=1500m") else { return };
+    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB", "--clone", "0"];
+    let follower = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    let replicate = |count| {
+        let version = overwrite(worker, "hot", count, 500_000).pop();
+        wait_until("the follower has caught up", || {
+            (follower.get("/worker").json()["version"].as_u64() >= version).then_some(())
+        });
+    };
+    // A follower needs the log of the last two flushes. What precedes it is history.
+    [1, 200, 200, 200].into_iter().for_each(replicate);
+
+    fill(&disk, 30 * MIB);
+    // The follower measures its free space ten times a second.
+    sleep_ms(150);
+    replicate(120);
+    assert_eq!(follower.get("/worker").json()["state"], "open");
 }

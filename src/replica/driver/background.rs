@@ -35,6 +35,11 @@ const MIN_FREE_FOR_BOTH: u64 = 512 << 20;
 /// Unrecoverable values become eligible for another repair attempt at this interval.
 const TICKS_PER_REPAIR_RETRY: u64 = 100;
 
+/// Whether value-log GC and index compaction may both use the `free` space at the same time.
+fn fits_both(free: Option<u64>) -> bool {
+    free.is_none_or(|free| free >= MIN_FREE_FOR_BOTH)
+}
+
 /// State of the background work that reclaims disk space.
 #[derive(Default)]
 pub(super) struct Reclaimer {
@@ -211,25 +216,37 @@ where
             self.member.trim_log();
             self.reclaimer.trimmed = true;
         }
-        let Reclaimer { values, freed, .. } = &mut self.reclaimer;
-        *freed = values.poll().unwrap_or(*freed);
-        let fits_both = free.is_none_or(|free| free >= MIN_FREE_FOR_BOTH);
-        self.compact_index(fits_both || self.reclaimer.values.running.is_none());
-        self.collect_values(free, data_bytes, fits_both || self.reclaimer.index.running.is_none());
+        let is_collecting = self.is_collecting();
+        self.compact_index(fits_both(free) || !is_collecting);
+        self.collect_values(free, false);
     }
 
-    /// Starts a pass of value-log GC if there may be new garbage.
-    fn collect_values(&mut self, free: Option<u64>, data_bytes: u64, may_copy: bool) {
+    /// Whether a pass of value-log GC is still running.
+    pub(super) fn is_collecting(&mut self) -> bool {
+        let Reclaimer { values, freed, .. } = &mut self.reclaimer;
+        *freed = values.poll().unwrap_or(*freed);
+        values.running.is_some()
+    }
+
+    /// Starts a full pass of value-log GC that writes are waiting for. No other pass may be running.
+    pub(super) fn collect_urgently(&mut self, free: Option<u64>) {
+        self.collect_values(free, true);
+    }
+
+    /// Starts a pass of value-log GC if there may be new garbage, or if it `is_urgent`.
+    fn collect_values(&mut self, free: Option<u64>, is_urgent: bool) {
+        let data_bytes = self.member.machine().size_of_state();
+        let may_copy = fits_both(free) || self.reclaimer.index.running.is_none();
         let mut relocate = self.relocate();
         let Reclaimer { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaimer;
         *peak_bytes = data_bytes.max(*peak_bytes);
         let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
-        let tight = pressure >= Pressure::Tight;
+        let tight = is_urgent || pressure >= Pressure::Tight;
         let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
         let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
         // The last pass may have exhausted its copy budget, or turned a segment into a spare after the spares were
         // removed.
-        let resumes = *freed && (tight || monitor.is_quiet());
+        let resumes = is_urgent || (*freed && (tight || monitor.is_quiet()));
         let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
         if !has_paused || (*seen == Some(now) && !resumes) {
             return;
@@ -260,7 +277,9 @@ where
             copy_budget,
         };
         values.start("reclaim", move || {
-            lower_thread_priority();
+            if !is_urgent {
+                lower_thread_priority();
+            }
             let stopped = || !shared.is_serving(&state);
             let freed = gc::collect(&*state, options, &mut relocate, &stopped).unwrap_or_else(|error| {
                 if !stopped() {

@@ -5,7 +5,7 @@
 //! entry therefore directly follows the state that it was computed from, and Raft's log matching property
 //! guarantees the same on every member that applies it.
 
-use super::{Host, Member, Ticket};
+use super::{Host, MAX_LEADER_BACKLOG, Member, Ticket};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::core::TICK_MS;
 use crate::replica::machine::{BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine};
@@ -44,9 +44,18 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.len()
     }
 
-    /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries.
+    /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries, for the index
+    /// or for the release of the history.
     pub fn accepts_requests(&self) -> bool {
-        !self.core.is_leader() || self.core.is_transferring() || self.core.has_applied_entire_log()
+        let is_ready =
+            || self.core.has_applied_entire_log() && !self.space.must_wait(true) && !self.is_throttled();
+        !self.core.is_leader() || self.core.is_transferring() || is_ready()
+    }
+
+    /// Whether evaluation is paused until the index has caught up. No event signals the end of the pause, so the
+    /// caller should poll.
+    pub fn is_throttled(&self) -> bool {
+        self.state.write_backlog() >= MAX_LEADER_BACKLOG
     }
 
     /// Whether [`Member::evaluate`] has anything to do.

@@ -9,7 +9,7 @@ use crate::store::state::Generations;
 /// The approximate size of the entries that one read returns.
 const READ_BYTES: u64 = 1 << 20;
 /// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
-const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
+pub(in crate::replica) const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Starts reading applied entries at index `from`. Returns `None` if that entry has been discarded.
@@ -27,6 +27,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.replicated > self.core.log().truncated().0
     }
 
+    /// Whether a member that has just been opened may have history from its previous run. [`Member::holds_history`]
+    /// reports that only after the first flush.
+    pub(in crate::replica) fn may_have_inherited_history(&self) -> bool {
+        self.config.history.millis > 0 && self.machine.position().index > self.core.log().truncated().0
+    }
+
     /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as
     /// soon as their retention period has expired.
     pub(super) fn release_log(&mut self, index: u64) -> Result<()> {
@@ -36,7 +42,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Discards expired history. Each truncation costs a sync, so the log is truncated only if that frees a segment
     /// or discards all remaining history.
-    pub(super) fn expire_history(&mut self, free: Option<u64>, reserve: u64) -> Result<()> {
+    pub(in crate::replica) fn expire_history(&mut self, free: Option<u64>, reserve: u64) -> Result<()> {
         self.history.set_free_space(free, reserve);
         if !self.holds_history() || free.is_some_and(|free| free < MIN_FREE_TO_TRUNCATE) {
             return Ok(());

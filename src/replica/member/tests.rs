@@ -9,6 +9,7 @@ use crate::store::log::SegmentLog;
 use crate::store::state::GenerationBuilder as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
@@ -41,6 +42,11 @@ struct Group {
 impl Group {
     /// Bootstraps member 1 as the only voter, and starts the others empty.
     fn new(size: u64) -> Group {
+        Group::configured(size, |config| config)
+    }
+
+    /// Like [`Group::new`], but lets `configure` change the settings of each member.
+    fn configured(size: u64, configure: impl Fn(MemberConfig) -> MemberConfig) -> Group {
         let mut group = Group {
             now: 10_000,
             members: BTreeMap::new(),
@@ -58,8 +64,8 @@ impl Group {
                 _ => ConfState::default(),
             };
             let (log, generations) = SimDisk::new(id, membership, &initial_rows()).open();
-            let mut member =
-                Member::open(MemberConfig::new(id, 1, id, group.now), (), log, generations).unwrap();
+            let config = configure(MemberConfig::new(id, 1, id, group.now));
+            let mut member = Member::open(config, (), log, generations).unwrap();
             member.set_desired_membership(DesiredMembership {
                 members: (1..=size).collect(),
                 ..DesiredMembership::default()
@@ -190,6 +196,40 @@ fn clones_join_and_the_number_of_voters_stays_odd() {
             assert_eq!(member.machine().position(), group.members[&1].machine().position());
             assert_eq!(member.machine().publish().keys, 1);
         }
+    }
+}
+
+#[test]
+fn slow_index_delays_writes_without_blocking_the_member() {
+    thread_local! {
+        static DRAINS: RefCell<Vec<Box<dyn FnOnce() + Send>>> = RefCell::default();
+    }
+    for slow in [&[1][..], &[2, 3]] {
+        let mut group = Group::configured(3, |config| match slow.contains(&config.id) {
+            true => MemberConfig {
+                memtable_bytes: 2000,
+                spawn: |drain| DRAINS.with_borrow_mut(|drains| drains.push(drain)),
+                ..config
+            },
+            false => config,
+        });
+        group.ticks_until(|group| {
+            let membership = group.members[&1].core().membership();
+            membership.voters.len() == 3 && membership.voters_outgoing.is_empty()
+        });
+        let term = group.members[&1].core().term();
+        let is_delayed = |ticket: &Ticket| {
+            group.put(1, *ticket);
+            group.response(*ticket).is_none()
+        };
+        let delayed = (1..2000).find(is_delayed).expect("a write should be delayed");
+
+        (0..50).for_each(|_| group.tick());
+        assert!(group.response(delayed).is_none());
+        DRAINS.take().into_iter().for_each(|drain| drain());
+        group.ticks_until(|group| group.response(delayed).is_some());
+        assert!(matches!(group.response(delayed), Some(Ok(_))));
+        assert_eq!(group.members[&1].core().term(), term);
     }
 }
 

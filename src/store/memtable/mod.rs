@@ -12,7 +12,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use super::state::{Batch, DiskUsage, State, View, Visitor, is_successor};
+use super::state::{Batch, DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
@@ -153,7 +153,7 @@ impl State for Memtable {
             return Err(error);
         }
         let size = self.layers.read().active.write(batch);
-        if size >= 4 * self.limit {
+        if size >= MAX_WRITE_BACKLOG * self.limit {
             // Draining has fallen behind, so stall the writer.
             return self.drain();
         }
@@ -161,6 +161,13 @@ impl State for Memtable {
             self.request_drain();
         }
         Ok(())
+    }
+
+    fn write_backlog(&self) -> usize {
+        if !self.drain_requested.load(SeqCst) {
+            return 0;
+        }
+        self.layers.read().active.size() / self.limit.max(1)
     }
 
     fn flush(&self) -> Result<()> {

@@ -147,6 +147,11 @@ impl Table {
         rows.size
     }
 
+    /// Returns the size of all changes so far, in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.rows.read().size
+    }
+
     pub(super) fn sequence(&self) -> Sequence {
         self.rows.read().sequence
     }
