@@ -2,7 +2,7 @@
 
 use super::slot_migration::{MigrationProgress, SlotSet};
 use super::slots::SlotRange;
-use super::topology::Topology;
+use super::topology::{Topology, TopologyDelta};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -241,15 +241,27 @@ pub struct HeartbeatRequest {
     pub report: WorkerReport,
     /// The latest [`Topology::version`] that the worker has seen.
     pub topology_version: (u64, u64),
+    /// Whether the reply may carry a [`TopologyDelta`] instead of the whole topology.
+    #[serde(default)]
+    pub accepts_delta: bool,
+    /// The [`HeartbeatReply::liveness_tag`] of the leaders and down workers that the worker remembers.
+    #[serde(default)]
+    pub liveness_tag: Option<u64>,
 }
 
 /// A master's reply to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
+    /// Identifies the contents of `leaders` and `down`. If it equals the tag in the request, they are left empty.
+    #[serde(default)]
+    pub liveness_tag: Option<u64>,
     /// Set if the master does not recognize the run ID. The worker must register again.
     pub must_register: bool,
     /// The current topology, if the worker's is older.
     pub topology: Option<Topology>,
+    /// Replaces `topology` if the worker accepts a delta and this master can build one.
+    #[serde(default)]
+    pub topology_delta: Option<TopologyDelta>,
     /// The known leaders, by group ID.
     pub leaders: BTreeMap<u32, u32>,
     /// The workers that have not sent this master a heartbeat recently.

@@ -148,10 +148,11 @@ impl WorkerStatus {
 }
 
 impl GroupStatus {
-    /// Builds the status of `group`, which owns `slots` slots. `workers` must include all of its members.
+    /// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
     pub fn new(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
+        let find = |index| workers.get(workers.binary_search_by_key(&index, |worker| worker.index).ok()?);
         let members: Vec<&WorkerStatus> =
-            workers.iter().filter(|worker| group.member(worker.index).is_some()).collect();
+            group.members.iter().filter_map(|member| find(member.index)).collect();
         let reports = |live_only: bool| {
             let members = members.iter().filter(move |member| member.alive || !live_only);
             let reports = members.filter_map(|member| member.report.as_ref());

@@ -126,28 +126,34 @@ pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_c
             && (candidate.ready || candidate.busy || candidate.draining || !any_draining)
     };
     let participants: Vec<&Candidate> = candidates.iter().filter(participates).collect();
+    let counts = table.counts();
     let owners =
-        participants.iter().filter(|candidate| table.count(candidate.group) > 0 && !accept_fewer_copies);
+        participants.iter().filter(|candidate| counts.contains_key(&candidate.group) && !accept_fewer_copies);
     let required_voters = owners.filter_map(|candidate| candidate.voters).max().unwrap_or_default();
     let can_receive =
         |candidate: &Candidate| !candidate.draining && candidate.voters >= Some(required_voters);
+    let owned = |candidate: &Candidate| counts.get(&candidate.group).copied().unwrap_or_default();
     let mut shares: BTreeMap<u32, u16> =
-        candidates.iter().map(|candidate| (candidate.group, table.count(candidate.group))).collect();
-    loop {
-        let share = |candidate: &Candidate| shares[&candidate.group];
-        let from = participants
-            .iter()
-            .max_by_key(|candidate| (candidate.draining && share(candidate) > 0, share(candidate)));
-        let to = participants
-            .iter()
-            .filter(|candidate| can_receive(candidate))
-            .min_by_key(|candidate| share(candidate));
-        let (Some(from), Some(to)) = (from, to) else { break };
-        if share(from) <= share(to) + 1 && (share(from) == 0 || !from.draining) {
-            break;
+        candidates.iter().map(|candidate| (candidate.group, owned(candidate))).collect();
+    // Both sets refer to participants by position, which also breaks ties.
+    let source_rank =
+        |position: usize, share: u16| (participants[position].draining && share > 0, share, position);
+    let (mut sources, mut targets) = (BTreeSet::new(), BTreeSet::new());
+    for (position, candidate) in participants.iter().enumerate() {
+        sources.insert(source_rank(position, owned(candidate)));
+        targets.extend(can_receive(candidate).then_some((owned(candidate), position)));
+    }
+    while let (Some(&(must_give, most, from)), Some(&(fewest, to))) = (sources.last(), targets.first())
+        && (must_give || most > fewest + 1)
+    {
+        for (position, before, after) in [(from, most, most - 1), (to, fewest, fewest + 1)] {
+            shares.insert(participants[position].group, after);
+            sources.remove(&source_rank(position, before));
+            sources.insert(source_rank(position, after));
+            if targets.remove(&(before, position)) {
+                targets.insert((after, position));
+            }
         }
-        shares.entry(from.group).and_modify(|share| *share -= 1);
-        shares.entry(to.group).and_modify(|share| *share += 1);
     }
     let fair_share = participants.iter().map(|candidate| shares[&candidate.group]).max().unwrap_or_default();
     let is_underfilled = |candidate: &&&Candidate| {
@@ -178,7 +184,9 @@ fn plan_migrations(
     shares: &BTreeMap<u32, u16>,
 ) -> Vec<PlannedMigration> {
     let mut table = table.clone();
-    let surplus = |group| i32::from(table.count(group)) - i32::from(shares[&group]);
+    let counts = table.counts();
+    let surplus =
+        |group| i32::from(counts.get(&group).copied().unwrap_or_default()) - i32::from(shares[&group]);
     let idle = candidates.iter().filter(|candidate| candidate.ready && !candidate.busy);
     let mut surplus: Vec<(i32, u32)> =
         idle.map(|candidate| (surplus(candidate.group), candidate.group)).collect();
@@ -318,10 +326,11 @@ fn candidates(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec
     let is_idle = |leader: &WorkerReport| {
         leader.migration.as_ref().is_none_or(|progress| progress.phase == MigrationPhase::Done)
     };
+    let sizes = topology.group_sizes();
     let candidate = |group| Candidate {
         group,
         voters: reports.get(&group).and_then(|known| Some(known.latest_config.as_ref()?.voters.len())),
-        members: topology.members(group).count(),
+        members: sizes.get(&group).copied().unwrap_or_default(),
         ready: leader(reports, group).is_some_and(is_idle),
         busy: topology.migration_of(group).is_some(),
         draining: topology.group(group).draining,

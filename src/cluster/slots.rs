@@ -10,6 +10,7 @@
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The number of slots in a cluster.
 pub const SLOT_COUNT: u16 = 16384;
@@ -150,6 +151,15 @@ impl SlotTable {
     /// Returns the number of slots that `group` owns.
     pub fn count(&self, group: u32) -> u16 {
         self.slots_of(group).count()
+    }
+
+    /// Returns the number of slots of each group that owns any.
+    pub fn counts(&self) -> BTreeMap<u32, u16> {
+        let mut counts = BTreeMap::new();
+        for range in &self.ranges {
+            *counts.entry(range.group).or_default() += range.last - range.first + 1;
+        }
+        counts
     }
 
     /// Checks that the ranges are well formed and that no slot has two owners.

@@ -122,7 +122,7 @@ impl ClusterView {
 
     /// Returns the group with the given ID.
     pub fn group(&self, group: u32) -> Option<&GroupView> {
-        self.groups.iter().find(|candidate| candidate.group == group)
+        self.groups.get(self.groups.binary_search_by_key(&group, |candidate| candidate.group).ok()?)
     }
 
     /// Returns whether worker `index` was permanently removed from its group.
@@ -147,12 +147,16 @@ impl ClusterView {
     /// Updates leaders and voters, which the topology does not record, from the reports of live workers.
     /// Anything that the reports do not cover is left unchanged.
     pub fn apply_reports(&mut self, reports: &[&WorkerReport]) {
+        let mut by_group: BTreeMap<u32, Vec<&WorkerReport>> = BTreeMap::new();
+        for report in reports {
+            by_group.entry(report.group).or_default().push(report);
+        }
         for group in &mut self.groups {
-            let (id, incarnation) = (group.group, group.incarnation);
-            let members: Vec<u32> = group.members.iter().map(|member| member.index).collect();
-            let is_member =
-                |report: &WorkerReport| report.belongs_to(id, incarnation) && members.contains(&report.index);
-            let member_reports = || reports.iter().copied().filter(|report| is_member(report));
+            let Some(reports) = by_group.get_mut(&group.group) else { continue };
+            reports.retain(|report| {
+                report.belongs_to(group.group, group.incarnation) && group.member(report.index).is_some()
+            });
+            let member_reports = || reports.iter().copied();
             if let Some(leader) = reported_leader(member_reports()) {
                 group.set_leader(leader);
             }

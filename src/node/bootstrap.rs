@@ -3,7 +3,7 @@
 use super::topology;
 use crate::cluster::membership::raft_id;
 use crate::cluster::slots::SlotTable;
-use crate::cluster::topology::Topology;
+use crate::cluster::topology::{Secret, Topology};
 use crate::cluster::view::RegisterReply;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv;
@@ -19,8 +19,8 @@ const TOPOLOGY_FILE: &str = "routes.json";
 /// The index of the master that creates a cluster.
 const FIRST_MASTER: u32 = 0;
 
-/// Creates a cluster with a new ID and the master at `address` as its only node. Does nothing if `dir` is
-/// already initialized.
+/// Creates a cluster with a new ID and secret, and the master at `address` as its only node. Does nothing if
+/// `dir` is already initialized.
 ///
 /// # Errors
 ///
@@ -39,6 +39,7 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Resul
     }
     let topology = Topology {
         cluster: dir.identity().cluster.clone().unwrap_or_default(),
+        secret: Secret::new(identity::random_id()?),
         epoch: 1,
         incarnation: 1,
         masters: vec![address.to_owned()],

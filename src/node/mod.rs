@@ -44,8 +44,10 @@ pub use tls::NodeTls;
 pub use tokens::{TokenFile, Tokens, looks_like_token_file};
 
 use crate::access::Caller;
+use crate::cluster::topology::Topology;
 use crate::cluster::view::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::changes::CursorKey;
 use crate::kv::{self, Keyspace};
 use crate::limits::MemoryBudget;
 use crate::replica::{self, Replica, ReplicaStats};
@@ -185,6 +187,8 @@ struct RoutingState {
     role: NodeRole,
     info: OnceLock<NodeInfo>,
     view: RwLock<Arc<ClusterView>>,
+    /// Set together with the first view. It is not part of the view, which clients can read.
+    cursor_key: OnceLock<CursorKey>,
     stopping: watch::Receiver<bool>,
 }
 
@@ -207,6 +211,10 @@ impl RoutingState {
 impl router::Host for RoutingState {
     fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
+    }
+
+    fn cursor_key(&self) -> Option<CursorKey> {
+        self.cursor_key.get().copied()
     }
 
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>> {
@@ -298,6 +306,7 @@ impl Node {
             role,
             info: OnceLock::new(),
             view: RwLock::default(),
+            cursor_key: OnceLock::new(),
             stopping: receiver,
         });
         let weak_state = Arc::downgrade(&state);
@@ -521,9 +530,11 @@ impl Node {
         self.info().map(|info| info.data.display().to_string()).unwrap_or_default()
     }
 
-    /// Replaces the cached routes if `view` is newer, keeping the known leaders. Returns whether they were
+    /// Replaces the cached routes if `topology` is newer, keeping the known leaders. Returns whether they were
     /// replaced.
-    fn update_view(&self, mut view: ClusterView) -> bool {
+    fn update_view(&self, topology: &Topology) -> bool {
+        self.state.cursor_key.get_or_init(|| CursorKey::new(&topology.secret));
+        let mut view = topology.view();
         let mut cached = self.state.view.write();
         let is_newer = cached.cluster.is_empty() || view.version() > cached.version();
         if is_newer {

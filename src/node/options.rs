@@ -29,7 +29,7 @@ pub struct NodeOptions {
     pub tls: Option<Arc<NodeTls>>,
     /// Allows listening on a non-loopback address without tokens.
     pub insecure: bool,
-    /// The number of network threads. The default is one per CPU.
+    /// The number of network threads. The default is the number of CPUs minus one, but at least one.
     pub threads: Option<usize>,
     /// The size of the row cache, in bytes.
     pub cache: usize,

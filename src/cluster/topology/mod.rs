@@ -17,6 +17,7 @@
 //! The topology does not record voters or leaders. Each group chooses these itself (see [`super::membership`]) and
 //! reports them in heartbeats.
 
+mod delta;
 mod migrate;
 mod promote;
 mod recover;
@@ -24,6 +25,7 @@ mod register;
 #[cfg(test)]
 mod tests;
 
+pub use delta::{DeltaSource, TopologyDelta};
 pub use promote::GroupHealth;
 pub use recover::{RecoveredTopology, recover};
 
@@ -32,6 +34,7 @@ use super::slots::{SLOT_COUNT, SlotRange, SlotTable};
 use super::view::{ClusterView, GroupView, MemberView, RegisterRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 /// The removal reason for a drained worker. A worker removed for this reason exits without an error. This value is
 /// persisted and compared, so it is part of the on-disk format.
@@ -42,7 +45,7 @@ const WORKER: &str = "worker";
 const MASTER: &str = "master";
 
 /// A registered worker or master.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEntry {
     /// The UUID of the node's data directory.
@@ -262,12 +265,42 @@ pub enum TopologyReply {
     Done,
 }
 
-/// The cluster metadata that the masters replicate.
+/// A random string that only the nodes of a cluster know. Its debug output is redacted.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Wraps `random`, which must be impossible to guess.
+    pub fn new(random: String) -> Secret {
+        Secret(random)
+    }
+
+    /// Returns the secret, in order to derive a key from it.
+    pub fn expose(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Secret(..)")
+    }
+}
+
+/// The cluster metadata that the masters replicate. It contains a secret, so clients receive only a
+/// [`Topology::view`] of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Topology {
     /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
+    /// Authenticates watch cursors. It is created with the cluster and never changes.
+    #[serde(skip_serializing_if = "Secret::is_empty")]
+    pub secret: Secret,
     /// The masters' incarnation. Master recovery increases it to fence the previous masters.
     pub incarnation: u64,
     /// Increases with every change.
@@ -328,7 +361,8 @@ impl Topology {
     pub fn validate(&self) -> Result<(), String> {
         let ensure =
             |condition: bool, violation: &str| if condition { Ok(()) } else { Err(violation.to_owned()) };
-        let is_empty = |group: u32| self.members(group).next().is_none();
+        let sizes = self.group_sizes();
+        let is_empty = |group: u32| !sizes.contains_key(&group);
         self.slots.validate()?;
         let owned = self.slots.assigned_slots().count();
         ensure(owned == 0 || owned == SLOT_COUNT, "some slots have no owner")?;
@@ -365,6 +399,16 @@ impl Topology {
     pub fn members(&self, group: u32) -> impl Iterator<Item = u32> + '_ {
         let in_group = self.workers.iter().filter(move |(_, worker)| worker.group == group);
         in_group.filter(|(_, worker)| worker.removal_reason.is_none()).map(|(index, _)| *index)
+    }
+
+    /// Returns the number of members of each group that has any. Use this instead of calling
+    /// [`Topology::members`], which scans all workers, for every group.
+    pub fn group_sizes(&self) -> BTreeMap<u32, usize> {
+        let mut sizes = BTreeMap::new();
+        for worker in self.workers.values().filter(|worker| worker.removal_reason.is_none()) {
+            *sizes.entry(worker.group).or_default() += 1;
+        }
+        sizes
     }
 
     /// Returns the state of `group`, or the default if it has no entry.
@@ -423,7 +467,7 @@ impl Topology {
             let member = MemberView {
                 index: *index,
                 address: worker.address.clone(),
-                voter: group.leader == Some(*index),
+                voter: false,
                 vote_eligible: !worker.dead,
                 data: worker.data.clone(),
             };
@@ -431,6 +475,11 @@ impl Topology {
                 None => group.members.push(member),
                 Some(REMOVAL_REASON_DRAINED) => group.drained.push(member),
                 Some(_) => {}
+            }
+        }
+        for group in groups.values_mut() {
+            if let [only] = group.members.as_mut_slice() {
+                (group.leader, only.voter) = (Some(only.index), true);
             }
         }
         ClusterView {
@@ -449,10 +498,8 @@ impl Topology {
 
     /// Builds the view of a group, leaving its member lists empty.
     fn group_view(&self, group: u32) -> GroupView {
-        let mut members = self.members(group);
         let GroupEntry { incarnation, promoted, draining, .. } = self.group(group);
-        let leader = members.next().filter(|_| members.next().is_none());
-        GroupView { incarnation, promoted, draining, ..GroupView::new(group, leader, Vec::new()) }
+        GroupView { incarnation, promoted, draining, ..GroupView::new(group, None, Vec::new()) }
     }
 }
 

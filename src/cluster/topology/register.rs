@@ -68,8 +68,8 @@ impl Topology {
             (Some(lost), _) => self.replacement_assignment(lost, request, alive, health)?,
             (None, Some(source)) => self.clone_assignment(source)?,
             (None, None) => {
-                let is_undersized =
-                    |group: &u32| self.members(*group).count() < self.settings.replicas as usize;
+                let (sizes, replicas) = (self.group_sizes(), self.settings.replicas as usize);
+                let is_undersized = |group: &u32| sizes.get(group).copied().unwrap_or_default() < replicas;
                 GroupAssignment {
                     group: self.active_groups().find(is_undersized),
                     ..GroupAssignment::default()

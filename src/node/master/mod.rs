@@ -17,7 +17,9 @@ use super::{Node, SOFTWARE_VERSION, address};
 use crate::cluster::membership::raft_id;
 use crate::cluster::overview::describe_promotion_loss;
 use crate::cluster::planning::{self, GroupReports};
-use crate::cluster::topology::{GroupHealth, NodeEntry, REMOVAL_REASON_DRAINED, Topology, TopologyReply};
+use crate::cluster::topology::{
+    DeltaSource, GroupHealth, NodeEntry, REMOVAL_REASON_DRAINED, Topology, TopologyReply,
+};
 use crate::cluster::view::{
     ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, RegisterRequest, WorkerReport, WorkerStatus,
     is_still_needed,
@@ -26,6 +28,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaStats};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,12 +37,22 @@ use std::time::{Duration, Instant};
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After collecting heartbeats for this long, a master has received one from every live worker.
 const WARM_UP: Duration = Duration::from_secs(5);
+/// Computing the [`Liveness`] takes time proportional to the number of workers, so a master with more workers than
+/// this does not do it for every heartbeat.
+const MAX_WORKERS_WITHOUT_REUSE: usize = 32;
+/// How long such a master reuses the result.
+const LIVENESS_REUSE: Duration = Duration::from_millis(200);
 
 /// The state that only a master has.
 pub struct Master {
     pub store: Store<TopologyMachine>,
     topology: Mutex<Arc<Topology>>,
+    /// Serializes [`Master::refresh`], so that a slow call cannot replace a newer topology with an older one.
+    refreshing: Mutex<()>,
+    deltas: Mutex<DeltaSource>,
     heartbeats: Mutex<BTreeMap<u32, LastHeartbeat>>,
+    /// Locked before `topology` and `heartbeats`.
+    liveness: Mutex<Option<Arc<Liveness>>>,
     /// When this master started to collect heartbeats.
     collecting_since: Mutex<Instant>,
     /// Whether the startup check for a stale topology has passed.
@@ -56,6 +69,15 @@ struct LastHeartbeat {
     report: Option<WorkerReport>,
 }
 
+/// What the heartbeats of all workers reveal. Heartbeat replies pass it on.
+struct Liveness {
+    leaders: BTreeMap<u32, u32>,
+    down: BTreeSet<u32>,
+    /// A hash of `leaders` and `down`, so that masters that agree use the same tag.
+    tag: u64,
+    computed_at: Instant,
+}
+
 impl LastHeartbeat {
     fn is_alive(&self) -> bool {
         self.received_at.elapsed() <= HEARTBEAT_TIMEOUT
@@ -67,7 +89,10 @@ impl Master {
         Master {
             store,
             topology: Mutex::default(),
+            refreshing: Mutex::default(),
+            deltas: Mutex::default(),
             heartbeats: Mutex::default(),
+            liveness: Mutex::default(),
             collecting_since: Mutex::new(Instant::now()),
             checked_with_workers: AtomicBool::new(false),
             suspected_stale: AtomicBool::new(false),
@@ -77,6 +102,7 @@ impl Master {
 
     /// Loads the latest applied topology, and updates the routes and the addresses of the other masters.
     pub fn refresh(&self, node: &Node) {
+        let _refreshing = self.refreshing.lock();
         let applied = self.store.replica().and_then(|replica| applied_topology(&replica));
         let (Ok(topology), before) = (applied, self.topology()) else { return };
         // A joining master has no topology yet.
@@ -87,8 +113,9 @@ impl Master {
             let masters = topology.master_nodes.iter();
             let addresses = masters.map(|(index, master)| (raft_id(*index), master.address.clone()));
             node.peers.set_members(addresses.collect(), HashSet::new());
-            node.update_view(topology.view());
+            node.update_view(&topology);
         }
+        self.deltas.lock().observe(Topology::clone(&topology));
         *self.topology.lock() = topology;
     }
 
@@ -226,6 +253,22 @@ impl Master {
             .map(|(index, _)| *index)
             .filter(|index| !heartbeats.get(index).is_some_and(LastHeartbeat::is_alive))
             .collect()
+    }
+
+    /// Returns the leaders and the workers that are down, and updates the leaders in this node's routes.
+    fn liveness(&self, node: &Node) -> Arc<Liveness> {
+        let mut cached = self.liveness.lock();
+        let may_reuse = self.topology().workers.len() > MAX_WORKERS_WITHOUT_REUSE;
+        if let Some(recent) =
+            cached.as_ref().filter(|last| may_reuse && last.computed_at.elapsed() < LIVENESS_REUSE)
+        {
+            return Arc::clone(recent);
+        }
+        let (leaders, down, mut hasher) = (self.view().leaders(), self.workers_down(), DefaultHasher::new());
+        node.update_leaders(&leaders);
+        (&leaders, &down).hash(&mut hasher);
+        let liveness = Liveness { leaders, down, tag: hasher.finish(), computed_at: Instant::now() };
+        Arc::clone(cached.insert(Arc::new(liveness)))
     }
 
     /// Marks a worker as alive. Without a new `report`, the previous one is kept.
@@ -366,12 +409,12 @@ fn group_statuses(
     workers: &[WorkerStatus],
     waiting: &BTreeMap<u32, String>,
 ) -> Vec<GroupStatus> {
-    let view = topology.view();
+    let (view, slots) = (topology.view(), topology.slots.counts());
     let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = non_empty.map(|group| GroupStatus {
         waiting_reason: waiting.get(&group.group).cloned(),
         migration: topology.migration_of(group.group).map(|order| order.id),
-        ..GroupStatus::new(group, topology.slots.count(group.group), workers)
+        ..GroupStatus::new(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
     });
     status.collect()
 }

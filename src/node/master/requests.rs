@@ -177,12 +177,27 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         master.record_heartbeat(index, request.run_id, Some(request.report));
     }
     let is_leader = master.is_leader();
-    let leaders = master.view().leaders();
-    node.update_leaders(&leaders);
-    let newer = (request.topology_version < topology.version()).then(|| Topology::clone(&topology));
-    let incarnation = topology.version().0;
-    let down = master.workers_down();
-    Ok(HeartbeatReply { must_register, topology: newer, leaders, down, rejection, is_leader, incarnation })
+    let liveness = master.liveness(node);
+    let (leaders, down) = match request.liveness_tag == Some(liveness.tag) {
+        true => Default::default(),
+        false => (liveness.leaders.clone(), liveness.down.clone()),
+    };
+    let is_behind = request.topology_version < topology.version();
+    let topology_delta = match is_behind && request.accepts_delta {
+        true => master.deltas.lock().delta_since(request.topology_version),
+        false => None,
+    };
+    Ok(HeartbeatReply {
+        liveness_tag: Some(liveness.tag),
+        must_register,
+        topology: (is_behind && topology_delta.is_none()).then(|| Topology::clone(&topology)),
+        topology_delta,
+        leaders,
+        down,
+        rejection,
+        is_leader,
+        incarnation: topology.version().0,
+    })
 }
 
 /// Restarts a group from one worker's replica. Without `accept_data_loss`, this is a dry run.

@@ -2,10 +2,10 @@
 //! again when a master requests it or the store was reopened.
 
 use super::{Wakeup, Worker};
-use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology};
+use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::cluster::view::{HeartbeatRequest, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::bootstrap::save_topology;
+use crate::node::bootstrap::{read_topology, save_topology};
 use crate::node::registration::{excluded_master_error, is_rejection, register, union};
 use crate::node::{Node, spawn_thread};
 use crate::rpc::Json;
@@ -13,6 +13,7 @@ use crate::stderr;
 use crate::store::identity::Role;
 use crate::system::parallel_map;
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -32,6 +33,15 @@ pub struct Heartbeat {
     last_error: Mutex<Option<String>>,
     /// When the last successful round began.
     succeeded_at: Mutex<Option<Instant>>,
+    liveness: Mutex<Arc<ReceivedLiveness>>,
+}
+
+/// The leaders and down workers from the last reply that included them.
+#[derive(Default)]
+struct ReceivedLiveness {
+    tag: Option<u64>,
+    leaders: BTreeMap<u32, u32>,
+    down: BTreeSet<u32>,
 }
 
 impl Heartbeat {
@@ -98,7 +108,8 @@ impl Heartbeat {
     fn step(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         let is_removed = || worker.index().is_some_and(|index| node.view().is_removed(index));
         let start_count = worker.store.start_count.load(Ordering::Relaxed);
-        let must_register = send_heartbeats(node, worker)? || *self.registered.lock() != Some(start_count);
+        let must_register =
+            send_heartbeats(node, worker, true)? || *self.registered.lock() != Some(start_count);
         if !must_register || is_removed() {
             return Ok(());
         }
@@ -106,7 +117,7 @@ impl Heartbeat {
         match self.register(node, worker, request) {
             Err(error) if is_rejection(&error) => {
                 // The worker may have been removed since the last heartbeat.
-                send_heartbeats(node, worker)?;
+                send_heartbeats(node, worker, true)?;
                 if is_removed() { Ok(()) } else { Err(error) }
             }
             result => result,
@@ -142,11 +153,14 @@ impl Heartbeat {
 
 /// Sends a heartbeat to all masters concurrently, so that any of them can take over as the leader. Returns
 /// whether the worker must register again.
-fn send_heartbeats(node: &Node, worker: &Worker) -> Result<bool> {
+fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<bool> {
+    let known = Arc::clone(&worker.heartbeat.liveness.lock());
     let request = Json(HeartbeatRequest {
         run_id: worker.store.run_id.load(Ordering::Relaxed),
         report: worker.report(node),
         topology_version: node.topology_version(),
+        accepts_delta,
+        liveness_tag: known.tag,
     });
     let results = parallel_map(&master_addresses(node, worker), |master| {
         node.peers.heartbeat(master, &request, TIMEOUT)
@@ -163,8 +177,21 @@ fn send_heartbeats(node: &Node, worker: &Worker) -> Result<bool> {
                 if let Some(topology) = &reply.topology {
                     update_topology(node, worker, topology);
                 }
-                node.update_leaders(&reply.leaders);
-                node.reported_down.lock().clone_from(&reply.down);
+                if let Some(delta) = reply.topology_delta.as_ref().filter(|_| accepts_delta)
+                    && !apply_delta(node, worker, delta)
+                {
+                    return send_heartbeats(node, worker, false);
+                }
+                let liveness = match reply.liveness_tag {
+                    Some(tag) if known.tag == Some(tag) => Arc::clone(&known),
+                    tag => {
+                        let (leaders, down) = (reply.leaders.clone(), reply.down.clone());
+                        Arc::new(ReceivedLiveness { tag, leaders, down })
+                    }
+                };
+                node.update_leaders(&liveness.leaders);
+                node.reported_down.lock().clone_from(&liveness.down);
+                *worker.heartbeat.liveness.lock() = liveness;
                 outcome = Ok(false);
                 from_leader = from_leader.or(Some(reply).filter(|reply| reply.is_leader));
             }
@@ -188,9 +215,18 @@ fn send_heartbeats(node: &Node, worker: &Worker) -> Result<bool> {
     Ok(reply.must_register)
 }
 
+/// Applies `delta` to the cached topology. Returns `false` if the whole topology is needed instead.
+fn apply_delta(node: &Node, worker: &Worker, delta: &TopologyDelta) -> bool {
+    if delta.version() <= node.topology_version() {
+        return true;
+    }
+    let topology = node.info().and_then(|info| delta.apply(read_topology(&info.data)?));
+    topology.inspect(|topology| update_topology(node, worker, topology)).is_some()
+}
+
 /// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
 fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
-    if node.update_view(topology.view()) {
+    if node.update_view(topology) {
         if let Some(info) = node.info() {
             save_topology(&info.data, topology);
         }

@@ -36,7 +36,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let cached = read_topology(dir.path());
     let is_same_cluster = |topology: &Topology| dir.identity().cluster.as_ref() == Some(&topology.cluster);
     if let Some(topology) = cached.filter(is_same_cluster) {
-        node.update_view(topology.view());
+        node.update_view(&topology);
     }
     // Check before incrementing the start count, or a copy's start count could catch up with the original's.
     let view = node.view();
@@ -77,7 +77,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         if reply.topology.group(reply.group).promoted == Some(reply.index) {
             promote_worker(&mut dir, reply.incarnation)?;
         }
-        if node.update_view(reply.topology.view()) {
+        if node.update_view(&reply.topology) {
             save_topology(dir.path(), &reply.topology);
         }
     }
