@@ -52,6 +52,7 @@ use crate::access::Caller;
 use crate::cluster::view::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
+use crate::kv::changes::CursorKey;
 use crate::limits::{FairSemaphore, MemoryBudget, Quota, QuotaShare};
 use crate::replica::{Leader, Replica};
 use crate::rpc;
@@ -83,6 +84,8 @@ const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
 pub trait Host: Send + Sync + 'static {
     /// Returns the latest routing table.
     fn view(&self) -> Arc<ClusterView>;
+    /// Returns the key that authenticates watch cursors. `None` until the node has a routing table.
+    fn cursor_key(&self) -> Option<CursorKey>;
     /// Returns the worker's replica, or an error if it is unavailable. Returns `None` on a master.
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>>;
     /// Returns the worker's index and group, or `None` on a master or if the worker has not registered yet.

@@ -1,6 +1,7 @@
 //! `catstore master --recover` rebuilds the topology from the workers after all master data directories are
 //! lost. Every key stays readable, workers keep their indexes, and the old masters cannot rejoin.
 
+use crate::common::watcher::EventStream;
 use crate::common::{Node, TestEnv, copy_dir, wait_until};
 use serde_json::{Value, json};
 
@@ -37,6 +38,7 @@ fn recovery_preserves_keys_and_worker_indexes() {
             .collect()
     };
     let before = uuids(&first);
+    let cursor = EventStream::open(first.port, "key=after").read().unwrap().id.unwrap();
     let seed = workers[1].port.to_string();
     let recovery = env.node_spec("master", second.port, &["--recover", &seed, "--yes"]);
     // Recovery is rejected while a master is alive.
@@ -53,7 +55,7 @@ fn recovery_preserves_keys_and_worker_indexes() {
         env.node_spec("master", second.port, &["--recover", &seed]).expect_failure().assert_exit(2).stderr;
     assert!(stderr.contains("pass --yes") && stderr.contains("worker 3 of group 0"), "{stderr}");
     // The new master reuses a lost master's address, so the workers find it.
-    let master = recovery.spawn();
+    let mut master = recovery.spawn();
     workers[2].restart();
     wait_for_groups(&master, json!([0, 2, 3]));
     assert_eq!(uuids(&master), before);
@@ -68,4 +70,12 @@ fn recovery_preserves_keys_and_worker_indexes() {
     let new = env.worker_with(&master, &["--clone", "0"]);
     assert!(new.ready_line.starts_with("ready worker 20 at "), "{}", new.ready_line);
     new.assert_value("after", "all");
+    // The secret that authenticates cursors has survived the recovery, and survives a restart.
+    master.kill();
+    let master = env.node_spec("master", master.port, &[]).data(&master.data).spawn();
+    wait_for_groups(&master, json!([0, 2, 3]));
+    for node in [&master, &workers[2], &new] {
+        let mut resumed = EventStream::open(node.port, &format!("key=after&since={cursor}"));
+        assert_eq!(resumed.next_event().key(), Some("after"));
+    }
 }

@@ -3,7 +3,7 @@
 use crate::common::redis_client::Redis;
 use crate::common::tenants::{ADMIN, PREFIX_READER, READER, TenantCluster, Token};
 use crate::common::watcher::EventStream;
-use crate::common::{Cluster, Node, counter, wait_until};
+use crate::common::{Cluster, Node, TestEnv, counter, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
@@ -103,26 +103,44 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
 }
 
 #[test]
-fn cursor_with_nonexistent_groups_is_rejected() {
-    let Cluster { master, worker, .. } = &Cluster::start();
+fn forged_cursor_is_rejected_and_the_secret_is_never_shown() {
+    let env = TestEnv::new();
+    let master = &env.master();
+    let (worker, second) = (&env.worker(master), env.worker(master));
+    wait_until("both groups own slots", || (env.status(master)["groups"][1]["slots"] == 8192).then_some(()));
     let cursor = EventStream::open(master.port, "prefix=").read().unwrap().id.unwrap();
-    let forge = |added_groups: u8, is_removed: bool| {
-        let mut bytes = URL_SAFE_NO_PAD.decode(&cursor).unwrap();
-        bytes.truncate(bytes.len() - 4);
-        // The group count comes after the format byte, the cluster hash (a varint), and the reset reason.
-        let count_at = 3 + bytes[1..].iter().position(|byte| *byte < 0x80).unwrap();
-        bytes[count_at] += added_groups;
-        bytes.extend((1..=added_groups).flat_map(|group| [group, 1, 1, 0, 0, 0, 0, 0, u8::from(is_removed)]));
+    let bytes = URL_SAFE_NO_PAD.decode(&cursor).unwrap();
+    let (fields, mac) = bytes[..bytes.len() - 4].split_at(bytes.len() - 20);
+    let forge = |fields: &[u8]| {
+        let mut bytes = [fields, mac].concat();
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         format!("since={}", URL_SAFE_NO_PAD.encode(bytes))
     };
-    assert_eq!(forge(0, false), format!("since={cursor}"));
-    for (node, query) in [(master, forge(100, true)), (worker, forge(1, false))] {
-        let reply = wait_until("the node has refreshed its routes", || {
+    assert_eq!(forge(fields), format!("since={cursor}"));
+    // The format byte, the cluster hash, the reset reason, the group count, and nine fields per group.
+    let numbers: Vec<&[u8]> = fields.split_inclusive(|byte| *byte < 0x80).collect();
+    assert_eq!((numbers.len(), numbers[3]), (4 + 2 * 9, &[2][..]));
+    let head = numbers[..3].concat();
+    let omitted = [&head[..], &[1], &numbers[4..13].concat()].concat();
+    let added = [&head[..], &[3], &numbers[4..].concat(), &[9, 1, 1, 0, 0, 0, 0, 0, 0]].concat();
+    for node in [master, worker, &second] {
+        EventStream::open(node.port, &forge(fields));
+        for query in [forge(&omitted), forge(&added)] {
             let opened = EventStream::try_open(node.port, &query, &[]).unwrap();
-            Some(opened.err().expect("the cursor is rejected")).filter(|reply| reply.status != 503)
-        });
-        assert!(reply.status == 400 && reply.text().contains("group 1"), "{}", reply.text());
+            let reply = opened.err().expect("the cursor is rejected");
+            assert!(reply.status == 400 && reply.text().contains("not issued"), "{}", reply.text());
+        }
+    }
+
+    let routes = std::fs::read_to_string(worker.data.join("routes.json")).unwrap();
+    let topology: Value = serde_json::from_str(routes.lines().next().unwrap()).unwrap();
+    let secret = topology["secret"].as_str().unwrap();
+    assert_eq!(secret.len(), 32);
+    assert!(!env.status(master).to_string().contains(secret));
+    for node in [master, worker] {
+        for path in ["/cluster", "/status", "/worker", "/health", "/metrics"] {
+            assert!(!node.get(path).text().contains(secret), "{path}");
+        }
     }
 }
 

@@ -1,11 +1,11 @@
 //! Checks that a history of multi-key transactions is strictly serializable.
 //!
-//! The keyspace is treated as one object, which makes this a linearizability check. Like `linearizability`, it
-//! uses the search algorithm of Wing and Gong (1993) with the memoization of Lowe (2017). A valid serial order must
-//! respect both real-time order and the order within each pipeline.
+//! The keyspace is treated as one object, which makes this a linearizability check: the search of Wing and Gong
+//! (1993) with the memoization of Lowe (2017), as in `linearizability`. Besides real time, an order must respect
+//! the order within each pipeline.
 //!
-//! The search tries transactions in the order in which the simulator saw them execute. This makes the running
-//! time nearly linear for a correct history, but does not affect which orders are accepted.
+//! The search tries transactions in the order in which the simulator saw them execute. That makes it nearly
+//! linear for a correct history, but has no influence on which orders are accepted.
 
 use crate::collection_model::is_timeout;
 use crate::model::Model;
@@ -13,7 +13,7 @@ use catstore::kv::{Outcome, Transaction};
 use foldhash::HashSet;
 use std::hash::BuildHasher;
 
-/// The maximum number of search steps. A correct history takes little more than one step per operation.
+/// Bounds the search. A correct history takes little more than one step per operation.
 const MAX_STEPS: usize = 500_000;
 
 /// A transaction that took effect atomically.
@@ -68,13 +68,13 @@ struct Search<'a> {
 /// A node of the search tree.
 struct Level {
     state: Model,
-    /// The operation that was chosen to reach this node.
+    /// The operation that led here.
     chosen: Option<usize>,
     /// The XOR of the hashes of all chosen operations.
     done_hash: u64,
-    /// The operations that may come next, sorted by hint. Each was invoked before any remaining operation returned.
+    /// The operations that were invoked before any unordered one returned, sorted by hint.
     candidates: Vec<usize>,
-    /// The number of leading entries of [`Search::by_invocation`] that have been added to the candidates.
+    /// The length of the prefix of [`Search::by_invocation`] that has become candidates.
     admitted: usize,
     /// How many of the candidates have been expanded into `moves`.
     expanded: usize,
@@ -212,7 +212,7 @@ mod tests {
         }
     }
 
-    /// Calls the function under test and asserts that its verdict is conclusive.
+    /// Shadows the function under test, and requires a conclusive verdict.
     fn check(history: &[Operation]) -> Result<(), Rejection> {
         super::check(history, u64::MAX).inspect_err(|error| assert!(matches!(error, Rejection::Violation(_))))
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_read_never_sees_a_partial_write() {
+    fn concurrent_read_sees_all_of_a_write_or_nothing() {
         let verdicts = [0, 1, 2].map(|count| check(&[set_both((0, 9)), count_both(count, (1, 2))]).is_ok());
         assert_eq!(verdicts, [true, false, true]);
     }

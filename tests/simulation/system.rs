@@ -46,14 +46,14 @@ pub struct System {
     pub failure: Option<String>,
     /// Members that have started or finished a round since the world last inspected them.
     pub changed: Vec<Endpoint>,
-    /// After granting a vote, a member loses power with probability 1/N. A value of 0 disables this fault.
+    /// A member loses power after one in this many granted votes; 0 disables the fault.
     pub power_loss_after_vote: u64,
     /// The settings of all workers.
     pub keyspace_config: kv::Config,
     /// How much of its log each member retains for watchers.
     pub history: HistoryLimits,
     pub journal: Arc<Mutex<Journal>>,
-    /// The blocking requests whose cancellation has reached the worker, as (client, attempt) pairs.
+    /// The blocking attempts whose cancellation has reached the worker, as (client, attempt) pairs.
     pub cancelled: BTreeSet<(u64, u64)>,
     /// The nodes whose wall clock has been wrong by more than a few seconds.
     pub wrong_clocks: BTreeSet<Endpoint>,
@@ -151,7 +151,7 @@ impl System {
         from.get(self.random.up_to(from.len().saturating_sub(1))).cloned()
     }
 
-    /// Simulates sending a message. Returns one delay per delivery: none if the message is lost, and two if it is
+    /// Decides the fate of a message. Returns one delay per delivery: none if it is lost, two if it is
     /// duplicated.
     pub fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<u64> {
         if from == to {
@@ -182,7 +182,7 @@ impl System {
 /// The active network faults.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// The time at which each cut link is restored. Links are directional.
+    /// End time of each cut link. Links are directional.
     cuts: BTreeMap<(Endpoint, Endpoint), u64>,
     /// Messages lost per thousand.
     pub loss_rate: u64,

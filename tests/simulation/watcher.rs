@@ -1,7 +1,6 @@
-//! Simulated watchers. This module stands in for the router's asynchronous watch code, and drives the production
-//! feed and merge logic.
+//! Watchers: the counterpart of the router's asynchronous watch code, around the production feed and merge.
 //!
-//! A watcher lists the keys, follows their changes, and often reconnects to another node using only its
+//! A watcher lists the keys, follows their changes, and often reconnects to another node with nothing but its
 //! cursor. It reads each group's changes from random members, and some batches arrive late or twice.
 //! `change_history` checks every event.
 //!
@@ -15,18 +14,21 @@ use crate::node::Nodes;
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::watch_feed::{self, Feed};
 use crate::world::World;
+use catstore::cluster::topology::Secret;
 use catstore::error::ErrorCode;
 use catstore::kv::changes::{
-    Batch, ChangeKind, Cursor, Cut, Event, EventKind, Filter, Head, Listing, MAX_VALUE_BYTES, Merge, Need,
-    Query, ReadOutcome, ResetReason,
+    Batch, ChangeKind, Cursor, CursorKey, Cut, Event, EventKind, Filter, Head, Listing, MAX_VALUE_BYTES,
+    Merge, Need, Query, ReadOutcome, ResetReason,
 };
 use catstore::kv::{KeyspaceCommand, ListQuery, Page, Reply};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 const CLUSTER: &str = "c";
+static KEY: LazyLock<CursorKey> = LazyLock::new(|| CursorKey::new(&Secret::default()));
 /// The prefix of each watcher.
 const PREFIXES: [&str; 3] = ["", "", "{b}"];
-/// The number of steps within which a watcher must catch up with a quiescent cluster.
+/// The number of steps in which a watcher must catch up with a quiescent cluster.
 const FINAL_STEPS: usize = 300;
 
 type Checked<T = ()> = Result<T, String>;
@@ -42,10 +44,10 @@ struct Gather {
 }
 
 enum Phase {
-    /// Collecting the groups' log heads until two consecutive cuts agree.
+    /// Collects heads until two consecutive cuts agree.
     Starting(Option<Cut>),
     Listing(Merge, Listing),
-    /// Collecting the cut that marks the end of the initial listing.
+    /// Collects the cut at which the listing is complete.
     Syncing(Merge),
     Following(Merge),
 }
@@ -56,7 +58,7 @@ pub struct Watcher {
     random: SeededRng,
     filter: Filter,
     mirror: Mirror,
-    /// The changes that must be delivered before the `synced` event. Cleared when that event arrives.
+    /// The changes that must precede `synced`, until it has arrived.
     awaited: Option<Offsets>,
     /// The cursors of the last two events that the client received, in their text form.
     cursors: [Option<String>; 2],
@@ -68,7 +70,7 @@ pub struct Watcher {
     in_flight: BTreeMap<(u64, u32), Batch>,
     /// The time until which each group's replies are delayed.
     stalled_until: BTreeMap<u32, u64>,
-    /// The members that have already truncated a requested entry, by group and log index.
+    /// The members that lack an entry, by group and log index.
     truncated: BTreeMap<(u32, u64), BTreeSet<u64>>,
 }
 
@@ -186,7 +188,8 @@ impl Watcher {
             self.start_over();
             return Ok(());
         };
-        let cursor: Cursor = text.parse().map_err(|error| format!("cannot parse its cursor: {error}"))?;
+        let cursor = Cursor::decode(text, CLUSTER, &KEY)
+            .map_err(|error| format!("cannot parse its cursor: {error}"))?;
         match (Merge::resume(CLUSTER, cursor), self.is_synced()) {
             (Ok(merge), true) => {
                 sys.count("watch resumed");
@@ -207,8 +210,8 @@ impl Watcher {
         self.truncated.clear();
     }
 
-    /// Runs one step on the serving node and delivers the resulting events. If `is_final` is set, virtual time no
-    /// longer advances, so delays are ignored.
+    /// Does the serving node's next piece of work, and delivers the resulting events. If `is_final`, time
+    /// stands still and nothing is delayed.
     fn step(&mut self, sys: &mut System, workers: &mut Nodes<Instrumented>, is_final: bool) -> Checked {
         let mut feed = Feed { sys, workers, reader: Endpoint::Worker(self.node), is_final };
         let (mut events, is_listing) = (Vec::new(), matches!(self.phase, Phase::Listing(..)));
@@ -293,7 +296,7 @@ impl Watcher {
         Ok(Phase::Listing(Merge::start(CLUSTER, &cut, true), Listing::new(cut, self.filter.clone(), true)))
     }
 
-    /// Lists a small page of keys, merged across all groups.
+    /// Returns a short page of the keys of all groups.
     fn list(&mut self, feed: &mut Feed<'_>, query: ListQuery) -> Checked<Option<Page>> {
         let query = ListQuery { limit: 2 + self.random.up_to(8), ..query };
         let Some(gather) = self.gather(feed, KeyspaceCommand::List(query))? else { return Ok(None) };
@@ -361,7 +364,7 @@ impl Watcher {
             merge.on_batch(group, batch, events);
             match events[known..].last().map(|event| &event.kind) {
                 Some(EventKind::Reset(ResetReason::Cleared)) if may_clear => {}
-                // A group that was removed while it appeared to own no slots may have owned some in the meantime.
+                // A group that was removed while it seemed to have no slots may have had some in between.
                 Some(EventKind::Reset(ResetReason::GroupRemoved))
                     if feed.workers.0.values().any(|node| feed.is_removed(node.group)) => {}
                 // A merge cannot resume from a position before the last time that a group owned no slots.
@@ -380,7 +383,7 @@ impl Watcher {
 
     /// Handles an event on the client.
     fn receive(&mut self, sys: &mut System, event: Event, is_listing: bool) -> Checked {
-        self.cursors = [self.cursors[1].take().filter(|_| self.is_synced()), Some(event.cursor.to_string())];
+        self.cursors = [self.cursors[1].take().filter(|_| self.is_synced()), Some(event.cursor.encode(&KEY))];
         let journal = sys.journal.clone();
         let history = &journal.lock().changes;
         match event.kind {

@@ -35,7 +35,7 @@ const READ_ONLY_PERIOD: u64 = 8 * SECOND;
 /// The recipient of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// One attempt of a client's request, routed from `origin`. `relay` is the member that relayed it, if any.
+    /// A client's attempt, routed from `origin`. `relay` is the member that relayed it, if any.
     Client { client: u64, attempt: u64, origin: Endpoint, relay: Option<Endpoint> },
     /// An operator task ID.
     Operator(u64),
@@ -92,8 +92,7 @@ pub struct World {
     pub clients: Vec<Client>,
     pub watchers: Vec<Watcher>,
     pub history: History,
-    /// For each group, the highest applied index seen and the slots that the group served at that index. Only slots
-    /// that contain test keys are tracked.
+    /// For each group, the highest applied index seen and the slots with keys that it served at that index.
     served: BTreeMap<u32, (u64, Vec<u16>)>,
     /// Whether the final checks have run.
     finished: bool,
@@ -191,7 +190,7 @@ impl World {
         });
     }
 
-    /// Calls [`World::write`] on every group's leader, so that the transaction reaches the owner of its keys.
+    /// Like [`World::write`], for whichever group owns the keys.
     pub fn write_to_all_leaders(&mut self, transaction: &Transaction) {
         for group in self.workers.groups() {
             if let Some(leader) = self.workers.leader(group).map(|(node, _)| node.id) {
@@ -200,12 +199,12 @@ impl World {
         }
     }
 
-    /// Returns the topology as seen by the leader of the masters.
+    /// Returns the topology according to the leading master.
     pub fn topology(&self) -> Option<Arc<Topology>> {
         self.masters.leader(MASTERS).map(|(_, process)| process.member.machine().publish())
     }
 
-    /// Makes the clients send a burst of requests to `leader`, to hit race windows of a few hundred milliseconds.
+    /// Makes the clients send rapid requests to `leader`, to hit races that last a few hundred milliseconds.
     pub fn start_burst(&mut self, leader: u64) {
         let until = self.sys.now + 3 * SECOND;
         self.clients.iter_mut().for_each(|client| client.burst = (until, leader));

@@ -1,21 +1,22 @@
 //! The position of a watcher in the logs of all groups, and its text form.
 //!
-//! A cursor grants no access: the keys that a watcher sees depend only on its request and its token. It therefore
-//! carries a checksum rather than a signature.
+//! The text is the URL-safe Base64 of a format byte, the fields, a MAC and a checksum. The MAC proves that this cluster
+//! issued the cursor: a forged one could skip changes, for example by omitting a group. The checksum distinguishes a
+//! garbled cursor from that of another cluster, whose MAC cannot be verified.
 
 use super::{Position, ResetReason};
+use crate::cluster::topology::Secret;
 use crate::codec;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, Result};
 use base64::Engine as _;
-use base64::display::Base64Display;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-use std::fmt;
-use std::str::FromStr;
 
 /// The first byte of the encoding.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
+/// The MAC is truncated to this many bytes, because every event carries one.
+const MAC_LEN: usize = 16;
 /// Maximum length of the text form, which is enough for hundreds of groups.
 const MAX_TEXT_LEN: usize = 16 << 10;
 
@@ -58,32 +59,68 @@ impl Lane {
     }
 }
 
-impl fmt::Display for Cursor {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+/// Authenticates the cursors of one cluster.
+#[derive(Clone, Copy)]
+pub struct CursorKey([u8; blake3::KEY_LEN]);
+
+impl CursorKey {
+    /// Derives the key from the cluster's secret.
+    pub fn new(secret: &Secret) -> CursorKey {
+        CursorKey(blake3::derive_key("catstore watch cursor", secret.expose()))
+    }
+
+    fn mac(&self, message: &[u8]) -> [u8; MAC_LEN] {
+        let hash = blake3::keyed_hash(&self.0, message);
+        std::array::from_fn(|at| hash.as_bytes()[at])
+    }
+
+    fn verifies(&self, message: &[u8], mac: &[u8; MAC_LEN]) -> bool {
+        // Hashes are compared in constant time, unlike arrays.
+        blake3::hash(&self.mac(message)) == blake3::hash(mac)
+    }
+}
+
+impl Cursor {
+    /// Returns the text form, authenticated with `key`.
+    pub fn encode(&self, key: &CursorKey) -> String {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(FORMAT);
-        let mut bytes = codec::encode_into(self, bytes).map_err(|_| fmt::Error)?;
+        // Writing to a vector cannot fail, and the fields always serialize.
+        let mut bytes = codec::encode_into(self, bytes).unwrap_or_default();
+        bytes.extend(key.mac(&bytes));
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        Base64Display::new(&bytes, &URL_SAFE_NO_PAD).fmt(formatter)
+        URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    /// Parses a cursor that the cluster with this ID and key has issued.
+    ///
+    /// # Errors
+    ///
+    /// `BadRequest` if it is garbled or forged, and `CursorExpired` if it names another cluster.
+    pub fn decode(text: &str, cluster: &str, key: &CursorKey) -> Result<Cursor> {
+        let invalid =
+            |detail| Error::new(ErrorCode::BadRequest, detail).hint("pass the ID of an event unchanged");
+        match parse(text, key).ok_or_else(|| invalid("the cursor is not valid"))? {
+            (cursor, _) if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
+            (_, false) => Err(invalid("the cursor was not issued by this cluster")),
+            (cursor, true) => Ok(cursor),
+        }
     }
 }
 
-impl FromStr for Cursor {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Cursor, Error> {
-        parse(text).ok_or_else(|| {
-            Error::new(ErrorCode::BadRequest, "the cursor is not valid")
-                .hint("pass the ID of an event unchanged")
-        })
-    }
+/// The value of [`Cursor::cluster`] for a cluster ID.
+pub(super) fn hash(cluster: &str) -> u32 {
+    crc32fast::hash(cluster.as_bytes())
 }
 
-fn parse(text: &str) -> Option<Cursor> {
+/// Returns a well-formed cursor, and whether its MAC is correct.
+fn parse(text: &str, key: &CursorKey) -> Option<(Cursor, bool)> {
     let bytes = URL_SAFE_NO_PAD.decode(Some(text).filter(|text| text.len() <= MAX_TEXT_LEN)?).ok()?;
     let (body, checksum) = bytes.split_last_chunk()?;
-    let fields = body.strip_prefix(&[FORMAT]).filter(|_| crc32fast::hash(body).to_le_bytes() == *checksum)?;
-    let (cursor, rest): (Cursor, _) = postcard::take_from_bytes(fields).ok()?;
+    let (message, mac) =
+        body.split_last_chunk().filter(|_| crc32fast::hash(body).to_le_bytes() == *checksum)?;
+    let (cursor, rest): (Cursor, _) = postcard::take_from_bytes(message.strip_prefix(&[FORMAT])?).ok()?;
     let is_sorted = cursor.lanes.is_sorted_by(|left, right| left.group < right.group);
-    (rest.is_empty() && is_sorted && cursor.lanes.iter().any(|lane| !lane.is_removed)).then_some(cursor)
+    let is_well_formed = rest.is_empty() && is_sorted && cursor.lanes.iter().any(|lane| !lane.is_removed);
+    is_well_formed.then(|| (cursor, key.verifies(message, mac)))
 }

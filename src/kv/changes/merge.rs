@@ -1,6 +1,6 @@
 //! Merges the records of all groups into the feed of one watcher.
 
-use super::cursor::Lane;
+use super::cursor::{Lane, hash};
 use super::{Batch, Cursor, Cut, Event, EventKind, Head, Position, Record, ResetReason, Source};
 use crate::error::Result;
 use std::collections::BTreeMap;
@@ -244,8 +244,4 @@ impl Merge {
         });
         &mut lanes[at]
     }
-}
-
-fn hash(cluster: &str) -> u32 {
-    crc32fast::hash(cluster.as_bytes())
 }

@@ -26,7 +26,7 @@ mod merge;
 mod tests;
 
 pub use self::log::{Batch, Query, ReadOutcome, Record, read};
-pub use cursor::Cursor;
+pub use cursor::{Cursor, CursorKey};
 pub use listing::{Cut, Head, Listing, head};
 pub use merge::{Merge, Need};
 

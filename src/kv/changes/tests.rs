@@ -2,6 +2,7 @@ use super::*;
 use crate::access::Caller;
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::SlotTable;
+use crate::cluster::topology::Secret;
 use crate::kv::migration::{Adopt, Import, Step, TransferPosition, read_chunk};
 use crate::kv::{
     Command, Config, InternalCommand, Key, KeyCommand, Keyspace, KeyspaceCommand, Reply, Request, Set,
@@ -240,14 +241,23 @@ fn a_new_group_that_was_emptied_and_refilled_is_not_skipped() {
     assert_eq!(drain(&mut merge, &groups, Vec::new()), ["too_old"]);
 }
 
+fn cursor_key(secret: &str) -> CursorKey {
+    CursorKey::new(&Secret::new(secret.into()))
+}
+
 #[test]
-fn corrupt_and_foreign_cursors_are_rejected() {
+fn corrupt_forged_and_foreign_cursors_are_rejected() {
     let cursor = Merge::start("c", &cut(&[Group::new(0)]), false).event(EventKind::Progress).cursor;
-    let text = cursor.to_string();
+    let (key, other_key) = (cursor_key("secret"), cursor_key("other"));
+    let decode = |text: &str| Cursor::decode(text, "c", &key).map_err(|error| error.code());
+    let text = cursor.encode(&key);
+    assert_eq!(decode(&text).as_ref(), Ok(&cursor));
+    assert_eq!(decode(&cursor.encode(&other_key)), Err(ErrorCode::BadRequest));
+    assert_eq!(Cursor::decode(&text, "other", &other_key).unwrap_err().code(), ErrorCode::CursorExpired);
     for at in 0..text.len() {
         let other = if &text[at..=at] == "A" { "B" } else { "A" };
         for damaged in [text[..at].to_owned(), format!("{}{other}{}", &text[..at], &text[at + 1..])] {
-            assert_eq!(damaged.parse::<Cursor>().unwrap_err().code(), ErrorCode::BadRequest);
+            assert_eq!(decode(&damaged), Err(ErrorCode::BadRequest));
         }
     }
     assert_eq!(Merge::resume("other", cursor).unwrap_err().code(), ErrorCode::CursorExpired);
@@ -277,7 +287,9 @@ proptest! {
             migrate(&mut groups, id, owner, next);
         }
         for (group, limit) in reads {
-            merge = Merge::resume("c", events.last().unwrap().cursor.to_string().parse().unwrap()).unwrap();
+            let key = cursor_key("secret");
+            let text = events.last().unwrap().cursor.encode(&key);
+            merge = Merge::resume("c", Cursor::decode(&text, "c", &key).unwrap()).unwrap();
             feed(&mut merge, &groups[group], limit, &mut events);
             feed(&mut merge, &groups[group], limit, &mut events);
         }

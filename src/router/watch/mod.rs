@@ -54,8 +54,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 pub struct WatchOptions {
     /// The keys to watch. A prefix filter is narrowed to the keys that the caller may read.
     pub filter: Filter,
-    /// Resumes after the event with this cursor, instead of starting now.
-    pub since: Option<Cursor>,
+    /// Resumes after the event with this cursor, which is in its text form, instead of starting now.
+    pub since: Option<String>,
     /// Whether to begin with the existing keys. Ignored when resuming.
     pub initial: bool,
     /// Whether events include string values.
@@ -99,8 +99,8 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a cursor that this cluster cannot
-    /// have issued, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
+    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a garbled or forged
+    /// cursor, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
     /// watchers, or any error that [`Router::list`] can return.
     pub async fn watch(
         self: &Arc<Self>,
@@ -116,12 +116,12 @@ impl Router {
         })?;
         self.groups_with_slots()?;
         let cluster = self.host.view().cluster.clone();
-        if cluster.is_empty() {
+        let Some(key) = self.host.cursor_key().filter(|_| !cluster.is_empty()) else {
             return Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment"));
-        }
+        };
         let start = match since {
-            Some(cursor) => {
-                let merge = Merge::resume(&cluster, cursor)?;
+            Some(text) => {
+                let merge = Merge::resume(&cluster, Cursor::decode(&text, &cluster, &key)?)?;
                 self.check_groups(&merge).await?;
                 let needs = merge.needs().into_iter();
                 let checks =
@@ -138,7 +138,7 @@ impl Router {
                 (merge, initial.then(|| Box::new(Listing::new(cut, filter.clone(), values))))
             }
         };
-        Ok(Watcher::new(self, caller, (filter, values), start, admission))
+        Ok(Watcher::new(self, caller, (filter, values), start, key, admission))
     }
 
     /// Reads the log heads of all groups, retrying until no slot migrates between the reads.
@@ -171,8 +171,7 @@ impl Router {
         }
     }
 
-    /// Fails unless every group in the cursor exists, and every group that it marks as removed is dissolved. This
-    /// also limits the size of the cursor, which is copied into every event.
+    /// Fails unless every group in the cursor exists, and every group that it marks as removed is dissolved.
     async fn check_groups(&self, merge: &Merge) -> Result<()> {
         let find_mismatch = || {
             let view = self.host.view();

@@ -7,8 +7,8 @@ use super::ring::Read;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::changes::{
-    Batch, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge, Need, Position, Query, Record,
-    ResetReason,
+    Batch, CursorKey, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge, Need, Position, Query,
+    Record, ResetReason,
 };
 use crate::kv::{ListEntry, Page};
 use crate::limits::QuotaShare;
@@ -65,6 +65,7 @@ pub struct Watcher {
     filter: Filter,
     values: bool,
     merge: Merge,
+    cursor_key: CursorKey,
     /// The initial listing. `None` once it is complete, or if none was requested.
     listing: Option<Box<Listing>>,
     followed: Vec<Followed>,
@@ -84,6 +85,7 @@ impl Watcher {
         caller: &Caller,
         (filter, values): (Filter, bool),
         (merge, listing): (Merge, Option<Box<Listing>>),
+        cursor_key: CursorKey,
         admission: QuotaShare,
     ) -> Watcher {
         // Without a listing, the client needs a cursor in case it is disconnected before the first change.
@@ -95,6 +97,7 @@ impl Watcher {
             filter,
             values,
             merge,
+            cursor_key,
             listing,
             followed: Vec::new(),
             turn: 0,
@@ -104,6 +107,11 @@ impl Watcher {
             value_attempts: 0,
             _admission: admission,
         }
+    }
+
+    /// The key with which to encode the cursors of the events.
+    pub fn cursor_key(&self) -> CursorKey {
+        self.cursor_key
     }
 
     /// Waits for the next events. Returns at least one event. A reset is always the last event. If the future is

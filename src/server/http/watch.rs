@@ -13,7 +13,7 @@ use crate::access::Caller;
 use crate::cluster::view::{ChangedKey, JsonBytes, WatchReset};
 use crate::error::Result;
 use crate::kv::Key;
-use crate::kv::changes::{ChangeKind, Cursor, Event, EventKind, Filter, KeyChange};
+use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyChange};
 use crate::kv::export::key_type;
 use crate::limits::{Reservation, blocking};
 use crate::node::Node;
@@ -90,10 +90,10 @@ fn filter(call: &mut Call<'_>) -> Result<Filter> {
 
 /// Returns the cursor to resume from. The `Last-Event-ID` header takes precedence over the `since` parameter,
 /// because an `EventSource` reconnects with its original URL.
-fn cursor(call: &mut Call<'_>) -> Result<Option<Cursor>> {
+fn cursor(call: &mut Call<'_>) -> Result<Option<String>> {
     match call.header(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
-        Some(id) => String::from_utf8_lossy(id).parse().map(Some),
-        None => call.query.text("since")?.map(|text| text.parse()).transpose(),
+        Some(id) => Ok(Some(String::from_utf8_lossy(id).into_owned())),
+        None => call.query.text("since"),
     }
 }
 
@@ -166,13 +166,14 @@ impl Sender {
     /// Encodes the next piece, which holds either one large event or as many small events as fit.
     async fn encode_piece(&mut self) -> Result<Bytes> {
         let (mut piece, mut total, mut changes) = (Vec::new(), 0, 0);
+        let key = self.watcher.cursor_key();
         while let Some(event) = self.events.pop_front() {
             total += weight(&event);
             changes += u64::from(matches!(event.kind, EventKind::Change(_)));
             if weight(&event) > PIECE_BYTES {
-                piece = blocking(move || Ok(encode(&event, piece))).await?;
+                piece = blocking(move || Ok(encode(&event, &key, piece))).await?;
             } else {
-                piece = encode(&event, piece);
+                piece = encode(&event, &key, piece);
             }
             if total.max(piece.len()) >= PIECE_BYTES {
                 break;
@@ -196,9 +197,9 @@ fn weight(event: &Event) -> usize {
 }
 
 /// Appends an event to `piece`. JSON escapes line breaks, so a key or value cannot forge an event.
-fn encode(event: &Event, mut piece: Vec<u8>) -> Vec<u8> {
+fn encode(event: &Event, key: &CursorKey, mut piece: Vec<u8>) -> Vec<u8> {
     // Writing to a vector cannot fail, and the API's types always serialize.
-    let _ = write!(piece, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor);
+    let _ = write!(piece, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor.encode(key));
     let _ = match &event.kind {
         EventKind::Change(change) => serde_json::to_writer(&mut piece, &changed_key(change)),
         EventKind::Reset(reason) => {
