@@ -101,7 +101,7 @@ pub struct NodeArgs {
     /// Reject Lua scripts (EVAL). Use the same setting on every node
     #[arg(long, env = "CATSTORE_NO_SCRIPTS", value_parser = BoolishValueParser::new())]
     pub no_scripts: bool,
-    /// Number of threads that handle requests [default: one per CPU]
+    /// Number of threads that handle requests [default: the number of CPUs minus one, at least 1]
     #[arg(long, value_name = "N", env = "CATSTORE_THREADS")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     pub threads: Option<u16>,

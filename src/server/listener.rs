@@ -87,8 +87,10 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     };
     let sockets = bind(host, *port).map_err(failed)?;
     let address = sockets.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
-    let threads = options.threads.or_else(|| thread::available_parallelism().ok().map(Into::into));
-    let threads = threads.unwrap_or(2).max(1);
+    // One CPU is left for the replica thread and LevelDB. A network thread that competes with them is often
+    // preempted, which delays all of its connections.
+    let default_threads = || thread::available_parallelism().map_or(1, |cpus| cpus.get() - 1);
+    let threads = options.threads.unwrap_or_else(default_threads).max(1);
     let slots = client_slots(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission = Arc::new(Admission::new(slots, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
     let handler = Arc::new(http::Handler::new(Arc::clone(node)));
