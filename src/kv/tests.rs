@@ -1,5 +1,6 @@
 mod bounded_work;
 mod collections;
+mod disk_format;
 mod scripts;
 
 use super::budget::Budget;

@@ -42,6 +42,7 @@ mod expiry_during_migration;
 mod extreme_requests;
 mod file_transfer;
 mod forced_promotion;
+mod format_compatibility;
 mod full_disk;
 mod full_disk_replica;
 mod graceful_shutdown;
