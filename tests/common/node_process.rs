@@ -1,7 +1,7 @@
 //! Node processes. A [`NodeSpec`] describes how to start a node, and a [`Node`] is the running process.
 
 use super::http_client::{self, Reply, Session};
-use super::test_env::{BINARY, CapturedPipe, CmdOutput};
+use super::test_env::{CapturedPipe, CmdOutput};
 use super::{WAIT_TIMEOUT, sleep_ms, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashMap;
@@ -140,7 +140,7 @@ pub struct Node {
 impl Node {
     fn spawn(spec: NodeSpec, mut command: Command) -> Node {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("{BINARY}: {error}"));
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", spec.program));
         PID_BY_PORT.lock().expect("lock the PID table").insert(spec.port, child.id());
         let stdout = CapturedPipe::from(child.stdout.take().expect("stdout"));
         let stderr = CapturedPipe::from(child.stderr.take().expect("stderr"));

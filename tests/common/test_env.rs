@@ -9,12 +9,16 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_catstore");
+
+/// The binary that a [`TestEnv`] runs: the absolute path in `CATSTORE_BIN`, or else [`BINARY`].
+static PROGRAM: LazyLock<String> =
+    LazyLock::new(|| std::env::var("CATSTORE_BIN").unwrap_or_else(|_| BINARY.into()));
 
 /// Makes the names of data directories unique.
 static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(0);
@@ -121,7 +125,7 @@ impl TestEnv {
 
     /// Runs `catstore` to completion.
     pub fn run(&self, args: &[&str]) -> CmdOutput {
-        let mut command = self.command(BINARY);
+        let mut command = self.command(&PROGRAM);
         command.args(args);
         run_command(command, &[])
     }
@@ -139,7 +143,7 @@ impl TestEnv {
 
     /// Like [`TestEnv::run_at`], with `input` on standard input.
     pub fn run_with_input(&self, node: &Node, args: &[&str], input: &[u8]) -> CmdOutput {
-        let mut command = self.command(BINARY);
+        let mut command = self.command(&PROGRAM);
         command.args(args).env("CATSTORE_MASTER", node.port.to_string());
         run_command(command, input)
     }
@@ -151,7 +155,7 @@ impl TestEnv {
         let mut all_args =
             vec![role.to_owned(), port.to_string(), "--data".into(), data.display().to_string()];
         all_args.extend(args.iter().map(|arg| (*arg).to_owned()));
-        let command = self.command(BINARY);
+        let command = self.command(&PROGRAM);
         let env_vars = command
             .get_envs()
             .filter_map(|(key, value)| {
@@ -159,7 +163,7 @@ impl TestEnv {
             })
             .collect();
         NodeSpec {
-            program: BINARY.into(),
+            program: PROGRAM.clone(),
             port,
             data,
             args: all_args,

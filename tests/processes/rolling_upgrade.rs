@@ -1,10 +1,41 @@
-//! Nodes are upgraded one at a time while a client increments a counter.
+//! Nodes are upgraded one at a time while an HTTP client increments a counter. After each step, every data type is
+//! written and read with the Redis protocol through every node, so that old and new nodes forward to each other.
 //!
 //! `make test-upgrade` sets `CATSTORE_PREVIOUS_BIN` to the previous release. Without it, this tests a rolling
 //! restart.
 
+use crate::common::redis_client::{Redis, Value};
 use crate::common::{BINARY, Node, NodeSpec, Rng, TestEnv, free_port, wait_until};
 use catstore::client::Client;
+
+/// Adds element number `count` to a key of each type through `node`, and checks that no earlier one is missing.
+fn extend_collections(node: &Node, count: i64) {
+    let (mut redis, value) = (Redis::connect(node.port).expect("connect"), "x".repeat(1000));
+    let reply = redis.transaction(&[
+        format!("HSET {{c}}hash {count} {value}"),
+        format!("RPUSH {{c}}list {value}"),
+        format!("SADD {{c}}set {count}"),
+        format!("ZADD {{c}}zset {count} {count}"),
+        format!("XADD {{c}}stream {count}-0 field {value}"),
+        format!("SETBIT {{c}}bitmap {} 1", count * 100_000),
+        "EVAL return(redis.call('INCR',KEYS[1])) 1 {c}script".to_owned(),
+    ]);
+    assert!(matches!(&reply, Value::Array(replies) if replies[6] == Value::Integer(count)), "{reply:?}");
+    for command in ["BITCOUNT {c}bitmap", "HLEN {c}hash", "XLEN {c}stream"] {
+        assert_eq!(redis.query(command).expect("the node replies"), Value::Integer(count), "{command}");
+    }
+    for command in [
+        "HVALS {c}hash",
+        "LRANGE {c}list 0 -1",
+        "SMEMBERS {c}set",
+        "ZRANGE {c}zset 0 -1",
+        "XRANGE {c}stream - +",
+    ] {
+        let reply = redis.query(command).expect("the node replies");
+        assert!(matches!(&reply, Value::Array(all) if all.len() as i64 == count), "{command}: {reply:?}");
+    }
+    assert!(node.get("/kv/%7Bc%7Dlist").assert_status(200).text().contains(&value));
+}
 
 #[test]
 fn cluster_keeps_serving_during_a_rolling_upgrade() {
@@ -22,7 +53,10 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let (mut version, mut count) = (None, 0);
     std::thread::scope(|scope| {
         let upgrading = scope.spawn(|| {
-            for node in &mut nodes {
+            let mut counts = 1..;
+            nodes.iter().zip(&mut counts).for_each(|(node, count)| extend_collections(node, count));
+            for index in 0..nodes.len() {
+                let node = &mut nodes[index];
                 node.stop();
                 node.spec.program = BINARY.into();
                 node.restart();
@@ -30,6 +64,7 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
                     (node.get("/health").status == 200).then_some(())
                 });
                 node.assert_value("large", &large_value);
+                nodes.iter().zip(&mut counts).for_each(|(node, count)| extend_collections(node, count));
             }
         });
         while !upgrading.is_finished() {

@@ -152,7 +152,7 @@ impl FaultInjector {
         }
     }
 
-    /// Returns restarted nodes to the fleet. If `wait` is set, blocks until all of them have started.
+    /// Returns restarted nodes to the fleet. With `wait`, blocks until all of them have started.
     fn collect_restarts(&mut self, fleet: &mut Fleet, wait: bool) {
         let (done, pending): (Vec<_>, Vec<_>) = std::mem::take(&mut self.starting)
             .into_iter()

@@ -1,4 +1,5 @@
-//! A long-running fault-injection test on real processes. Run it with `make torture`.
+//! Long-running tests on real processes. Each has a make target, and runs the binary at the absolute path in
+//! `CATSTORE_BIN` if that is set. This file holds the fault-injection test, `make torture`.
 //!
 //! HTTP and Redis clients use three masters and a group of three workers for `TORTURE_MINUTES`, while nodes are
 //! killed, suspended and partitioned at random. Each key's history must be linearizable, no acknowledged
@@ -8,7 +9,11 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod many_groups;
+mod measure;
+mod overwrite;
 mod redis;
+mod soak;
 
 use common::watch_workload::WatchWorkload;
 use common::workload::{Workload, WorkloadConfig};
@@ -24,10 +29,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(60);
 #[test]
 #[ignore = "runs for TORTURE_MINUTES (default 15); use `make torture`"]
 fn history_is_linearizable_under_random_faults() {
-    let minutes: f64 = match std::env::var("TORTURE_MINUTES") {
-        Ok(text) => text.parse().expect("TORTURE_MINUTES must be a number"),
-        Err(_) => DEFAULT_MINUTES,
-    };
+    let minutes = measure::setting("TORTURE_MINUTES", DEFAULT_MINUTES);
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);
     let mut fleet = Fleet::with_proxies(3, 3);
     let config = WorkloadConfig {

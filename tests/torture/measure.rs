@@ -1,0 +1,46 @@
+//! Settings and measurements that the long-running tests share.
+
+use crate::common::list_files;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+pub const MIB: f64 = (1 << 20) as f64;
+
+/// The number in the environment variable `name`, or `default` if it is not set.
+pub fn setting(name: &str, default: f64) -> f64 {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} must be a number"));
+    std::env::var(name).map_or(default, parse)
+}
+
+/// The disk space that is allocated to the files under `dir`, in bytes.
+pub fn allocated_bytes(dir: &Path) -> u64 {
+    list_files(dir).iter().filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
+}
+
+/// The CPU time of process `pid` and of the children that it has reaped, in seconds.
+pub fn cpu_seconds(pid: u32) -> f64 {
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read the process statistics");
+    let (_, fields) = stat.rsplit_once(") ").expect("the name is in parentheses");
+    let ticks = fields.split(' ').skip(11).take(4).map(|field| field.parse::<f64>().expect("a number"));
+    ticks.sum::<f64>() / TICKS_PER_SECOND
+}
+
+/// Formats the median, the 99th percentile and the maximum.
+pub fn describe_latencies(mut latencies: Vec<Duration>) -> String {
+    latencies.sort_unstable();
+    let Some(last) = latencies.len().checked_sub(1) else { return "no requests".to_owned() };
+    let [median, p99, longest] = [50, 99, 100].map(|percent| latencies[last * percent / 100]);
+    format!("{} requests, p50 {median:.1?}, p99 {p99:.1?}, longest {longest:.1?}", latencies.len())
+}
+
+/// Sets a flag when it is dropped, so that the threads of a scope also stop after a panic.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}

@@ -1,0 +1,92 @@
+//! A rate-limited Redis client that moves between nodes and records the latency of its requests.
+
+use crate::common::redis_client::{Redis, Value, encode_command};
+use crate::common::{Rng, WAIT_TIMEOUT, sleep_ms};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The average number of requests after which a client moves to another node.
+const REQUESTS_PER_CONNECTION: u64 = 200;
+
+/// A completed request.
+#[derive(Clone, Copy)]
+pub struct Timing {
+    /// Includes the retries after rejections.
+    pub latency: Duration,
+    pub is_unknown: bool,
+    pub overlaps_failover: bool,
+}
+
+/// The state that all clients share.
+#[derive(Default)]
+pub struct Load {
+    pub ports: Vec<u16>,
+    /// Incremented when a failover begins and when it ends.
+    pub failover_edges: AtomicU64,
+    pub timings: Mutex<Vec<Timing>>,
+    pub stop: AtomicBool,
+}
+
+pub struct Client<'a> {
+    pub rng: Rng,
+    load: &'a Load,
+    connection: Option<Redis>,
+    next_step: Instant,
+}
+
+impl<'a> Client<'a> {
+    pub fn new(load: &'a Load, seed: u64) -> Client<'a> {
+        Client { rng: Rng::new(seed), load, connection: None, next_step: Instant::now() }
+    }
+
+    /// Waits for the next of `per_second` steps. Returns `false` once the load has stopped.
+    pub fn pace(&mut self, per_second: f64) -> bool {
+        self.next_step = (self.next_step + Duration::from_secs_f64(1.0 / per_second)).max(Instant::now());
+        std::thread::sleep(self.next_step.saturating_duration_since(Instant::now()));
+        !self.load.stop.load(SeqCst)
+    }
+
+    /// Executes a command at most once, and records its latency. Returns `None` if the outcome is unknown.
+    pub fn call(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
+        let (start, edges) = (Instant::now(), self.load.failover_edges.load(SeqCst));
+        let reply = self.call_untimed(command);
+        let overlaps_failover = edges % 2 == 1 || self.load.failover_edges.load(SeqCst) != edges;
+        let timing = Timing { latency: start.elapsed(), is_unknown: reply.is_none(), overlaps_failover };
+        self.load.timings.lock().push(timing);
+        reply
+    }
+
+    /// Repeats an idempotent command until it has a reply.
+    pub fn call_until_known(&mut self, command: &[&str]) -> Value {
+        let reply = (0..20).find_map(|_| self.call(command));
+        reply.unwrap_or_else(|| panic!("no reply to {command:?}"))
+    }
+
+    /// Like [`Client::call`], for a blocking command, whose latency depends on other clients.
+    pub fn call_untimed(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
+        let (start, request) = (Instant::now(), encode_command(command));
+        loop {
+            let kept = self.connection.take().filter(|_| self.rng.below(REQUESTS_PER_CONNECTION) > 0);
+            let port = self.load.ports[self.rng.below(self.load.ports.len() as u64) as usize];
+            let rejection = match kept.map_or_else(|| Redis::connect(port), Ok) {
+                Err(error) => error.to_string(),
+                Ok(mut redis) => {
+                    redis.0.get_ref().set_read_timeout(Some(REPLY_TIMEOUT)).expect("set the timeout");
+                    match redis.send(&request).and_then(|()| redis.read()).ok()? {
+                        Value::Error(error) if error.starts_with("ERR outcome unknown") => return None,
+                        Value::Error(error) => error,
+                        reply => {
+                            self.connection = Some(redis);
+                            return Some(reply);
+                        }
+                    }
+                }
+            };
+            let name = String::from_utf8_lossy(command[0].as_ref());
+            assert!(start.elapsed() < WAIT_TIMEOUT, "{name} is still rejected: {rejection}");
+            sleep_ms(20);
+        }
+    }
+}
