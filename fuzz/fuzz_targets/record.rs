@@ -5,13 +5,20 @@ use catstore::store::record::{Record, checksum, encode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(record) = Record::decode(bytes.to_vec()) {
-        // Only an inline record contains its value; the other formats refer to data stored elsewhere.
-        if !record.meta.indirect && record.meta.chunks.is_none() {
-            assert_eq!(checksum(record.value()), record.meta.checksum);
-            assert_eq!(record.meta.size, record.value().len() as u64);
-        }
-        // Every accepted record must encode to the same bytes.
-        assert_eq!(encode(&record.meta, record.value()), bytes);
+    // Mutations rarely keep the checksum valid, so it is verified separately.
+    let Ok(record) = Record::decode_unverified(bytes.to_vec()) else { return };
+    let (meta, value) = (&record.meta, record.value());
+    // Chunked and indirect records refer to data that is stored elsewhere.
+    let has_value = !meta.indirect && meta.chunks.is_none();
+    assert_eq!(record.verify_checksum().is_ok(), !has_value || checksum(value) == meta.checksum);
+
+    let encoded = encode(meta, value);
+    if meta.collection.is_some() {
+        // The counts are varints, which the decoder also accepts with padding.
+        let decoded = Record::decode_unverified(encoded).expect("an encoded record can be decoded");
+        assert_eq!((&decoded.meta, decoded.value()), (meta, value));
+    } else {
+        assert!(!has_value || meta.size == value.len() as u64);
+        assert_eq!(encoded, bytes);
     }
 });
