@@ -5,16 +5,24 @@ CARGO ?= cargo
 SEEDS ?= 1000
 SECONDS ?= 600
 TORTURE_MINUTES ?= 15
+SOAK_MINUTES ?= 60
+OVERWRITE_GIB ?= 10
+GROUP_COUNT ?= 1000
 MEMBERS ?= 10000000
 DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
 TEST_BIN = $(CURDIR)/target/debug/catstore
+
+# The build that `install` and `deb` use, and its binary.
+RELEASE_BUILD = $(if $(filter 1,$(PGO)),build-pgo,build)
+CARGO_TARGET = $$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
+RELEASE_BIN = $(if $(filter 1,$(PGO)),target/pgo/catstore,$(CARGO_TARGET)/release/catstore)
 
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
-    simulate torture fuzz bench bench-watch redis-tests clients \
-    test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
+    simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
+    test-deb test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
 
 help:
 	@echo 'Development:'
@@ -28,23 +36,30 @@ help:
 	@echo '  make build-pgo          Build it with profile-guided optimization (about 15 minutes)'
 	@echo '  make install            Install under PREFIX=$(PREFIX); PGO=1 uses the PGO build'
 	@echo '  make uninstall          Remove the installed files and keep the data'
-	@echo '  make deb                Package the PGO build for Debian, in target/'
+	@echo '  make deb                Build a Debian package in target/; PGO=1 uses the PGO build'
 	@echo
 	@echo 'Extended tests:'
 	@echo '  make simulate           Simulate SEEDS=$(SEEDS) random seeds; SEED=N replays one'
 	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
-	@echo '  make fuzz               Run each fuzz target for SECONDS=$(SECONDS)'
+	@echo '  make soak               Check for leaks and lost writes under a mixed load for SOAK_MINUTES=$(SOAK_MINUTES)'
+	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for SECONDS=$(SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
 	@echo '  make clients            Test with Redis client libraries and applications'
+	@echo '  make test-deb           Install, run and purge the Debian package (needs root)'
 	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
 	@echo '  make test-huge-collections'
 	@echo '                          Run every command on collections of MEMBERS=$(MEMBERS) members'
+	@echo '  make test-many-groups   Measure a master with GROUP_COUNT=$(GROUP_COUNT) simulated groups'
+	@echo '  make test-overwrite     Check disk use while OVERWRITE_GIB=$(OVERWRITE_GIB) of data is overwritten five times'
 	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
 	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
-	@echo '  make bench              Benchmark the PGO build against Redis and etcd (about 20 minutes)'
+	@echo '  make bench              Compare with Redis, Kvrocks and etcd, and update docs/performance.md'
+	@echo '                          (about 15 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
+	@echo '  make bench-scale        Add results for 30 million keys and 8 groups (about 10 minutes)'
+	@echo '  make bench-report       Rewrite docs/performance.md from the results in target/bench'
 	@echo '  make bench-watch        Benchmark watches against etcd (about 5 minutes)'
 
 setup:
@@ -97,9 +112,8 @@ build-pgo: setup
 build-test-binary: setup
 	@$(CARGO) test --locked --quiet --no-run --test processes
 
-install: $(if $(filter 1,$(PGO)),build-pgo,build)
-	@target="$$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"; \
-	packaging/install $(if $(filter 1,$(PGO)),target/pgo/catstore,"$$target/release/catstore") '$(DESTDIR)$(PREFIX)'
+install: $(RELEASE_BUILD)
+	@packaging/install "$(RELEASE_BIN)" '$(DESTDIR)$(PREFIX)'
 	@echo 'installed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@case ":$$PATH:" in *:'$(PREFIX)/bin':*) ;; *) echo 'note: $(PREFIX)/bin is not on your PATH' ;; esac
 
@@ -115,9 +129,9 @@ uninstall:
 	    echo "no data found in $(DATA_DIR)"; \
 	fi
 
-deb: build-pgo
+deb: $(RELEASE_BUILD)
 	@scripts/setup deb
-	@packaging/build-deb target/pgo/catstore
+	@packaging/build-deb "$(RELEASE_BIN)"
 
 # A release build simulates about ten times as many seeds per second.
 simulate: setup
@@ -125,16 +139,33 @@ simulate: setup
 
 # CATSTORE_TEST_SEED=N reproduces the random choices of a run, but not its timing.
 torture: setup
-	TORTURE_MINUTES='$(TORTURE_MINUTES)' $(CARGO) test --locked --release --test torture -- --ignored --nocapture
+	TORTURE_MINUTES='$(TORTURE_MINUTES)' \
+	    $(CARGO) test --locked --release --test torture under_random_faults -- --ignored --nocapture
+
+# These three measure the release binary, so they use its allocator.
+soak: setup
+	SOAK_MINUTES='$(SOAK_MINUTES)' \
+	    $(CARGO) test --locked --release --features jemalloc --test torture soak:: -- --ignored --nocapture
+
+test-many-groups: setup
+	GROUP_COUNT='$(GROUP_COUNT)' \
+	    $(CARGO) test --locked --release --features jemalloc --test torture many_groups:: -- --ignored --nocapture
+
+test-overwrite: setup
+	OVERWRITE_GIB='$(OVERWRITE_GIB)' \
+	    $(CARGO) test --locked --release --features jemalloc --test torture overwrite:: -- --ignored --nocapture
 
 fuzz: setup
-	@scripts/fuzz '$(SECONDS)'
+	@scripts/fuzz '$(SECONDS)' $(TARGETS)
 
 redis-tests: setup
 	@scripts/redis-tests
 
 clients: setup
 	@scripts/test-clients
+
+test-deb: deb
+	@packaging/test-deb "$$(ls -t target/catstore_*.deb | head -n 1)"
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
@@ -160,11 +191,17 @@ test-web-ui: build-test-binary
 	@scripts/setup web-ui
 	@"$$(scripts/install-python-tool playwright==1.66.1)/python" tests/page/page.py '$(TEST_BIN)' $(SCREENSHOT_DIR)
 
-bench: setup
+# CATSTORE_BIN selects a binary instead of building one. The page is written even if a case fails.
+bench-scale: SECTIONS = keys groups
+bench bench-scale: $(if $(CATSTORE_BIN),,build)
 	@scripts/setup bench
-	scripts/cargo-pgo bench --locked --features jemalloc --bench http
-	scripts/cargo-pgo bench --locked --features jemalloc --bench curves
+	@CATSTORE_BIN="$${CATSTORE_BIN:-$${CARGO_TARGET_DIR:-target}/release/catstore}" \
+	    python3 -m benches.compare measure $(if $(QUICK),--quick) $(SECTIONS); \
+	status=$$?; [ $$status -gt 1 ] || $(MAKE) --no-print-directory bench-report || exit; exit $$status
+
+bench-report:
+	@"$$(scripts/install-python-tool matplotlib==3.11.2)/python" -m benches.compare report $(if $(QUICK),--quick)
 
 bench-watch: setup
-	@scripts/setup bench
+	@scripts/setup bench-watch
 	$(CARGO) bench --locked --features jemalloc --bench watch
