@@ -67,7 +67,7 @@ where
     let shared = Shared::new(member.core().id(), member.snapshot()?, member.config().queue);
     let (sender, jobs) = channel();
     let inbox = Inbox { jobs: sender, shared: Arc::new(shared) };
-    let has_history = member.may_have_inherited_history();
+    let has_history = member.may_hold_history();
     let space = DiskAdmission::new((environment.free_space)(), environment.reserve);
     member.set_disk_admission(space.awaiting_history(has_history));
     let driver = Driver {
@@ -239,7 +239,8 @@ where
     /// Waits for input until `deadline`, and handles all jobs that have arrived. If one of them is a close request,
     /// stops there and returns it.
     fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
-        // Read this first: if the pause ended in between, a submission would not wake the thread.
+        // Check for throttling before calling `poll_submissions`. In the opposite order, throttling could end
+        // between the two calls, and the thread would sleep without being woken by new submissions.
         let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
         let timeout = match self.poll_submissions() || self.member.has_work() {
             true => Duration::ZERO,
@@ -500,7 +501,7 @@ where
         if outputs.needs_compaction {
             self.request_compaction();
         }
-        if let Some(done) = self.leaving.take_if(|_| self.member.has_left(now_ms())) {
+        if let Some(done) = self.leaving.take_if(|_| self.member.can_shut_down(now_ms())) {
             let _ = done.send(());
         }
     }

@@ -39,17 +39,20 @@ use std::sync::{Arc, Weak};
 const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
 /// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`].
 const REPLAY_COST_PER_ROW: u64 = 512;
-/// Entry bytes are mostly values, which a replay only reads. If they were counted in full, large values would
-/// cause several flushes per second.
+/// The number of entry bytes that count as one unit of replay cost. Entry bytes are mostly values, which a replay
+/// only reads. If they were counted in full, large values would cause several flushes per second.
 const REPLAY_BYTES_PER_COST: u64 = 4;
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
-/// A leader stops evaluating requests at this [write backlog](State::write_backlog). If the index blocked its thread
-/// instead, it would miss heartbeats.
+/// A leader stops evaluating requests when the [write backlog](State::write_backlog) reaches this limit. Otherwise,
+/// a write to the index could block the leader's thread and cause it to miss heartbeats.
 const MAX_LEADER_BACKLOG: usize = MAX_WRITE_BACKLOG / 4;
-/// A follower ignores new entries at this write backlog. The limit is higher than the leader's, because the follower
-/// then has to wait for a heartbeat before it receives them again.
+/// A follower drops new entries when the write backlog reaches this limit. It is higher than the leader's limit
+/// because dropped entries are not resent until the next heartbeat.
 const MAX_FOLLOWER_BACKLOG: usize = MAX_WRITE_BACKLOG / 2;
+/// Throttling ends if the index makes no progress for this many ticks. The member then either writes to the index
+/// itself or blocks on it, in which case it is reported as stalled and another member takes over.
+const MAX_THROTTLED_TICKS: u32 = 30;
 
 /// A Raft snapshot that is being transferred to this member.
 struct IncomingSnapshot<B> {
@@ -75,6 +78,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     /// Set by each tick.
     background_check_due: bool,
     expiry_check_due: bool,
+    /// The number of ticks since the write backlog was last below [`MAX_LEADER_BACKLOG`].
+    backlogged_ticks: u32,
     space: DiskAdmission,
     reads: PendingReads,
     desired: Option<DesiredMembership>,
@@ -138,6 +143,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             commit_latency: 0,
             background_check_due: false,
             expiry_check_due: false,
+            backlogged_ticks: 0,
             space: DiskAdmission::default(),
             reads: PendingReads::default(),
             desired: None,
@@ -166,6 +172,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // An old view would keep value-log GC from deleting files.
         self.snapshot = None;
         (self.background_check_due, self.expiry_check_due) = (true, true);
+        self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);
         if let Some(desired) = self.machine.desired_membership() {
             self.desired = Some(desired);
         }
@@ -181,12 +188,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.clock.limit(now, u64::from_be_bytes(clock));
         }
         if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
-            // The entries might not fit until the history has been released. The leader sends them again.
+            // The entries might not fit until the history has been released. The leader will resend them.
             return;
         }
-        if message.get_msg_type() == MessageType::MsgAppend
-            && self.state.write_backlog() >= MAX_FOLLOWER_BACKLOG
-        {
+        if message.get_msg_type() == MessageType::MsgAppend && self.is_throttled_at(MAX_FOLLOWER_BACKLOG) {
             return;
         }
         if message.get_msg_type() != MessageType::MsgSnapshot {
@@ -220,7 +225,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.desired = Some(desired);
     }
 
-    /// Starts to transfer leadership before a shutdown. See [`Member::has_left`].
+    /// Starts to transfer leadership before a shutdown. See [`Member::can_shut_down`].
     pub fn leave(&mut self, now: u64) {
         self.leaving.get_or_insert(self.core.status().leader == self.core.id());
         self.reconcile_membership(now);
@@ -229,7 +234,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether this member can stop without disrupting its group. A leader can stop if it has no possible
     /// successor. A former leader must first learn who the new leader is and whether its own last entry was
     /// committed. The group must not be in a joint configuration, because leaving one may require every voter.
-    pub fn has_left(&self, now: u64) -> bool {
+    pub fn can_shut_down(&self, now: u64) -> bool {
         let leader = self.core.status().leader;
         if leader == self.core.id() {
             let current = self.core.current(now);
@@ -272,6 +277,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Response, G::Builder>> {
         if let Some(fault) = self.core.fault() {
             return Err(fault.clone());
+        }
+        if self.state.write_backlog() < MAX_LEADER_BACKLOG {
+            self.backlogged_ticks = 0;
         }
         self.deliver_snapshot(now);
         self.reads.start_round(now, &mut self.core);
@@ -456,6 +464,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         (self.core.into_log(), self.generations)
     }
 
+    /// Whether to hold back new entries because the write backlog has reached `limit`.
+    fn is_throttled_at(&self, limit: usize) -> bool {
+        self.backlogged_ticks <= MAX_THROTTLED_TICKS && self.state.write_backlog() >= limit
+    }
+
     fn publish(&mut self, host: &mut dyn Host) {
         let status = self.core.status();
         if status != self.published {
@@ -570,7 +583,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 }
 
-/// Checks that `log` continues a state that has applied up to `applied`.
+/// Checks that `log` is consistent with a state whose last applied entry is `applied`.
 fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
     check_matches_state(log, applied.index, applied.term)?;
     // raft-rs reads these entries next, and would panic if one is corrupt.

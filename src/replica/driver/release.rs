@@ -1,7 +1,8 @@
-//! Returns the space of the watch history to the file system when writes need it.
+//! Frees the disk space used by the watch history when writes need that space.
 //!
-//! The history normally shrinks long before the disk is full. If another program takes the space suddenly, the
-//! history is released at once, and writes wait for that instead of being rejected. Leaders and followers do the same.
+//! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
+//! history is released immediately, and writes wait for the release to finish instead of being rejected. This
+//! applies to both leaders and followers.
 
 use super::Driver;
 use crate::error::Result;
@@ -11,34 +12,43 @@ use crate::replica::member::MIN_FREE_TO_TRUNCATE;
 use crate::store::log::RaftLog;
 use crate::store::state::Generations;
 
-/// Writes wait for at most this many ticks. Deletions wait with them, and must not be blocked for as long as it takes
-/// to scan a very large index.
+/// The maximum number of ticks that writes wait for a release. The wait is bounded because it also delays
+/// deletions, and scanning a very large index can take a long time.
 const MAX_WAIT_TICKS: u64 = 8_000 / TICK_MS;
+/// The number of ticks after which the regular value-log GC is assumed to have deleted expired history.
+const EXPIRED_HISTORY_TICKS: u64 = 30_000 / TICK_MS;
 
-/// The progress of a release. It advances by at most one stage per tick.
+/// Tracks the progress of releasing the watch history. A release advances by at most one stage per tick.
 pub(super) struct Release {
     stage: Stage,
     /// The tick at which the latest release started.
     started: u64,
+    /// The last tick at which the log may have contained history.
+    last_retained: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// No history has been retained since the last release.
     Released,
-    /// There is history, or there was and its segments may not have been deleted yet.
+    /// History is being retained, or it has expired but its segments may not have been deleted yet.
     Retained,
     /// The log is being flushed and truncated.
     Trimming,
     /// Value-log GC is retiring the segments.
     Collecting,
-    /// The retired segments are deleted or recycled once the published snapshot is replaced, which every tick does.
+    /// The retired segments are deleted or recycled once the published snapshot is replaced, which happens on every
+    /// tick.
     Deleting,
 }
 
 impl Release {
     pub(super) fn new(has_history: bool) -> Release {
-        Release { stage: if has_history { Stage::Retained } else { Stage::Released }, started: 0 }
+        Release {
+            stage: if has_history { Stage::Retained } else { Stage::Released },
+            started: 0,
+            last_retained: 0,
+        }
     }
 }
 
@@ -48,8 +58,8 @@ where
     L: RaftLog + 'static,
     G: Generations + 'static,
 {
-    /// Starts a release if space `is_short`, or advances the current one. Returns whether it is worth waiting for more
-    /// than the `free` bytes that were just measured. Called once per tick.
+    /// Starts a release if `is_short` is set, or advances the release in progress. Returns whether writes that do
+    /// not fit in the `free` bytes should wait for more space to be released. Called once per tick.
     pub(super) fn release_history(
         &mut self,
         free: Option<u64>,
@@ -57,8 +67,15 @@ where
         is_disk_exhausted: bool,
     ) -> Result<bool> {
         let is_collecting = self.is_collecting();
+        if self.member.may_hold_history() {
+            self.release.last_retained = self.ticks;
+        }
         self.release.stage = match self.release.stage {
             Stage::Released if !self.member.holds_history() => return Ok(false),
+            Stage::Retained if self.ticks - self.release.last_retained > EXPIRED_HISTORY_TICKS => {
+                self.release.stage = Stage::Released;
+                return Ok(false);
+            }
             Stage::Released | Stage::Retained if !is_short || !can_truncate(free) => {
                 self.release.stage = Stage::Retained;
                 return Ok(can_truncate(free));
@@ -66,7 +83,7 @@ where
             Stage::Released | Stage::Retained => {
                 self.release.started = self.ticks;
                 self.member.expire_history(free, self.environment.reserve)?;
-                // The history has also postponed trims of the rest of the log.
+                // Retaining the history has also delayed trimming the rest of the log, so trim it now.
                 if !is_disk_exhausted {
                     self.member.trim_log();
                 }

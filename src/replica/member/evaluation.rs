@@ -27,7 +27,7 @@ pub(super) struct InFlight<R> {
 /// Evaluation is timed by the wall clock up to this many microseconds, and by CPU time beyond it, so that a busy
 /// machine does not make valid transactions fail. Reading the CPU time takes a system call.
 const WALL_TIME_US: u64 = 20_000;
-/// Time spent waiting for the CPU or the disk still delays heartbeats, so it counts at this reduced rate.
+/// Time spent waiting for the CPU or the disk still delays heartbeats, so it also counts, divided by this factor.
 const WAIT_DISCOUNT: u64 = 3;
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
@@ -44,25 +44,25 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.len()
     }
 
-    /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries, for the index
-    /// or for the release of the history.
+    /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries to be applied,
+    /// for the write backlog to shrink, or for the watch history to be released.
     pub fn accepts_requests(&self) -> bool {
         let is_ready =
             || self.core.has_applied_entire_log() && !self.space.must_wait(true) && !self.is_throttled();
         !self.core.is_leader() || self.core.is_transferring() || is_ready()
     }
 
-    /// Whether evaluation is paused until the index has caught up. No event signals the end of the pause, so the
+    /// Whether evaluation is paused until the write backlog shrinks. No event signals the end of the pause, so the
     /// caller should poll.
     pub fn is_throttled(&self) -> bool {
-        self.state.write_backlog() >= MAX_LEADER_BACKLOG
+        self.is_throttled_at(MAX_LEADER_BACKLOG)
     }
 
     /// Whether [`Member::evaluate`] has anything to do.
     pub fn has_work(&self) -> bool {
         // Ticks take care of the parked requests that are due later.
         let is_deposed = || !self.core.is_leader() || self.core.is_transferring();
-        let has_parked_work = self.machine.parked_due().is_some_and(|due| due == 0 || is_deposed());
+        let has_parked_work = self.machine.next_parked_deadline().is_some_and(|due| due == 0 || is_deposed());
         (self.queue.is_ready() || self.background_check_due || has_parked_work) && self.accepts_requests()
     }
 
@@ -105,7 +105,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if check_background {
             self.queue_background_work(now, clock);
         }
-        if !self.queue.is_ready() && self.machine.parked_due().is_none_or(|due| due > now) {
+        if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
         }
         let (snapshot, start, cpu_start) = (self.snapshot()?, host.now_us(), host.cpu_time_us());
@@ -174,7 +174,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, _)| (ticket, Err(error.clone()))));
-        let detail = "the leader lost a batch that the waiting request depended on; nothing was written";
+        let detail = "the request depended on a batch that the leader lost; nothing was written";
         self.reject_parked(&Error::new(ErrorCode::NotLeader, detail));
     }
 

@@ -27,10 +27,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.replicated > self.core.log().truncated().0
     }
 
-    /// Whether a member that has just been opened may have history from its previous run. [`Member::holds_history`]
-    /// reports that only after the first flush.
-    pub(in crate::replica) fn may_have_inherited_history(&self) -> bool {
-        self.config.history.millis > 0 && self.machine.position().index > self.core.log().truncated().0
+    /// Whether the log may contain history. Unlike [`Member::holds_history`], this includes history from the
+    /// previous run, which is not known until the first flush.
+    pub(in crate::replica) fn may_hold_history(&self) -> bool {
+        let has_applied_entries = self.machine.position().index > self.core.log().truncated().0;
+        self.holds_history() || self.flushed == 0 && self.config.history.millis > 0 && has_applied_entries
     }
 
     /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as

@@ -93,7 +93,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.snapshot = None;
         self.state = self.config.with_memtable(self.generations.activate(built));
         let former = std::mem::replace(&mut self.machine, M::load(&*self.state, &self.machine_config)?);
-        self.machine.succeed(&former);
+        self.machine.inherit_local_state(&former);
         if self.machine.position() != at {
             let found = self.machine.position();
             let detail =

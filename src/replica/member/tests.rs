@@ -204,7 +204,8 @@ fn slow_index_delays_writes_without_blocking_the_member() {
     thread_local! {
         static DRAINS: RefCell<Vec<Box<dyn FnOnce() + Send>>> = RefCell::default();
     }
-    for slow in [&[1][..], &[2, 3]] {
+    for (slow, does_drain) in [(&[1][..], true), (&[2, 3], true), (&[1], false), (&[2, 3], false)] {
+        DRAINS.take();
         let mut group = Group::configured(3, |config| match slow.contains(&config.id) {
             true => MemberConfig {
                 memtable_bytes: 2000,
@@ -224,9 +225,12 @@ fn slow_index_delays_writes_without_blocking_the_member() {
         };
         let delayed = (1..2000).find(is_delayed).expect("a write should be delayed");
 
-        (0..50).for_each(|_| group.tick());
+        (1..MAX_THROTTLED_TICKS).for_each(|_| group.tick());
         assert!(group.response(delayed).is_none());
-        DRAINS.take().into_iter().for_each(|drain| drain());
+        // The write must complete eventually even if the background task never runs.
+        if does_drain {
+            DRAINS.take().into_iter().for_each(|drain| drain());
+        }
         group.ticks_until(|group| group.response(delayed).is_some());
         assert!(matches!(group.response(delayed), Some(Ok(_))));
         assert_eq!(group.members[&1].core().term(), term);
@@ -293,7 +297,7 @@ fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
         group.tick();
     }
     assert!(group.lease(1) <= isolated + LEASE_MS);
-    assert!(!group.is_leader(1), "check-quorum");
+    assert!(!group.is_leader(1), "a leader without a quorum should step down");
     assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::NotLeader);
     assert_eq!(group.reads.len(), 1);
 }
@@ -343,7 +347,7 @@ fn shutdown_transfers_leadership_even_to_a_learner() {
         let now = group.now;
         group.members.get_mut(&1).unwrap().leave(now);
         group.settle();
-        group.ticks_until(|group| group.members[&1].has_left(group.now) && !group.is_leader(1));
+        group.ticks_until(|group| group.members[&1].can_shut_down(group.now) && !group.is_leader(1));
         // The group no longer needs member 1.
         group.isolated.insert(1);
         group.ticks_until(|group| {
@@ -394,7 +398,7 @@ fn batch_without_effects_skips_the_log_only_under_the_lease() {
 }
 
 #[test]
-fn only_the_commit_of_a_large_entry_is_broadcast() {
+fn commit_index_is_broadcast_only_for_large_entries() {
     let mut group = Group::converged(3);
     for (ticket, size, lag) in [(1, 64 << 10, 0), (2, 10, 1)] {
         group.submit(1, ticket, Request::Put("A".into(), vec![0; size]));
