@@ -1,15 +1,18 @@
 //! `catstore delete --prefix PREFIX`: deletes all keys that start with a prefix.
 
-use super::options::ClientArgs;
+use super::options::{ClientArgs, DatabaseArgs};
 use super::{output, text};
 use crate::error::{Error, ErrorCode, Result};
+use std::ffi::OsStr;
 
 /// Prints the keys that [`delete`] would delete, one per line.
-pub(super) fn dry_run(client: &ClientArgs, prefix: &[u8]) -> Result<()> {
-    check_prefix(prefix)?;
+pub(super) fn dry_run(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr) -> Result<()> {
+    let prefix = stored_prefix(database, prefix)?;
     let mut count = 0;
-    for listed in client.connect()?.scan(prefix) {
-        output::write((text::escape(&listed?.key.0) + "\n").as_bytes())?;
+    for listed in client.connect()?.scan(&prefix) {
+        let key = listed?.key.0;
+        let name = key.get(database.prefix_len()..).unwrap_or_default();
+        output::write((text::escape(name) + "\n").as_bytes())?;
         count += 1;
     }
     output::eprint_if_terminal(format!("{} would be deleted", text::pluralize(count, "key")));
@@ -17,21 +20,37 @@ pub(super) fn dry_run(client: &ClientArgs, prefix: &[u8]) -> Result<()> {
 }
 
 /// Prompts for confirmation unless `is_confirmed` is set, deletes the keys, and prints how many were deleted.
-pub(super) fn delete(client: &ClientArgs, prefix: &[u8], is_confirmed: bool) -> Result<()> {
-    check_prefix(prefix)?;
+pub(super) fn delete(
+    client: &ClientArgs,
+    database: DatabaseArgs,
+    prefix: &OsStr,
+    is_confirmed: bool,
+) -> Result<()> {
+    let prefix = stored_prefix(database, prefix)?;
     let client = client.connect()?;
     if !is_confirmed {
-        let question = format!("Delete every key that starts with `{}`?", text::escape(prefix));
+        let scope = match database.db {
+            0 => String::new(),
+            db => format!(" in database {db}"),
+        };
+        let name = text::escape(&prefix[database.prefix_len()..]);
+        let question = format!("Delete every key{scope} that starts with `{name}`?");
         output::confirm("delete --prefix", &question)?;
     }
-    let count = client.delete_prefix(prefix)?;
+    let count = client.delete_prefix(&prefix)?;
     output::write(format!("deleted {}\n", text::pluralize(count, "key")).as_bytes())
 }
 
-fn check_prefix(prefix: &[u8]) -> Result<()> {
-    if prefix.is_empty() {
-        return Err(Error::new(ErrorCode::Usage, "the prefix is empty; nothing was deleted")
-            .hint("to delete all keys, run `catstore clear --all`"));
+/// Returns the stored form of `prefix`, which must not be empty.
+fn stored_prefix(database: DatabaseArgs, prefix: &OsStr) -> Result<Vec<u8>> {
+    if !prefix.is_empty() {
+        return Ok(database.prefix(prefix));
     }
-    Ok(())
+    let hint = match database.db {
+        0 => "to delete all keys in all databases, run `catstore clear --all`".to_owned(),
+        db => {
+            format!("to delete all keys in this database, run `redis-cli -n {db} flushdb` against any node")
+        }
+    };
+    Err(Error::new(ErrorCode::Usage, "the prefix is empty; nothing was deleted").hint(hint))
 }

@@ -49,7 +49,7 @@ pub struct ClientArgs {
 pub struct DatabaseArgs {
     /// Redis database, 0 to 15
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_database)]
-    db: u8,
+    pub db: u8,
 }
 
 impl DatabaseArgs {
@@ -88,7 +88,7 @@ pub struct NodeArgs {
     /// Credentials.
     #[command(flatten)]
     pub token: AuthArgs,
-    /// PEM certificate; makes the node accept only TLS. Reloaded when the file changes
+    /// PEM certificate file, which is reloaded when it changes. If set, the node accepts only TLS connections
     #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
     /// PEM private key for --tls-cert
@@ -105,7 +105,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "N", env = "CATSTORE_THREADS")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=512))]
     pub threads: Option<u16>,
-    /// Cache size [default: 1/8 of the machine's or cgroup's memory, at most 4GiB]
+    /// Size of the row cache [default: 1/8 of the machine's or cgroup's memory, at most 4GiB]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_CACHE", value_parser = parse_size)]
     pub cache: Option<usize>,
     /// Log format; json writes one object per line to standard error
@@ -167,7 +167,7 @@ impl NodeArgs {
         let data = explicit.or_else(|| default_data_dir(role, port)).ok_or_else(|| {
             Error::new(
                 ErrorCode::Usage,
-                "there is no default data directory for port 0 or without a home directory",
+                "there is no default data directory when the port is 0 or the home directory is unknown",
             )
             .hint("specify one with --data DIR")
         })?;
@@ -232,7 +232,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Parses the number of a Redis database.
 pub fn parse_database(text: &str) -> Result<u8, String> {
     let database = text.parse().ok().filter(|database| *database < DATABASE_COUNT);
-    database.ok_or_else(|| "databases are 0 to 15".to_owned())
+    database.ok_or_else(|| "the database must be 0 to 15".to_owned())
 }
 
 /// Returns the raw bytes of an argument. Keys and values do not have to be UTF-8.

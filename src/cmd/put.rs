@@ -72,7 +72,7 @@ pub struct DeleteArgs {
     /// Key to delete
     #[arg(value_name = "KEY", required_unless_present = "prefix")]
     key: Option<OsString>,
-    /// Delete every key that starts with this prefix; not atomic
+    /// Delete every key that starts with this prefix; the deletion is not atomic
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "if_version"])]
     prefix: Option<OsString>,
     /// With --prefix, print the keys instead of deleting them
@@ -102,9 +102,9 @@ impl ConditionArgs {
 impl DeleteArgs {
     /// Deletes the key, or the keys with the prefix.
     pub fn run(self) -> Result<()> {
-        match self.prefix.as_deref().map(|prefix| self.database.key(prefix)) {
-            Some(prefix) if self.dry_run => delete_prefix::dry_run(&self.client, &prefix),
-            Some(prefix) => delete_prefix::delete(&self.client, &prefix, self.yes),
+        match &self.prefix {
+            Some(prefix) if self.dry_run => delete_prefix::dry_run(&self.client, self.database, prefix),
+            Some(prefix) => delete_prefix::delete(&self.client, self.database, prefix, self.yes),
             None => self.delete_key(self.key.as_deref().unwrap_or_default()),
         }
     }

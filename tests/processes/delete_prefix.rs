@@ -64,6 +64,9 @@ fn cli_requires_confirmation_and_library_counts_all_pages() {
     for key in ["a/1", "a/2\n", "b"] {
         cluster.master.put(key, "x").assert_status(201);
     }
+    cluster.run(&["put", "a/other", "x", "--db", "1"]).assert_exit(0);
+    let in_database = cluster.run(&["delete", "--prefix", "a/", "--db", "1", "--dry-run"]).assert_exit(0);
+    assert_eq!(in_database.text(), "a/other\n");
     assert_eq!(
         cluster.run(&["delete", "--prefix", "a/", "--dry-run"]).assert_exit(0).text(),
         "a/1\na/2\\n\n"
