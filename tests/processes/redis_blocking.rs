@@ -117,7 +117,7 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
         let (mut client, mut jobs) = (Redis::connect(port).unwrap(), Vec::new());
         loop {
             let was_stopped = stop.load(Ordering::Relaxed);
-            match client.query("BLPOP queue 1").unwrap() {
+            match client.query("BLPOP queue 3").unwrap() {
                 Value::Array(mut reply) => jobs.push(reply.remove(1)),
                 Value::Nil if was_stopped => return jobs,
                 reply => assert_eq!(reply, Value::Nil),
@@ -138,6 +138,9 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     let (acknowledged, popped) = std::thread::scope(|scope| {
         let (producer, consumers) = (scope.spawn(produce), [(); 8].map(|()| scope.spawn(consume)));
         for _ in 0..4 {
+            // Let each leader serve the clients. Back-to-back elections are one long outage to them, and a blocking
+            // command fails if an outage lasts much longer than its timeout.
+            group.wait_stable_under_load();
             sleep_ms(500);
             let leader = group.wait_stable_under_load();
             group.workers[leader].kill_and_restart();
