@@ -612,6 +612,8 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
             if sys.counts.contains_key("clear") || sys.now >= sys.ttls_valid_until => {}
         (code, _) if code.is_unavailable() || code.is_misdirected() || code.is_data_in_transit() => {}
         (ErrorCode::NoWorkers, _) => {}
+        // A process whose disk has hit an injected crash can serve another request before it is stopped.
+        (ErrorCode::Io, _) if error.to_string().ends_with(": crashed") => {}
         _ => sys.fail(format!("{transaction:?} failed with {:?}: {error}", error.code())),
     }
 }

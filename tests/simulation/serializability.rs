@@ -1,11 +1,11 @@
 //! Checks that a history of multi-key transactions is strictly serializable.
 //!
-//! The keyspace is treated as one object, which makes this a linearizability check: the search of Wing and Gong
-//! (1993) with the memoization of Lowe (2017), as in `linearizability`. Besides real time, an order must respect
-//! the order within each pipeline.
+//! The keyspace is treated as one object, which makes this a linearizability check. Like `linearizability`, it
+//! uses the search algorithm of Wing and Gong (1993) with the memoization of Lowe (2017). A valid serial order must
+//! respect both real-time order and the order within each pipeline.
 //!
-//! The search tries transactions in the order in which the simulator saw them execute. That makes it nearly
-//! linear for a correct history, but has no influence on which orders are accepted.
+//! The search tries transactions in the order in which the simulator saw them execute. This makes the running
+//! time nearly linear for a correct history, but does not affect which orders are accepted.
 
 use crate::collection_model::is_timeout;
 use crate::model::Model;
@@ -13,7 +13,7 @@ use catstore::kv::{Outcome, Transaction};
 use foldhash::HashSet;
 use std::hash::BuildHasher;
 
-/// Bounds the search. A correct history takes little more than one step per operation.
+/// The maximum number of search steps. A correct history takes little more than one step per operation.
 const MAX_STEPS: usize = 500_000;
 
 /// A transaction that took effect atomically.
@@ -36,7 +36,7 @@ pub enum Rejection {
     /// No serial order exists.
     Violation(String),
     /// The search reached [`MAX_STEPS`], so a serial order may or may not exist.
-    GaveUp(String),
+    Inconclusive(String),
 }
 
 impl std::fmt::Display for Rejection {
@@ -45,7 +45,7 @@ impl std::fmt::Display for Rejection {
             Rejection::Violation(detail) => {
                 write!(formatter, "no serial order explains the history; {detail}")
             }
-            Rejection::GaveUp(detail) => {
+            Rejection::Inconclusive(detail) => {
                 write!(formatter, "inconclusive: the checker gave up after {MAX_STEPS} steps; {detail}")
             }
         }
@@ -59,22 +59,26 @@ struct Search<'a> {
     history: &'a [Operation],
     /// Positions in the history, by invocation time.
     by_invocation: Vec<usize>,
+    /// The lowest hint in each suffix of `by_invocation`, including the empty one.
+    lowest_hints: Vec<u64>,
     is_done: Vec<bool>,
     /// From this time on, any key with a TTL may have expired.
     ttls_valid_until: u64,
+    /// Whether to assume first that a key whose TTL has elapsed has expired, rather than that it still exists.
+    prefers_expiry: bool,
     hasher: foldhash::quality::FixedState,
 }
 
 /// A node of the search tree.
 struct Level {
     state: Model,
-    /// The operation that led here.
+    /// The operation that was chosen to reach this node.
     chosen: Option<usize>,
     /// The XOR of the hashes of all chosen operations.
     done_hash: u64,
-    /// The operations that were invoked before any unordered one returned, sorted by hint.
+    /// The operations that may come next, sorted by hint. Each was invoked before any remaining operation returned.
     candidates: Vec<usize>,
-    /// The length of the prefix of [`Search::by_invocation`] that has become candidates.
+    /// The number of leading entries of [`Search::by_invocation`] that have been added to the candidates.
     admitted: usize,
     /// How many of the candidates have been expanded into `moves`.
     expanded: usize,
@@ -84,13 +88,28 @@ struct Level {
 /// Searches for a serial order of `history` that explains every outcome. Keys may expire early only after
 /// `ttls_valid_until`.
 pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejection> {
+    // A wrong guess about expiry may not be contradicted until hundreds of operations later, which is too far to
+    // backtrack. The opposite guess then finds the order directly.
+    match search(history, ttls_valid_until, false) {
+        Err(Rejection::Inconclusive(_)) => search(history, ttls_valid_until, true),
+        verdict => verdict,
+    }
+}
+
+fn search(history: &[Operation], ttls_valid_until: u64, prefers_expiry: bool) -> Result<(), Rejection> {
     let mut by_invocation: Vec<usize> = (0..history.len()).collect();
     by_invocation.sort_by_key(|position| history[*position].invoked);
+    let mut lowest_hints = vec![u64::MAX; history.len() + 1];
+    for (rank, position) in by_invocation.iter().enumerate().rev() {
+        lowest_hints[rank] = lowest_hints[rank + 1].min(history[*position].hint);
+    }
     let mut search = Search {
         history,
         by_invocation,
+        lowest_hints,
         is_done: vec![false; history.len()],
         ttls_valid_until,
+        prefers_expiry,
         hasher: Default::default(),
     };
     let mut levels = vec![search.level(Model::default(), None, 0, Vec::new(), 0)];
@@ -120,7 +139,7 @@ pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejecti
     let (depth, state, candidates) = deepest;
     let detail =
         format!("after {depth} transactions, none of these fits:\n{}", search.describe(&state, &candidates));
-    Err(if levels.is_empty() { Rejection::Violation(detail) } else { Rejection::GaveUp(detail) })
+    Err(if levels.is_empty() { Rejection::Violation(detail) } else { Rejection::Inconclusive(detail) })
 }
 
 impl Search<'_> {
@@ -141,18 +160,23 @@ impl Search<'_> {
             candidates.push(position);
             admitted += 1;
         }
-        candidates.sort_by_key(|position| self.history[*position].hint);
+        // An operation that never returned can wait for those that were executed before it but are not candidates
+        // yet. If they never returned either, choosing it too early would not be noticed until the end of the history.
+        candidates.sort_by_key(|position| {
+            let Operation { returned, hint, .. } = self.history[*position];
+            (returned == u64::MAX && hint > self.lowest_hints[admitted], hint)
+        });
         let mut level =
             Level { state, chosen, done_hash, candidates, admitted, expanded: 0, moves: Vec::new() };
         // A read that leaves the state unchanged can always be ordered next, so skip the alternatives.
-        let is_free = |position: &&usize| {
+        let is_ready_noop = |position: &&usize| {
             let Operation { transaction, outcome, invoked, .. } = &self.history[**position];
             (transaction.is_read_only() || is_timeout(transaction, outcome)) && self.is_ready(**position) && {
                 let mut state = level.state.clone();
                 state.execute(transaction, outcome, *invoked) && state == level.state
             }
         };
-        if let Some(&position) = level.candidates.iter().find(is_free) {
+        if let Some(&position) = level.candidates.iter().find(is_ready_noop) {
             level.moves.push((position, level.state.clone()));
             level.expanded = level.candidates.len();
         }
@@ -174,7 +198,13 @@ impl Search<'_> {
             let Operation { transaction, outcome, invoked, returned, .. } = &self.history[position];
             let latest = if *returned < self.ttls_valid_until { *returned } else { u64::MAX };
             let expirable = level.state.expirable_keys(transaction, latest);
-            for subset in (0..1usize << expirable.len()).rev() {
+            let mut first_subset = 0;
+            if self.prefers_expiry {
+                let due = level.state.expirable_keys(transaction, *invoked);
+                let bits = expirable.iter().enumerate().filter(|(_, number)| due.contains(number));
+                first_subset = bits.map(|(bit, _)| 1 << bit).sum();
+            }
+            for subset in (0..1usize << expirable.len()).rev().map(|subset| subset ^ first_subset) {
                 let mut state = level.state.clone();
                 let expired = expirable.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1);
                 expired.for_each(|(_, number)| state.expire(*number));
@@ -212,7 +242,7 @@ mod tests {
         }
     }
 
-    /// Shadows the function under test, and requires a conclusive verdict.
+    /// Calls the function under test and asserts that its verdict is conclusive.
     fn check(history: &[Operation]) -> Result<(), Rejection> {
         super::check(history, u64::MAX).inspect_err(|error| assert!(matches!(error, Rejection::Violation(_))))
     }
@@ -226,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_read_sees_all_of_a_write_or_nothing() {
+    fn concurrent_read_never_sees_a_partial_write() {
         let verdicts = [0, 1, 2].map(|count| check(&[set_both((0, 9)), count_both(count, (1, 2))]).is_ok());
         assert_eq!(verdicts, [true, false, true]);
     }

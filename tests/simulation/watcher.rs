@@ -1,6 +1,7 @@
-//! Watchers: the counterpart of the router's asynchronous watch code, around the production feed and merge.
+//! Simulated watchers. This module stands in for the router's asynchronous watch code, and drives the production
+//! feed and merge logic.
 //!
-//! A watcher lists the keys, follows their changes, and often reconnects to another node with nothing but its
+//! A watcher lists the keys, follows their changes, and often reconnects to another node using only its
 //! cursor. It reads each group's changes from random members, and some batches arrive late or twice.
 //! `change_history` checks every event.
 //!
@@ -28,8 +29,9 @@ const CLUSTER: &str = "c";
 static KEY: LazyLock<CursorKey> = LazyLock::new(|| CursorKey::new(&Secret::default()));
 /// The prefix of each watcher.
 const PREFIXES: [&str; 3] = ["", "", "{b}"];
-/// The number of steps in which a watcher must catch up with a quiescent cluster.
-const FINAL_STEPS: usize = 300;
+/// The number of steps within which a watcher must catch up with a quiescent cluster. A step reads only a few
+/// entries, and a watcher can be more than a thousand entries behind.
+const FINAL_STEPS: usize = 3000;
 
 type Checked<T = ()> = Result<T, String>;
 
@@ -44,10 +46,10 @@ struct Gather {
 }
 
 enum Phase {
-    /// Collects heads until two consecutive cuts agree.
+    /// Collecting the groups' log heads until two consecutive cuts agree.
     Starting(Option<Cut>),
     Listing(Merge, Listing),
-    /// Collects the cut at which the listing is complete.
+    /// Collecting the cut that marks the end of the initial listing.
     Syncing(Merge),
     Following(Merge),
 }
@@ -58,7 +60,7 @@ pub struct Watcher {
     random: SeededRng,
     filter: Filter,
     mirror: Mirror,
-    /// The changes that must precede `synced`, until it has arrived.
+    /// The changes that must be delivered before the `synced` event. Cleared when that event arrives.
     awaited: Option<Offsets>,
     /// The cursors of the last two events that the client received, in their text form.
     cursors: [Option<String>; 2],
@@ -70,12 +72,12 @@ pub struct Watcher {
     in_flight: BTreeMap<(u64, u32), Batch>,
     /// The time until which each group's replies are delayed.
     stalled_until: BTreeMap<u32, u64>,
-    /// The members that lack an entry, by group and log index.
+    /// The members that have already truncated a requested entry, by group and log index.
     truncated: BTreeMap<(u32, u64), BTreeSet<u64>>,
 }
 
 impl World {
-    /// Starts the watchers of `seed`.
+    /// Starts the watchers, and derives their random number generators from `seed`.
     pub fn start_watchers(&mut self, seed: u64) {
         if !watch_feed::has_watchers(self.sys.bug) {
             return;
@@ -101,7 +103,7 @@ impl World {
 
     fn run_watcher(&mut self, number: usize) {
         let (watcher, sys) = (&mut self.watchers[number], &mut self.sys);
-        let pause = watcher.disturb(sys, &self.workers).and_then(|pause| {
+        let pause = watcher.inject_faults(sys, &self.workers).and_then(|pause| {
             watcher.step(sys, &mut self.workers, false)?;
             Ok(pause)
         });
@@ -155,7 +157,7 @@ impl Watcher {
     }
 
     /// Reconnects if the serving node is down, and injects random faults. Returns the time until the next step.
-    fn disturb(&mut self, sys: &mut System, workers: &Nodes<Instrumented>) -> Checked<u64> {
+    fn inject_faults(&mut self, sys: &mut System, workers: &Nodes<Instrumented>) -> Checked<u64> {
         if workers.process(self.node).is_none() || (self.is_synced() && self.one_in(30)) {
             let nodes: Vec<u64> =
                 workers.0.keys().copied().filter(|id| workers.process(*id).is_some()).collect();
@@ -210,8 +212,8 @@ impl Watcher {
         self.truncated.clear();
     }
 
-    /// Does the serving node's next piece of work, and delivers the resulting events. If `is_final`, time
-    /// stands still and nothing is delayed.
+    /// Runs one step on the serving node and delivers the resulting events. If `is_final` is set, virtual time no
+    /// longer advances, so delays are ignored.
     fn step(&mut self, sys: &mut System, workers: &mut Nodes<Instrumented>, is_final: bool) -> Checked {
         let mut feed = Feed { sys, workers, reader: Endpoint::Worker(self.node), is_final };
         let (mut events, is_listing) = (Vec::new(), matches!(self.phase, Phase::Listing(..)));
@@ -220,7 +222,7 @@ impl Watcher {
             Phase::Listing(merge, mut listing) => match listing.query() {
                 Some(query) => {
                     let page = self.list(&mut feed, query)?;
-                    let keys = page.map_or(Vec::new(), |page| feed.pass_page(&mut listing, page));
+                    let keys = page.map_or(Vec::new(), |page| feed.filter_page(&mut listing, page));
                     events.extend(keys.into_iter().map(|key| merge.event(EventKind::Change(key))));
                     Phase::Listing(merge, listing)
                 }
@@ -296,7 +298,7 @@ impl Watcher {
         Ok(Phase::Listing(Merge::start(CLUSTER, &cut, true), Listing::new(cut, self.filter.clone(), true)))
     }
 
-    /// Returns a short page of the keys of all groups.
+    /// Lists a small page of keys, merged across all groups.
     fn list(&mut self, feed: &mut Feed<'_>, query: ListQuery) -> Checked<Option<Page>> {
         let query = ListQuery { limit: 2 + self.random.up_to(8), ..query };
         let Some(gather) = self.gather(feed, KeyspaceCommand::List(query))? else { return Ok(None) };
@@ -314,9 +316,10 @@ impl Watcher {
                 feed.sys.count("watched group removed");
                 let known = events.len();
                 merge.on_removed(group, events);
-                let last_as_owner = feed.sys.journal.lock().changes.group(group).last_as_owner;
+                let last_index_with_slots =
+                    feed.sys.journal.lock().changes.group(group).last_index_with_slots;
                 if let Need::Changes { from, .. } = need
-                    && from.index > last_as_owner
+                    && from.index > last_index_with_slots
                     && events[known..].iter().any(|event| matches!(event.kind, EventKind::Reset(_)))
                 {
                     return Err(format!(
@@ -343,9 +346,9 @@ impl Watcher {
                 }
                 Some(ReadOutcome::Truncated) => {
                     feed.sys.count("watch history missing on a member");
-                    let lacking = self.truncated.entry((group, from.index)).or_default();
-                    lacking.insert(member);
-                    if members.iter().all(|member| lacking.contains(member)) {
+                    let truncated_members = self.truncated.entry((group, from.index)).or_default();
+                    truncated_members.insert(member);
+                    if members.iter().all(|member| truncated_members.contains(member)) {
                         merge.reset(ResetReason::TooOld, events);
                     }
                 }
@@ -364,12 +367,12 @@ impl Watcher {
             merge.on_batch(group, batch, events);
             match events[known..].last().map(|event| &event.kind) {
                 Some(EventKind::Reset(ResetReason::Cleared)) if may_clear => {}
-                // A group that was removed while it seemed to have no slots may have had some in between.
+                // A group that was removed while it appeared to own no slots may have owned some in the meantime.
                 Some(EventKind::Reset(ResetReason::GroupRemoved))
                     if feed.workers.0.values().any(|node| feed.is_removed(node.group)) => {}
                 // A merge cannot resume from a position before the last time that a group owned no slots.
                 Some(EventKind::Reset(ResetReason::TooOld)) if feed.workers.groups().len() > 1 => {
-                    feed.sys.count("watch missed a group's earlier tenure");
+                    feed.sys.count("watch missed a group's earlier ownership period");
                 }
                 Some(EventKind::Reset(reason)) => {
                     return Err(format!("was reset by group {group}: {reason:?}"));
