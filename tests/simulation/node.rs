@@ -27,6 +27,9 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
+/// The true time at the start of a run, in Unix milliseconds.
+const EPOCH_MS: i64 = 1_700_000_000_000;
+
 /// A state machine that the simulator can host.
 pub trait SimMachine: StateMachine {
     /// Returns the endpoint of the member with this Raft ID.
@@ -59,7 +62,7 @@ pub struct Clock {
     since: u64,
     /// Clock speed in parts per million; 1,000,000 means no drift.
     rate: u64,
-    /// Error of the wall clock.
+    /// Offset of the wall clock from the true time.
     pub wall_offset_ms: i64,
 }
 
@@ -71,7 +74,7 @@ impl Clock {
 
     /// Returns the wall-clock time in Unix milliseconds.
     pub fn wall_ms(&self, now: u64) -> u64 {
-        (1_700_000_000_000 + (now / 1000) as i64 + self.wall_offset_ms) as u64
+        (EPOCH_MS + (now / 1000) as i64 + self.wall_offset_ms) as u64
     }
 }
 
@@ -98,22 +101,22 @@ pub struct Node<M: SimMachine> {
     pub slow_disk: (u64, u64),
     /// Log sizes in bytes that trigger a state flush and force log truncation.
     log_limits: (u64, u64),
-    /// Log metadata that the next start rolls back to, as if an injected bug had not synced it.
+    /// Log metadata to restore on the next start. Injected bugs use this to simulate a missing sync.
     unsynced: LogWrite,
-    /// The digest of the rows when they were last compared with those of other members.
+    /// The digest of this member's rows at the last comparison with the other members.
     compared_digest: u64,
 }
 
 /// Work queued for the next round.
 type Job<M> = Box<dyn FnOnce(&mut Process<M>, u64) -> Result<()>>;
 type RoundResult<M> = (Outputs<<M as StateMachine>::Response, MemoryBuilder>, Arc<Snapshot<M>>);
-/// A read that waits for a quorum to confirm the leader.
+/// A read that is waiting for a quorum to confirm leadership.
 type PendingRead<M> = Box<dyn FnOnce(&mut Node<M>, &mut System)>;
 
 /// A running process.
 pub struct Process<M: SimMachine> {
     pub member: Member<M, SegmentLog, MemoryGenerations>,
-    /// The identity in outgoing envelopes.
+    /// The sender identity attached to outgoing envelopes.
     pub sender: Sender,
     gate: Gate,
     jobs: Vec<Job<M>>,
@@ -359,8 +362,8 @@ impl<M: SimMachine> Node<M> {
         let before = bug_hooks::log_metadata(process.member.core().log());
         let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
         let elapsed = recorder.elapsed();
-        // This round's messages leave on time even if the node is paused now, so the status published before
-        // them must not be deferred either.
+        // This round's messages leave on time even if the node is paused now, so status updates that
+        // precede them must not be deferred either.
         let (id, generation) = (self.id, self.generation);
         for (at, status) in recorder.published {
             sys.after(at, move |world| {
@@ -459,14 +462,21 @@ impl<M: SimMachine> Node<M> {
         }
         if status.role == RaftRole::Leader
             && self.group != envelope::MASTERS
+            && process.member.machine().position().term == status.term
+        {
+            let clock = process.group_clock(self.clock.ms(sys.now));
+            sys.observe_clock_lag(self.group, (EPOCH_MS + (sys.now / 1000) as i64) - clock as i64);
+        }
+        if status.role == RaftRole::Leader
+            && self.group != envelope::MASTERS
             && sys.wrong_clocks.contains(&endpoint)
         {
             let membership = process.member.core().membership();
-            let is_trusted = |id: &u64| !sys.wrong_clocks.contains(&M::endpoint(*id));
-            // Every majority includes a correct clock unless the wrong ones form a majority themselves.
-            let trusted = membership.voters.iter().filter(|id| is_trusted(id)).count();
+            let has_correct_clock = |id: &u64| !sys.wrong_clocks.contains(&M::endpoint(*id));
+            // Every majority includes a correct clock unless the members with wrong clocks form a majority.
+            let correct_clocks = membership.voters.iter().filter(|id| has_correct_clock(id)).count();
             // An idle group adopts the wrong time, and a later restart mistakes the difference for downtime.
-            if 2 * trusted < membership.voters.len() || !process.member.machine().uses_clock() {
+            if 2 * correct_clocks < membership.voters.len() || !process.member.machine().uses_clock() {
                 sys.ttls_valid_until = sys.ttls_valid_until.min(sys.now);
             }
         }
@@ -583,7 +593,7 @@ impl<M: SimMachine> Node<M> {
         }
     }
 
-    /// Handles an error: restarts the process after an injected disk fault, and otherwise fails the seed.
+    /// Handles an error: restarts the process after an injected disk fault, and otherwise fails the simulation.
     pub fn handle_error(&mut self, sys: &mut System, action: &str, error: &Error) {
         if !self.disk.fault_triggered() {
             return sys.fail(format!("{:?} failed to {action}: {error}", self.endpoint()));
@@ -681,7 +691,8 @@ impl<M: SimMachine> Process<M> {
     }
 }
 
-/// Returns the production limits, or small ones that make requests heavy, split batches and fill the queue.
+/// Returns either the production limits or much smaller ones. With the smaller limits, ordinary requests count as
+/// heavy, batches are split, and the queue fills up.
 fn random_queue_limits(sys: &mut System) -> QueueLimits {
     if sys.one_in(2) {
         return QueueLimits::default();
@@ -708,7 +719,7 @@ fn catch_crash<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
 pub struct Nodes<M: SimMachine>(pub BTreeMap<u64, Node<M>>);
 
 impl<M: SimMachine> Nodes<M> {
-    /// Adds a node to a group and starts it with `rows`. With `bootstrap`, it is the only voter.
+    /// Adds a node to a group and starts it with `rows`. If `bootstrap` is set, the node is the only voter.
     pub fn add(
         &mut self,
         sys: &mut System,

@@ -46,20 +46,22 @@ pub struct System {
     pub failure: Option<String>,
     /// Members that have started or finished a round since the world last inspected them.
     pub changed: Vec<Endpoint>,
-    /// A member loses power after one in this many granted votes; 0 disables the fault.
+    /// After granting a vote, a member loses power with probability 1/N. A value of 0 disables this fault.
     pub power_loss_after_vote: u64,
     /// The settings of all workers.
     pub keyspace_config: kv::Config,
     /// How much of its log each member retains for watchers.
     pub history: HistoryLimits,
     pub journal: Arc<Mutex<Journal>>,
-    /// The blocking attempts whose cancellation has reached the worker, as (client, attempt) pairs.
+    /// The blocking requests whose cancellation has reached the worker, as (client, attempt) pairs.
     pub cancelled: BTreeSet<(u64, u64)>,
     /// The nodes whose wall clock has been wrong by more than a few seconds.
     pub wrong_clocks: BTreeSet<Endpoint>,
-    /// The time at which a group first relied only on wrong wall clocks. After that, keys and uploads may
-    /// expire early.
+    /// The time at which a group first relied only on wrong wall clocks, or mistook the lag of its clock for
+    /// downtime. After that, keys and uploads may expire early.
     pub ttls_valid_until: u64,
+    /// How many milliseconds each group's clock was behind the true time when it was last observed.
+    clock_lags: BTreeMap<u32, i64>,
     /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
     /// Hash of the first value passed to [`System::check_agreement`] for each kind, group, and index or term.
@@ -87,6 +89,7 @@ impl System {
             cancelled: BTreeSet::new(),
             wrong_clocks: BTreeSet::new(),
             ttls_valid_until: u64::MAX,
+            clock_lags: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             seen: Default::default(),
             queue: BTreeMap::new(),
@@ -125,6 +128,23 @@ impl System {
         }
     }
 
+    /// Records how far a leader's group clock is behind the true time.
+    ///
+    /// A leader that fails immediately after an outage can leave its successor with a clock that omits the outage.
+    /// If the whole group restarts before that clock has caught up, it jumps to the true time, and keys expire early.
+    /// This is a documented limitation. A jump beyond the true time is still an error.
+    pub fn observe_clock_lag(&mut self, group: u32, lag_ms: i64) {
+        /// Wall clocks that count as correct are off by less than this.
+        const MAX_WALL_CLOCK_ERROR_MS: i64 = 3000;
+        /// The model tolerates smaller jumps.
+        const MIN_JUMP_MS: i64 = 4000;
+        let previous = self.clock_lags.insert(group, lag_ms).unwrap_or(lag_ms);
+        if previous - lag_ms > MIN_JUMP_MS && lag_ms > -MAX_WALL_CLOCK_ERROR_MS {
+            self.count("lagging clock jumped forward");
+            self.ttls_valid_until = self.ttls_valid_until.min(self.now);
+        }
+    }
+
     /// Returns the highest version acknowledged or read in `group`.
     pub fn acknowledged(&self, group: u32) -> u64 {
         self.acknowledged.get(&group).copied().unwrap_or(0)
@@ -151,7 +171,7 @@ impl System {
         from.get(self.random.up_to(from.len().saturating_sub(1))).cloned()
     }
 
-    /// Decides the fate of a message. Returns one delay per delivery: none if it is lost, two if it is
+    /// Simulates sending a message. Returns one delay per delivery: none if the message is lost, and two if it is
     /// duplicated.
     pub fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<u64> {
         if from == to {
@@ -182,7 +202,7 @@ impl System {
 /// The active network faults.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// End time of each cut link. Links are directional.
+    /// The time at which each cut link is restored. Links are directional.
     cuts: BTreeMap<(Endpoint, Endpoint), u64>,
     /// Messages lost per thousand.
     pub loss_rate: u64,
