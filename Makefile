@@ -12,7 +12,7 @@ MEMBERS ?= 10000000
 DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
 TEST_BIN = $(CURDIR)/target/debug/catstore
 
-# The build that `install` and `deb` use, and its binary.
+# The build target that `install` and `deb` depend on, and the binary that it produces.
 RELEASE_BUILD = $(if $(filter 1,$(PGO)),build-pgo,build)
 CARGO_TARGET = $$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
 RELEASE_BIN = $(if $(filter 1,$(PGO)),target/pgo/catstore,$(CARGO_TARGET)/release/catstore)
@@ -142,7 +142,7 @@ torture: setup
 	TORTURE_MINUTES='$(TORTURE_MINUTES)' \
 	    $(CARGO) test --locked --release --test torture under_random_faults -- --ignored --nocapture
 
-# These three measure the release binary, so they use its allocator.
+# The next three targets measure resource usage, so they use the same allocator as the release binary.
 soak: setup
 	SOAK_MINUTES='$(SOAK_MINUTES)' \
 	    $(CARGO) test --locked --release --features jemalloc --test torture soak:: -- --ignored --nocapture
@@ -191,13 +191,16 @@ test-web-ui: build-test-binary
 	@scripts/setup web-ui
 	@"$$(scripts/install-python-tool playwright==1.66.1)/python" tests/page/page.py '$(TEST_BIN)' $(SCREENSHOT_DIR)
 
-# CATSTORE_BIN selects a binary instead of building one. The page is written even if a case fails.
-bench-scale: SECTIONS = keys groups
-bench bench-scale: $(if $(CATSTORE_BIN),,build)
+# Set CATSTORE_BIN to use an existing binary instead of building one. The report is written even if a benchmark
+# fails.
+bench: $(if $(CATSTORE_BIN),,build)
 	@scripts/setup bench
 	@CATSTORE_BIN="$${CATSTORE_BIN:-$${CARGO_TARGET_DIR:-target}/release/catstore}" \
 	    python3 -m benches.compare measure $(if $(QUICK),--quick) $(SECTIONS); \
 	status=$$?; [ $$status -gt 1 ] || $(MAKE) --no-print-directory bench-report || exit; exit $$status
+
+bench-scale:
+	@$(MAKE) --no-print-directory bench SECTIONS='$(or $(SECTIONS),keys groups)'
 
 bench-report:
 	@"$$(scripts/install-python-tool matplotlib==3.11.2)/python" -m benches.compare report $(if $(QUICK),--quick)

@@ -3,7 +3,7 @@
     sections.py      what is measured
     runner.py        interleaved rounds, and the JSON files that hold their results
     workloads.py     load generators, and the checks that their requests succeeded
-    servers.py       the configuration and life cycle of each server
+    servers.py       the configuration and lifecycle of each server
     resp.py          a minimal Redis protocol client
     system.py        processes, cgroups and resource usage
     results.py       medians of the saved results

@@ -1,4 +1,4 @@
-"""The command line. Run it from the repository root, as `python3 -m benches.compare`."""
+"""The command-line interface. Run it from the repository root, as `python3 -m benches.compare`."""
 
 import argparse
 import os
@@ -29,10 +29,10 @@ def parse_arguments():
         + "\nCATSTORE_BIN selects the binary (default: target/release/catstore).",
     )
     measure.add_argument("sections", nargs="*", metavar="SECTION", help="default: all except keys and groups")
-    report = commands.add_parser("report", help="write the page and its plots from the saved results")
+    report = commands.add_parser("report", help="write performance.md and its plots from the saved results")
     report.add_argument("--output", type=Path, help="directory (default: docs, or target/bench/quick with --quick)")
     for command in measure, report:
-        command.add_argument("--quick", action="store_true", help="a smoke test, kept in target/bench/quick")
+        command.add_argument("--quick", action="store_true", help="smoke test mode; uses target/bench/quick")
     arguments = parser.parse_args()
     for name in getattr(arguments, "sections", []):
         if name not in SECTIONS:
@@ -41,7 +41,7 @@ def parse_arguments():
 
 
 def stop(number, _frame):
-    """Unwinds the stack, which cleans up. Further signals must not interrupt that."""
+    """Raises `SystemExit` so that cleanup handlers run, and ignores further signals so that they can finish."""
     for other in STOP_SIGNALS:
         signal.signal(other, signal.SIG_IGN)
     log("interrupted; cleaning up")

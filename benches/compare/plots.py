@@ -1,4 +1,4 @@
-"""Draws the plots. Error bars span the slowest and the fastest round."""
+"""Draws the plots. Error bars range from the slowest round to the fastest."""
 
 import matplotlib
 from matplotlib.figure import Figure as Canvas
@@ -24,7 +24,7 @@ STYLE = {
     "axes.spines.top": False,
     "axes.spines.right": False,
     "legend.frameon": False,
-    # Keep text as text, and make the output reproducible.
+    # Do not convert text to paths, and make the output reproducible.
     "svg.fonttype": "none",
     "svg.hashsalt": "catstore",
 }
@@ -57,7 +57,7 @@ def _overview(results):
 
 
 def _line(axes, points, scale=1, **style):
-    """Draws `points`, a dictionary of figures by x. Missing figures are left out."""
+    """Draws a line through `points`, which maps x values to figures. Missing figures are skipped."""
     points = {x: figure for x, figure in points.items() if figure}
     if points:
         medians = [figure.median / scale for figure in points.values()]
@@ -67,7 +67,7 @@ def _line(axes, points, scale=1, **style):
 
 
 def _finish(axes, title, ticks, scale="log"):
-    """Labels a panel. `ticks` is a dictionary of labels by x."""
+    """Labels a panel. `ticks` maps x values to their labels."""
     axes.set_title(title, loc="left", fontweight="bold")
     axes.set_xscale(scale)
     axes.set_xticks(list(ticks), list(ticks.values()))
@@ -93,7 +93,7 @@ def _curves(results):
                 points = {x: case.figure(server) for x, case in cases.items()}
                 _line(axes, points, color=color, label=LABELS.get(server, server))
         _finish(by_size, f"{name}/s by value size", {size: label for label, size in VALUE_SIZES.items()})
-        _finish(by_connections, f"{name}/s by connections", {count: str(count) for count in connections})
+        _finish(by_connections, f"{name}/s by connection count", {count: str(count) for count in connections})
     canvas.legend(*by_size.get_legend_handles_labels(), loc="outside upper center", ncols=len(COLORS))
     canvas.supxlabel(FOOTNOTE, fontsize=8)
     return canvas
@@ -113,15 +113,15 @@ def _scale(results):
         _line(throughput, _by_column(results.case("keys", name)), color=color, label=name)
     _line(memory, _by_column(results.case("keys", "Memory per key"), "memory"), scale=MIB, color=COLORS["catstore"])
     key_counts = {count: EngFormatter(sep="")(count) for count in _by_column(results.case("keys", "Load"))}
-    _finish(throughput, "Requests/s by keys", key_counts)
-    _finish(memory, "Memory in MiB by keys", key_counts)
+    _finish(throughput, "Requests/s by key count", key_counts)
+    _finish(memory, "Memory in MiB by key count", key_counts)
     memory.yaxis.set_major_formatter("{x:,.0f}")
     group_counts = {}
     for case in results.cases("groups"):
         style = "-" if case.title.endswith("owner") else "--"
         _line(groups, _by_column(case), color=colors[case.title.split()[0]], linestyle=style, label=case.title)
         group_counts.update({int(column): column for column in case.columns})
-    _finish(groups, "Requests/s by groups", group_counts, scale="linear")
+    _finish(groups, "Requests/s by group count", group_counts, scale="linear")
     for axes in throughput, groups:
         if axes.has_data():
             axes.legend(fontsize=7, handlelength=3, ncols=2, loc="upper center", bbox_to_anchor=(0.5, -0.1))
@@ -136,7 +136,7 @@ PLOTS = {
 
 
 def write(results, directory):
-    """Saves the plots that have data, and returns the Markdown for each plot by name."""
+    """Saves the plots that have data, and returns a dictionary that maps each plot's name to its Markdown."""
     images = {}
     with matplotlib.rc_context(STYLE):
         for name, (draw, description) in PLOTS.items():

@@ -15,7 +15,7 @@ THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "mixe
 DURABLE_PEERS = "Redis", "Kvrocks", "etcd", "cp"
 # Smaller differences are within the noise of a shared machine.
 THROUGHPUT_LOSS, COST_LOSS = 0.95, 1.5
-# Above this share of a CPU, the single thread of the generator may have been the limit.
+# If the single-threaded load generator uses more than this fraction of a CPU, it may be the bottleneck.
 GENERATOR_SATURATED = 0.9
 
 
@@ -120,7 +120,7 @@ def _group_table(results):
 
 
 def _losses_of(case):
-    """Yields `(cause, description)` for each way in which an equally durable peer beats catstore."""
+    """Yields `(cause, description)` for each metric where a server with the same durability beats catstore."""
     title = case.title + ", with a memory limit" * (case.section == "disk")
     if case.failed("catstore"):
         yield "failures", title
@@ -131,9 +131,9 @@ def _losses_of(case):
             continue
         peer = (min if field == "rate" else max)(ratios, key=ratios.get)
         if field == "rate" and ratios[peer] < THROUGHPUT_LOSS:
-            yield cause, f"{title} ({ratios[peer]:.2f} of {peer})"
+            yield cause, f"{title} ({ratios[peer]:.2f}x {peer})"
         elif field != "rate" and ratios[peer] > COST_LOSS:
-            yield cause, f"{title} ({number(ratios[peer])} times {peer})"
+            yield cause, f"{title} ({number(ratios[peer])}x {peer})"
 
 
 def _losses(results):
@@ -173,7 +173,7 @@ def _placeholders(results):
         return Settings(**results.sections.get(name, {}).get("settings", {}))
 
     generators, disk = results.case("mixed", "Generators"), settings("disk")
-    warning = "**These figures come from a smoke test and mean nothing. Run `make bench` to replace them.**\n\n"
+    warning = "**These figures are from a smoke test and are not meaningful. Run `make bench` to replace them.**\n\n"
     return {
         "warning": warning if results.is_smoke_test else "",
         "date": _distinct(results, "date"),

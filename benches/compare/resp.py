@@ -48,9 +48,9 @@ def _read_reply(stream):
 def drive(port, scripts):
     """Runs each script on its own connection, with one request in flight, and returns the latencies in seconds.
 
-    A script is an iterator of `(request, (reply prefix, minimum reply length))`. Connections may share one. Any
-    other reply, such as an error or a missing key, raises `Failure`. The loop makes two system calls per request
-    and parses nothing, which keeps its cost close to that of redis-benchmark.
+    A script is an iterator of `(request, (reply prefix, minimum reply length))`. Connections may share a script.
+    An unexpected reply, such as an error or a nil for a missing key, raises `Failure`. The loop makes two system
+    calls per request and does not parse replies, which keeps its overhead close to redis-benchmark's.
     """
     clock, latencies, pending = time.perf_counter, [], {}
     with contextlib.ExitStack() as stack:

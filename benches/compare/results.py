@@ -1,10 +1,10 @@
-"""Reads the files that the runner saved, and reduces the rounds to medians."""
+"""Reads the files that the runner saved, and computes medians across rounds."""
 
 import json
 import statistics
 from dataclasses import dataclass
 
-# The workloads in the overview plot and the table of costs, as (section, case).
+# The workloads in the overview plot and the CPU and latency table, as (section, case).
 HEADLINES = [
     ("strings", "GET 100 B"),
     ("strings", "SET 100 B"),
@@ -19,7 +19,7 @@ HEADLINES = [
 
 @dataclass(frozen=True)
 class Figure:
-    """One quantity over all rounds."""
+    """The median, minimum and maximum of one metric across all rounds."""
 
     median: float
     low: float
@@ -33,7 +33,7 @@ class Figure:
 
 @dataclass(frozen=True)
 class Case:
-    """The samples of one workload, by column."""
+    """The samples of one workload, keyed by table column."""
 
     section: str
     title: str
@@ -61,7 +61,7 @@ class Case:
 
 
 class Results:
-    """The saved sections, by name. A section or case that has not been measured appears to be empty."""
+    """The saved sections, keyed by name. A section or case that has not been measured is treated as empty."""
 
     def __init__(self, directory, names):
         paths = {name: directory / f"{name}.json" for name in names}

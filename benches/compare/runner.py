@@ -19,7 +19,7 @@ from .system import CPUS, GIB, MIB, Failure, Process, proc_bytes, proc_field, ru
 
 @dataclass(frozen=True)
 class Settings:
-    """The size of a run."""
+    """Parameters that control the size and duration of a run."""
 
     quick: bool = False
     rounds: int = 3
@@ -31,7 +31,7 @@ class Settings:
     footprint_keys: int = 500_000
     key_counts: tuple = (100_000, 1_000_000, 10_000_000, 30_000_000)
     group_counts: tuple = (1, 2, 4, 8)
-    # Eight workers may use half of the machine. The rest is left for the generators.
+    # Together, eight workers may use half of the CPUs. The rest is left for the load generators.
     worker_cpu_share: float = min(1.0, CPUS / 16)
 
 
@@ -57,9 +57,10 @@ def _version(program):
 
 
 class Runner(contextlib.ExitStack):
-    """The context of one section. On exit, it stops the servers and removes their data and cgroups.
+    """A context manager for running one section. On exit, it stops the servers and removes their data and cgroups.
 
-    In the saved file, `cases[TITLE]["samples"][COLUMN]` has one sample per round, or ends with an `error`.
+    In the saved file, `cases[TITLE]["samples"][COLUMN]` has one sample per round. If a round fails, the list ends
+    with an `error` entry.
     """
 
     def __init__(self, section, settings, results_dir):
@@ -67,7 +68,7 @@ class Runner(contextlib.ExitStack):
         self.settings, self.failed = settings, False
         self._path, self._numbers = results_dir / f"{section}.json", itertools.count()
         results_dir.mkdir(parents=True, exist_ok=True)
-        # Not in /tmp, which may be a RAM disk.
+        # Avoid /tmp, which may be a RAM disk.
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=results_dir)))
         memory = proc_bytes("/proc/meminfo", "MemTotal") / GIB
         model = proc_field("/proc/cpuinfo", "model name") or platform.machine()
@@ -81,7 +82,7 @@ class Runner(contextlib.ExitStack):
         }
 
     def start(self, kind, **options):
-        """Starts a server of the given class, which runs until the section ends."""
+        """Starts a server of the given class. The server runs until the section ends."""
         server = self.enter_context(kind(self.directory / str(next(self._numbers)), **options))
         version = _version(server.processes[0].command[0])
         self._results["servers"][server.label] = {"version": version, "options": server.options}
@@ -93,10 +94,10 @@ class Runner(contextlib.ExitStack):
             server.settle(timeout=10)
 
     def rounds(self, title, cause, measurements):
-        """Calls each function in `measurements`, a dictionary by column, once per round, and saves the samples.
+        """Runs each measurement once per round and saves the samples.
 
-        `cause` names the entry of explanations.md that applies if catstore loses. A measurement that fails is
-        recorded as such and not repeated.
+        `measurements` maps column names to functions. `cause` names the entry in explanations.md that applies if
+        catstore loses. If a measurement fails, its error is recorded and it is skipped in the remaining rounds.
         """
         columns, samples = list(measurements), {column: [] for column in measurements}
         for number in range(self.settings.rounds):
@@ -114,7 +115,7 @@ class Runner(contextlib.ExitStack):
         self.record(title, cause, samples)
 
     def compare(self, title, cause, contenders, duration=1):
-        """Measures pairs of a server and a workload. `duration` is a multiple of the usual one."""
+        """Measures each `(server, workload)` pair. `duration` is a multiplier for the default measurement time."""
         seconds = duration * self.settings.seconds
         self.rounds(title, cause, {server.name: Throughput(server, load, seconds) for server, load in contenders})
 
@@ -138,7 +139,8 @@ def _summary(samples):
 class Throughput:
     """Measures a workload for about `seconds` per call.
 
-    redis-benchmark takes a number of requests, not a duration, so each run is sized from the previous one.
+    redis-benchmark takes a number of requests, not a duration, so the request count for each run is estimated from
+    the throughput of the previous run.
     """
 
     def __init__(self, server, workload, seconds):

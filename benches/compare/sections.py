@@ -56,7 +56,7 @@ def connections(runner):
 
 
 def replicas(runner):
-    """Three replicas, through the leader, a follower and a master."""
+    """Three replicas, accessed through the leader, a follower or a master."""
     catstore, etcd, redis = runner.start(Catstore, replicas=3), runner.start(Etcd, members=3), runner.start(Redis)
     data = Dataset(runner.settings.keys, 100)
     runner.load([catstore, redis], data)
@@ -97,7 +97,8 @@ def collections(runner):
         "EVAL with one INCR": ("EVAL", "return redis.call('INCR', KEYS[1])", 1, f"n:{number}"),
     }
     for title, command in writes.items():
-        runner.compare(title, "collection-writes", _same(RedisBenchmark(command, keys // 10), servers["GET"]))
+        cause = "small-writes" if command[0] == "EVAL" else "collection-writes"
+        runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers["GET"]))
     runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers["SET"]))
 
 
@@ -107,7 +108,7 @@ def mixed(runner):
     runner.load(servers["SET"], data)
     runner.compare("YCSB A: 50% reads, Zipfian", "small-writes", _same(Mix(data, 0.5), servers["SET"]))
     runner.compare("YCSB B: 95% reads, Zipfian", "reads", _same(Mix(data, 0.95), servers["SET"]))
-    # Shows whether the generator of these mixes keeps up with redis-benchmark.
+    # Check whether the built-in load generator, which runs these workloads, is as fast as redis-benchmark.
     redis = next(server for server in servers["GET"] if isinstance(server, Redis))
     generators = get_or_set("GET", data, [redis.view(name="redis-benchmark")])
     runner.compare("Generators", None, [*generators, (redis.view(name="built-in"), Mix(data, 1, skewed=False))])
@@ -128,7 +129,7 @@ def disk(runner):
 
 
 def files(runner):
-    """put-file and get -o, against cp. Every copy is synced."""
+    """put-file and get -o, compared with cp. Every copy is synced to disk."""
     catstore, size = runner.start(Catstore), runner.settings.file_size
     source, target, numbers = runner.directory / "source", runner.directory / "target", itertools.count()
     with open(source, "wb") as file:
@@ -148,7 +149,7 @@ def files(runner):
         return timed(lambda: run("cp", "--reflink=never", source, target))
 
     def upload():
-        # A new key each time, so that no garbage collection runs during the other measurements.
+        # Use a new key each time, so that no garbage collection runs during the other measurements.
         sample = timed(lambda: catstore.cli("put-file", f"file-{next(numbers)}", source))
         catstore.settle(timeout=2)
         return sample
@@ -186,7 +187,7 @@ def footprint(runner):
 
 
 def keys(runner):
-    """One worker, as it grows to 30 million keys."""
+    """A single worker with a data set that grows to 30 million keys."""
     catstore, loaded = runner.start(Catstore), 0
     empty_bytes = catstore.total(Process.memory_bytes)
     for count in runner.settings.key_counts:
@@ -204,7 +205,7 @@ def keys(runner):
 
 
 def groups(runner):
-    """One to eight groups, with each worker limited to a share of a CPU. Needs root."""
+    """One to eight groups, with each worker limited to a fraction of a CPU. Needs root."""
     data, clusters, cgroups = Dataset(runner.settings.keys // 10, 100), [], []
     for count in runner.settings.group_counts:
         cgroups += [runner.enter_context(Cgroup("cpu")) for _ in range(count)]

@@ -22,7 +22,7 @@ KVROCKS = shutil.which("kvrocks") or str(ROOT / "target/kvrocks/bin/kvrocks")
 
 @functools.cache
 def _random_pool():
-    """Values are cut from this, because generating each one would slow down loading."""
+    """Returns random bytes to slice values from. Generating each value separately would slow down loading."""
     return random.randbytes(16 * MIB)
 
 
@@ -43,7 +43,7 @@ class Dataset:
         return b"%b%012d" % (self.prefix.encode(), number)
 
     def batches(self, first, length):
-        """Yields the key numbers from `first` in batches, each with random bytes for its values."""
+        """Yields batches of up to `length` `(key number, random value)` pairs, starting at key number `first`."""
         pool, size = _random_pool(), self.size
         for start in range(first, self.keys, length):
             numbers = range(start, min(start + length, self.keys))
@@ -52,9 +52,9 @@ class Dataset:
 
 
 class Server:
-    """One or more processes. The context kills them and leaves their directory to the caller.
+    """A server made up of one or more processes, which are killed on exit. The caller must remove the directory.
 
-    `name` is the column of the results. `label` and `options` describe the configuration.
+    `name` is the server's column name in the results. `label` and `options` describe the configuration.
     """
 
     name = label = options = None
@@ -85,7 +85,7 @@ class Server:
         raise NotImplementedError
 
     def view(self, **attributes):
-        """Returns the same server with another `name` or `role`."""
+        """Returns a handle to the same server with a different `name` or `role`."""
         view = copy.copy(self)
         vars(view).update(attributes)
         return view
@@ -111,7 +111,7 @@ class Server:
         return resp.call(self.port, "GET", key)
 
     def load(self, data, first=0):
-        """Writes the keys from number `first`, with incompressible values."""
+        """Writes the keys of `data` with incompressible values, starting at key number `first`."""
         pair = b"$%d\r\n%b%%012d\r\n$%d\r\n%%b\r\n" % (len(data.key(0)), data.prefix.encode(), data.size)
 
         def requests():
@@ -122,7 +122,7 @@ class Server:
         resp.drive(self.port, [requests()] * 8)
 
     def total(self, quantity):
-        """Sums a method of `Process` over all processes."""
+        """Calls `quantity`, a `Process` method, on every process and returns the sum."""
         return sum(map(quantity, self.processes))
 
     def settle(self, timeout):
@@ -136,7 +136,7 @@ class Server:
         os.sync()
 
     def crash_and_restart(self, key):
-        """Kills the last process, and returns the seconds from restarting it until `key` is readable again."""
+        """Kills and restarts the last process. Returns the number of seconds until `key` is readable again."""
         value, process = self.get(key), self.processes[-1]
         if not value:
             raise Failure(f"{key!r} is missing")
@@ -148,7 +148,7 @@ class Server:
 
 
 class Catstore(Server):
-    """A master and `groups` groups, or one group of `replicas` workers. Worker N joins `cgroups[N]`."""
+    """A master with either `groups` groups or one group of `replicas` workers. Worker N runs in `cgroups[N]`."""
 
     name = label = "catstore"
     options = ""
@@ -167,7 +167,7 @@ class Catstore(Server):
             clone = ["--clone", 0] if 0 < index < self.replicas else []
             self.spawn([CATSTORE, "worker", port, *options, *clone], self.cgroups.get(index))
             self.wait_until("the worker is ready", lambda: resp.call(port, "GET", "absent") is None)
-        self.wait_until("all workers vote", lambda: self._voters() == len(self.worker_ports))
+        self.wait_until("all workers are voters", lambda: self._voters() == len(self.worker_ports))
         if self.groups > 1:
             self.cli("rebalance")
 
@@ -194,7 +194,7 @@ class Catstore(Server):
         return ports[0]
 
     def hash_tags(self):
-        """Returns, for each worker's port, a hash tag that its group owns."""
+        """Returns a dictionary that maps each worker's port to a hash tag owned by that worker's group."""
         ranges, tags = self.status()["slots"], {}
         for tag in (f"{{{number}}}" for number in range(1000)):
             slot = resp.call(self.master_port, "CLUSTER", "KEYSLOT", tag)
@@ -237,7 +237,7 @@ class Kvrocks(Standalone):
         super().__init__(directory)
         self.cgroup = cgroup
         if memory:
-            # Kvrocks does not adapt to a cgroup limit, and would be killed with its default sizes.
+            # Kvrocks does not adapt to a cgroup limit, and would be OOM-killed with its default buffer sizes.
             self.label = "Kvrocks with a memory limit"
             self.options += f" --rocksdb.block_cache_size {memory // 4 // MIB}"
             self.options += f" --rocksdb.write_buffer_size {memory // 16 // MIB}"

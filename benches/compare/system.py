@@ -15,7 +15,7 @@ KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 CPUS = len(os.sched_getaffinity(0))
 TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
-# Servers read options from the environment, which would make the published configuration wrong.
+# Drop the variables that servers read options from, so that the report shows the actual configuration.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("CATSTORE_", "ETCD_"))}
 
 # Ports below the ephemeral range cannot be taken by an outgoing connection while a server restarts.
@@ -27,7 +27,7 @@ class Failure(Exception):
 
 
 class Unsupported(Exception):
-    """This machine cannot run a section."""
+    """A benchmark section cannot run on this machine."""
 
 
 def free_port():
@@ -98,7 +98,7 @@ class Process:
     def start(self):
         command = self.command
         if self.cgroup:
-            # Join before exec, because servers size their caches from the limit at startup.
+            # Join the cgroup before exec, because servers size their caches based on its limit at startup.
             command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', self.cgroup.procs, *command]
         with open(self.log, "ab") as log:
             self.child = subprocess.Popen(
@@ -114,7 +114,7 @@ class Process:
 
     @property
     def pid(self):
-        """The process ID. Fails with the end of the log if the process has exited."""
+        """The process ID. If the process has exited, raises `Failure` with the tail of its log."""
         if self.child.poll() is not None:
             tail = self.log.read_text(errors="replace")[-500:]
             raise Failure(f"{self.command[0]} exited with status {self.child.returncode}: {tail}")
@@ -129,7 +129,7 @@ class Process:
         return proc_bytes(f"/proc/{self.pid}/status", "RssAnon")
 
     def read_bytes(self):
-        """Returns the bytes that the process has read from the disk, as opposed to the page cache."""
+        """Returns the number of bytes that the process has read from the disk, as opposed to the page cache."""
         return proc_bytes(f"/proc/{self.pid}/io", "read_bytes")
 
 
@@ -173,7 +173,7 @@ class Cgroup:
             self._write(swap, 0)
 
     def limit_cpu(self, share):
-        """Limits CPU time to a share of one CPU."""
+        """Limits CPU time to the given fraction of one CPU."""
         period_us = 50_000
         quota_us = round(share * period_us)
         if self.is_v1:

@@ -34,7 +34,7 @@ class Workload:
     pipeline = 1
 
     def prepare(self, server):
-        """Runs once before the measurements. Checks that reads will find their keys."""
+        """Called once before the measurements to ensure that the keys to be read exist."""
 
     def run(self, server, count):
         """Sends about `count` requests and returns a `Run`."""
@@ -57,9 +57,10 @@ def _p99(latencies):
 
 @dataclass(frozen=True)
 class RedisBenchmark(Workload):
-    """One command, in which `__rand_int__` is uniform below `keys`. redis-benchmark fails on an error reply.
+    """Sends one command repeatedly using redis-benchmark, which fails if it receives an error reply.
 
-    For a read, `reply_length` is the expected number of bytes or elements.
+    `__rand_int__` in the command is replaced with a uniformly random number less than `keys`. For a read,
+    `reply_length` is the expected number of bytes or elements.
     """
 
     command: tuple
@@ -99,7 +100,7 @@ class RedisBenchmark(Workload):
 
 @dataclass(frozen=True)
 class PerWorker(RedisBenchmark):
-    """Runs one redis-benchmark for each port in `key_prefixes`, with that prefix in front of the key."""
+    """Runs one redis-benchmark process for each port in `key_prefixes`, with that prefix in front of the key."""
 
     key_prefixes: dict = None
 
@@ -175,7 +176,7 @@ class Scripted(Workload):
     """A workload that redis-benchmark cannot express. All requests are encoded before the clock starts."""
 
     def scripts(self, count):
-        """Returns the argument of `resp.drive`."""
+        """Returns the scripts to pass to `resp.drive`."""
         raise NotImplementedError
 
     def run(self, server, count):
@@ -193,7 +194,7 @@ def _zipfian_weights(keys):
 
 @dataclass(frozen=True)
 class Mix(Scripted):
-    """Reads and overwrites. Skewed keys follow YCSB's Zipfian distribution, with a constant of 0.99."""
+    """A mix of reads and overwrites. If `skewed`, keys follow YCSB's Zipfian distribution (constant 0.99)."""
 
     data: Dataset
     read_share: float

@@ -22,7 +22,7 @@ pub struct Server {
     pub port: u16,
     /// The port and the process ID of each node. Idle watchers are spread over all of them.
     pub nodes: Vec<(u16, u32)>,
-    /// Puts random keys, none of which is watched.
+    /// The wrk script that writes random keys. None of these keys is watched.
     pub put_script: Script,
 }
 
@@ -68,7 +68,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Reads until `total` changes of [`HOT_KEY`] have arrived since the watch began.
+    /// Reads until `total` events for [`HOT_KEY`] have been received since the watch started.
     pub async fn receive(&mut self, total: usize) -> Result<()> {
         let mut buffer = [0; 16 << 10];
         while self.events < total {

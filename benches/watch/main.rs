@@ -82,7 +82,7 @@ fn main() -> Result<()> {
     let fan_out = idle / 10;
     // Measure memory first, and only once, because later watchers would reuse memory freed by earlier ones.
     add_row(&format!("Memory of {idle} idle watchers, MiB"), 1, &|server| bench.idle_memory(server, idle))?;
-    add_row(&format!("Write throughput with {idle} idle watchers, % of that without"), rounds, &|server| {
+    add_row(&format!("Write throughput with {idle} idle watchers, % of baseline"), rounds, &|server| {
         bench.relative_write_rate(server, idle)
     })?;
     add_row("Time from sending a put to receiving its event, p99, ms", rounds, &|server| {
@@ -111,7 +111,7 @@ fn env_number(variable: &str, default: usize) -> Result<usize> {
     }
 }
 
-/// Returns the median of at least one value.
+/// Returns the median of `values`, which must not be empty.
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     (values[(values.len() - 1) / 2] + values[values.len() / 2]) / 2.0
@@ -144,7 +144,7 @@ impl Bench {
         watchers.map(|(number, (port, _))| self.run(server.watch(*port, &format!("idle/{number}")))).collect()
     }
 
-    /// Returns the growth of the server's memory in MiB.
+    /// Opens `watchers` idle watches and returns the increase in the server's memory usage, in MiB.
     fn idle_memory(&self, server: &Server, watchers: usize) -> Result<f64> {
         let memory = || server.nodes.iter().map(|(_, pid)| anon_rss_bytes(*pid)).sum::<u64>();
         let before = memory();
@@ -155,7 +155,7 @@ impl Bench {
     /// Returns the write throughput with idle watchers, as a percentage of the throughput without them.
     fn relative_write_rate(&self, server: &Server, watchers: usize) -> Result<f64> {
         let measure = || server.put_script.run(server.port, self.seconds);
-        // The warm-up also lets the server notice that the watchers of the previous round are gone.
+        // Warm up. This also gives the server time to detect that the previous round's watchers have disconnected.
         measure()?;
         let without = measure()?;
         let _watches = self.watch_idle_keys(server, watchers)?;

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 /// The number of keys loaded per request. etcd allows at most 128 operations in a transaction.
 pub const BATCH: usize = 100;
 
-/// Returns key `number`. Consecutive keys share a hash tag, so that they can be loaded in batches.
+/// Returns the key with the given index. Consecutive keys share a hash tag, so they can be loaded in batches.
 pub fn key(number: usize) -> String {
     format!("{{{:05}}}-{number:08}", number / BATCH)
 }

@@ -10,9 +10,10 @@ use std::process::Command;
 
 const CONNECTIONS: usize = 50;
 
-/// Lua code that completes a script. The script defines `template`, a request that contains `placeholder`, and
-/// `random_key`. The template is split once, because formatting each request would take CPU time from the
-/// server. Every wrk thread has its own Lua state, and is seeded differently.
+/// Lua code that is appended to every script. The script must define `placeholder`, `random_key()`, and
+/// `template()`, which returns a request containing the placeholder. The template is split once, because
+/// formatting each request would take CPU time away from the server. Each wrk thread has its own Lua state and
+/// random seed.
 const REQUEST_LOOP: &str = "
 local threads, head, tail = 0
 function setup(thread) threads = threads + 1; thread:set('number', threads) end
@@ -69,7 +70,8 @@ impl Script {
         Ok(Script { path })
     }
 
-    /// Returns the requests per second. Fails on any non-2xx response, socket error, or ten-second timeout.
+    /// Runs wrk and returns the throughput in requests per second. Fails on any non-2xx response or socket error,
+    /// or if a request takes more than ten seconds.
     pub fn run(&self, port: u16, seconds: usize) -> Result<f64> {
         let output = Command::new("wrk")
             .args(["-t2", "--timeout=10s", &format!("-c{CONNECTIONS}"), &format!("-d{seconds}s"), "-s"])

@@ -5,7 +5,7 @@ use catstore::store::record::{Record, checksum, encode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    // Mutations rarely keep the checksum valid, so it is verified separately.
+    // Mutated inputs rarely have a valid checksum, so decode without verifying it and check it separately.
     let Ok(record) = Record::decode_unverified(bytes.to_vec()) else { return };
     let (meta, value) = (&record.meta, record.value());
     // Chunked and indirect records refer to data that is stored elsewhere.
@@ -14,7 +14,8 @@ fuzz_target!(|bytes: &[u8]| {
 
     let encoded = encode(meta, value);
     if meta.collection.is_some() {
-        // The counts are varints, which the decoder also accepts with padding.
+        // The counts are varints, and the decoder accepts padded varints, so re-encoding may produce different
+        // bytes.
         let decoded = Record::decode_unverified(encoded).expect("an encoded record can be decoded");
         assert_eq!((&decoded.meta, decoded.value()), (meta, value));
     } else {

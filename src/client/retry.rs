@@ -114,8 +114,9 @@ impl Client {
         request: &NodeRequest<'_>,
         parse: impl FnMut(NodeResponse) -> Result<T, AttemptError>,
     ) -> Result<T> {
-        let is_short = matches!(request.method, Method::GET | Method::HEAD) || target == Target::Masters;
-        let timeout = if is_short { self.timeout / 3 } else { self.timeout };
+        let uses_short_timeout =
+            matches!(request.method, Method::GET | Method::HEAD) || target == Target::Masters;
+        let timeout = if uses_short_timeout { self.timeout / 3 } else { self.timeout };
         let start = Instant::now();
         let attempts = Attempts {
             start,

@@ -52,7 +52,7 @@ impl Client {
             let key_type = key_type(&response);
             let content_type = response.header("Content-Type").filter(|_| key_type == KeyType::String);
             let (Some(size), Some(version)) = (size, response.parse_header("ETag")) else {
-                return Err(response.protocol_error("the response has no version or no length").into());
+                return Err(response.protocol_error("the response lacks a version or a length").into());
             };
             let stat = KeyStat {
                 key_type,

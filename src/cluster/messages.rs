@@ -244,7 +244,7 @@ pub struct HeartbeatRequest {
     /// Whether the reply may carry a [`TopologyDelta`] instead of the whole topology.
     #[serde(default)]
     pub accepts_delta: bool,
-    /// The [`HeartbeatReply::liveness_tag`] of the leaders and down workers that the worker remembers.
+    /// The [`HeartbeatReply::liveness_tag`] that identifies the worker's cached lists of leaders and down workers.
     #[serde(default)]
     pub liveness_tag: Option<u64>,
 }
@@ -252,14 +252,15 @@ pub struct HeartbeatRequest {
 /// A master's reply to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// Identifies the contents of `leaders` and `down`. If it equals the tag in the request, they are left empty.
+    /// Identifies the contents of `leaders` and `down`. If it equals the tag in the request, both fields are left
+    /// empty.
     #[serde(default)]
     pub liveness_tag: Option<u64>,
     /// Set if the master does not recognize the run ID. The worker must register again.
     pub must_register: bool,
     /// The current topology, if the worker's is older.
     pub topology: Option<Topology>,
-    /// Replaces `topology` if the worker accepts a delta and this master can build one.
+    /// Sent instead of `topology` if the worker accepts a delta and this master can build one.
     #[serde(default)]
     pub topology_delta: Option<TopologyDelta>,
     /// The known leaders, by group ID.

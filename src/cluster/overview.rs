@@ -107,7 +107,7 @@ pub struct MasterStatusEntry {
     pub address: String,
     /// The path of the master's data directory.
     pub data: String,
-    /// Whether this master is the leader.
+    /// Whether the master is the leader.
     pub leader: bool,
     /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
     /// all masters.
@@ -218,12 +218,12 @@ fn describe_fault_tolerance(group: u32, members: &[&WorkerStatus], voters: &[u32
         _ if is_joint => "membership change in progress; a failure may make the group unavailable".to_owned(),
         (None, [], _) => "unknown: voters not reported yet".to_owned(),
         (None, _, Some(candidate)) => {
-            format!("unavailable: no quorum; restart the other members or run catstore promote {candidate}")
+            format!("unavailable: no quorum; restart the other members or run `catstore promote {candidate}`")
         }
         (None, _, None) => "unavailable: no quorum".to_owned(),
         (Some(_), [only], Some(candidate)) => format!(
             "single voter: if worker {only} fails, writes stop until it returns or you run \
-             catstore promote {candidate}"
+             `catstore promote {candidate}`"
         ),
         (Some(_), [only], None) => format!("not replicated: worker {only} holds the only replica"),
         (Some(0), _, _) => {
@@ -295,7 +295,7 @@ mod tests {
                 &["up", "up"],
                 &[0],
                 "single voter: if worker 0 fails, writes stop until it returns or you run \
-                 catstore promote 1",
+                 `catstore promote 1`",
             ),
             (
                 &["up", "copying"],
@@ -305,7 +305,7 @@ mod tests {
             (
                 &["down", "up"],
                 &[0],
-                "unavailable: no quorum; restart the other members or run catstore promote 1 \
+                "unavailable: no quorum; restart the other members or run `catstore promote 1` \
                  (worker 0 is down)",
             ),
             (&["up", "up", "up"], &[], "unknown: voters not reported yet"),

@@ -135,7 +135,7 @@ pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_c
     let owned = |candidate: &Candidate| counts.get(&candidate.group).copied().unwrap_or_default();
     let mut shares: BTreeMap<u32, u16> =
         candidates.iter().map(|candidate| (candidate.group, owned(candidate))).collect();
-    // Both sets refer to participants by position, which also breaks ties.
+    // `sources` and `targets` identify each participant by its index in `participants`, which also breaks ties.
     let source_rank =
         |position: usize, share: u16| (participants[position].draining && share > 0, share, position);
     let (mut sources, mut targets) = (BTreeSet::new(), BTreeSet::new());

@@ -153,7 +153,7 @@ impl SlotTable {
         self.slots_of(group).count()
     }
 
-    /// Returns the number of slots of each group that owns any.
+    /// Returns the number of slots that each group owns. Groups without slots are omitted.
     pub fn counts(&self) -> BTreeMap<u32, u16> {
         let mut counts = BTreeMap::new();
         for range in &self.ranges {

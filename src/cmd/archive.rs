@@ -305,7 +305,7 @@ pub fn read_entries(
         metadata.content_type += &encoding;
         let part = metadata.part.map(|part| (metadata.key.clone(), part.number));
         if unfinished.take() != part.clone().filter(|(_, number)| *number != 1) {
-            return Err(corrupt_archive(&format!("a part of a collection is missing before {name}")));
+            return Err(corrupt_archive(&format!("part of a collection is missing before {name}")));
         }
         if part.is_some() && size > MAX_PART_BYTES {
             return Err(corrupt_archive(&format!("{name} is too large for a part of a collection")));

@@ -4,7 +4,7 @@
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times.
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader, PartNumber};
-use super::loader::{Draft, Loader, Rejection};
+use super::loader::{Loader, PendingCollection, Rejection};
 use super::options::{ClientArgs, arg_bytes};
 use super::{get, import, output, progress, signals, text};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
@@ -43,7 +43,7 @@ const RESTORE_CONCURRENCY: usize = 32;
 /// Arguments of `catstore backup`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Archive to write, replaced atomically; omit it or use `-` for standard output
+    /// Archive to write; an existing file is replaced atomically. Omit it or use `-` for standard output
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// Back up only keys with this prefix, in every database
@@ -69,19 +69,19 @@ pub struct RestoreArgs {
     client: ClientArgs,
 }
 
-type Archive = ArchiveWriter<BufWriter<PacedFile>>;
+type Archive = ArchiveWriter<BufWriter<ThrottledFile>>;
 
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
 /// Every write is synced immediately, because one fsync of several gigabytes at the end would stall the Raft log of
 /// a worker on the same disk for seconds. After each write, the writer sleeps for as long as it took to produce and
 /// write that chunk, up to 50 ms.
-struct PacedFile {
+struct ThrottledFile {
     file: File,
     chunk_start: Instant,
 }
 
-impl Write for PacedFile {
+impl Write for ThrottledFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_all(bytes)?;
         match self.file.sync_data() {
@@ -130,7 +130,7 @@ impl Args {
     fn write(&self, file: File, can_truncate: bool, name: &str) -> Result<File> {
         let client = self.client.connect()?;
         lower_thread_priority();
-        let file = PacedFile { file, chunk_start: Instant::now() };
+        let file = ThrottledFile { file, chunk_start: Instant::now() };
         let (mut archive, mut retries) = (ArchiveWriter::new(BufWriter::with_capacity(1 << 20, file)), 0);
         let mut missing = SlotSet::all();
         while !missing.is_empty() {
@@ -473,7 +473,7 @@ impl RestoreArgs {
     /// keys skipped because they had expired.
     fn restore(&self, reader: impl Read, length: Option<u64>) -> Result<(ArchiveIndex, u64)> {
         let client = self.client.connect()?;
-        let (mut loader, mut draft) = (Loader::new(&client, &self.client)?, None);
+        let (mut loader, mut pending) = (Loader::new(&client, &self.client)?, None);
         let (sender, receiver) = sync_channel::<PendingPut>(RESTORE_CONCURRENCY);
         let (receiver, failed, done) = (Mutex::new(receiver), OnceLock::new(), AtomicU64::new(0));
         let rejected = AtomicU64::new(0);
@@ -511,18 +511,18 @@ impl RestoreArgs {
                 let key = self.target(&entry.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
                     expired += u64::from(entry.completes_key());
-                    draft.take().into_iter().for_each(|draft| loader.abandon(draft));
+                    pending.take().into_iter().for_each(|pending| loader.abandon(pending));
                     return verify_entry(entry, value);
                 }
                 let content_type = archive::content_type(entry);
                 if let Some(part) = entry.part {
                     let page = read_page(entry, value)?;
                     if part.number == 1 {
-                        draft = Some(Draft::new(key, page.key_type));
+                        pending = Some(PendingCollection::new(key, page.key_type));
                     }
-                    draft.as_mut().map_or(Ok(()), |draft| loader.extend(draft, page.items))?;
-                    let Some(draft) = draft.take_if(|_| part.is_last) else { return Ok(()) };
-                    loader.finish(draft, entry.expires_at_ms)?;
+                    pending.as_mut().map_or(Ok(()), |pending| loader.extend(pending, page.items))?;
+                    let Some(pending) = pending.take_if(|_| part.is_last) else { return Ok(()) };
+                    loader.finish(pending, entry.expires_at_ms)?;
                     report_rejections(&mut loader);
                 } else if entry.size > MAX_BUFFERED_VALUE {
                     let mut file = tempfile::tempfile().map_err(read_error)?;
@@ -554,7 +554,7 @@ impl RestoreArgs {
             });
             drop(sender);
         });
-        draft.into_iter().for_each(|draft| loader.abandon(draft));
+        pending.into_iter().for_each(|pending| loader.abandon(pending));
         let flushed = loader.flush();
         report_rejections(&mut loader);
         done.fetch_add(loader.written, Relaxed);
@@ -614,7 +614,7 @@ fn parse_page(entry: &ArchiveEntry, json: &[u8]) -> Result<CollectionPage> {
     let page =
         serde_json::from_slice(json).ok().filter(|page: &CollectionPage| page.key_type != KeyType::String);
     page.ok_or_else(|| {
-        archive::corrupt_archive(&format!("a part of {} is malformed", text::escape(&entry.key)))
+        archive::corrupt_archive(&format!("part of {} is malformed", text::escape(&entry.key)))
     })
 }
 

@@ -18,7 +18,7 @@ pub struct Args {
     /// Key to read
     #[arg(value_name = "KEY")]
     key: OsString,
-    /// Write the value to this file, replacing it atomically; `-` is standard output
+    /// Write the value to this file, replacing it atomically; use `-` for standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Keep a partial download next to FILE, and continue from it on the next run
@@ -79,7 +79,7 @@ impl Args {
         if page.version != first_version {
             let key = text::escape(arg_bytes(&self.key));
             output::eprint_line(format!(
-                "{key} changed while it was read; elements may be missing or repeated"
+                "{key} changed while it was being read; elements may be missing or repeated"
             ));
         }
         Ok(())

@@ -43,7 +43,7 @@ pub struct Rejection {
 }
 
 /// A collection that is being written. Pass it to [`Loader::finish`] or [`Loader::abandon`].
-pub struct Draft {
+pub struct PendingCollection {
     key: Vec<u8>,
     key_type: KeyType,
     /// The items that have not been written yet, and their weight.
@@ -56,10 +56,18 @@ pub struct Draft {
     rejection: Option<String>,
 }
 
-impl Draft {
+impl PendingCollection {
     /// Starts an empty collection that will replace the stored key `key`.
-    pub fn new(key: Vec<u8>, key_type: KeyType) -> Draft {
-        Draft { key, key_type, items: Vec::new(), weight: 0, staging: None, length: 0, rejection: None }
+    pub fn new(key: Vec<u8>, key_type: KeyType) -> PendingCollection {
+        PendingCollection {
+            key,
+            key_type,
+            items: Vec::new(),
+            weight: 0,
+            staging: None,
+            length: 0,
+            rejection: None,
+        }
     }
 
     /// Returns whether the cluster has rejected a page, in which case further items are ignored.
@@ -164,7 +172,10 @@ impl<'a> Loader<'a> {
         expires_at_ms: Option<u64>,
     ) -> Result<()> {
         let (database, staging) = (split_database(&key).0, staging_name(&key));
-        let mut draft = Draft { staging: Some(staging.clone()), ..Draft::new(key, KeyType::String) };
+        let mut pending = PendingCollection {
+            staging: Some(staging.clone()),
+            ..PendingCollection::new(key, KeyType::String)
+        };
         for offset in (0..size).step_by(CHUNK_SIZE) {
             let mut piece = vec![0; (size - offset).min(CHUNK_SIZE as u64) as usize];
             let read = value.read_exact(&mut piece);
@@ -174,58 +185,58 @@ impl<'a> Loader<'a> {
                 command("SETRANGE", &staging).arg(offset).arg(piece).take(),
                 command("PEXPIRE", &staging).arg(STAGING_TTL_MS).take(),
             ];
-            draft.rejection = match self.execute(database, &commands)? {
+            pending.rejection = match self.execute(database, &commands)? {
                 Ok(replies) if offset > 0 && replies[0] == Value::Int(0) => Some(STAGING_KEY_LOST.to_owned()),
                 Ok(replies) => replies.iter().find_map(error_text),
                 Err(reason) => Some(reason),
             };
-            if draft.is_rejected() {
+            if pending.is_rejected() {
                 break;
             }
         }
-        self.finish(draft, expires_at_ms)
+        self.finish(pending, expires_at_ms)
     }
 
     /// Adds items to a collection.
-    pub fn extend(&mut self, draft: &mut Draft, items: Vec<Item>) -> Result<()> {
+    pub fn extend(&mut self, pending: &mut PendingCollection, items: Vec<Item>) -> Result<()> {
         for item in items {
-            if draft.weight >= BATCH_WEIGHT {
-                self.write_page(draft)?;
+            if pending.weight >= BATCH_WEIGHT {
+                self.write_page(pending)?;
             }
-            if draft.is_rejected() {
+            if pending.is_rejected() {
                 break;
             }
-            draft.weight += weight(&item);
-            draft.items.push(item);
+            pending.weight += weight(&item);
+            pending.items.push(item);
         }
         Ok(())
     }
 
-    /// Replaces the key of `draft` with the items that were added.
-    pub fn finish(&mut self, mut draft: Draft, expires_at_ms: Option<u64>) -> Result<()> {
-        if draft.staging.is_none() {
-            let contents = Contents::Collection(draft.key_type, draft.items);
-            return self.enqueue(SmallKey { key: draft.key, contents, expires_at_ms }, draft.weight);
+    /// Replaces the key of `pending` with the items that were added.
+    pub fn finish(&mut self, mut pending: PendingCollection, expires_at_ms: Option<u64>) -> Result<()> {
+        if pending.staging.is_none() {
+            let contents = Contents::Collection(pending.key_type, pending.items);
+            return self.enqueue(SmallKey { key: pending.key, contents, expires_at_ms }, pending.weight);
         }
-        self.write_page(&mut draft)?;
-        if !draft.is_rejected() {
-            draft.rejection = self.publish(&draft, expires_at_ms)?.err();
+        self.write_page(&mut pending)?;
+        if !pending.is_rejected() {
+            pending.rejection = self.publish(&pending, expires_at_ms)?.err();
         }
-        match draft.rejection.take() {
+        match pending.rejection.take() {
             None => self.written += 1,
             Some(reason) => {
-                self.rejections.push(Rejection { key: draft.key.clone(), reason });
-                self.abandon(draft);
+                self.rejections.push(Rejection { key: pending.key.clone(), reason });
+                self.abandon(pending);
             }
         }
         Ok(())
     }
 
-    /// Discards `draft` and leaves its key as it was.
-    pub fn abandon(&mut self, draft: Draft) {
-        if let Some(staging) = &draft.staging {
+    /// Discards `pending` and leaves its key as it was.
+    pub fn abandon(&mut self, pending: PendingCollection) {
+        if let Some(staging) = &pending.staging {
             // Errors are ignored, because the staging key will expire anyway.
-            let _ = self.attempt(split_database(&draft.key).0, &[command("DEL", staging)]);
+            let _ = self.attempt(split_database(&pending.key).0, &[command("DEL", staging)]);
         }
     }
 
@@ -256,8 +267,8 @@ impl<'a> Loader<'a> {
             ends.push(commands.len());
         }
         let replies = match self.attempt(database, &commands) {
-            // Retry only a single key as is. A larger batch may have timed out because of its size, so it is split
-            // below.
+            // Retry the batch unchanged only if it holds a single key. A larger batch may have timed out because of
+            // its size, so it is split below.
             Err(Failure::Transient(_)) if keys.len() == 1 => self.execute(database, &commands)?,
             Err(Failure::Transient(reason) | Failure::Rejected(reason)) => Err(reason),
             Err(Failure::Fatal(error)) => return Err(error),
@@ -293,36 +304,36 @@ impl<'a> Loader<'a> {
         if let Contents::Collection(..) = key.contents {
             let (database, name) = split_database(&key.key);
             reason += match self.execute(database, &[command("DEL", name)])? {
-                Ok(_) => "; the key does not exist in catstore now",
-                Err(_) => "; catstore may hold a part of the key",
+                Ok(_) => "; the key has been removed from catstore",
+                Err(_) => "; the key may have been partially written",
             };
         }
         self.rejections.push(Rejection { key: key.key.clone(), reason });
         Ok(())
     }
 
-    /// Moves the buffered items of `draft` to its staging key.
-    fn write_page(&mut self, draft: &mut Draft) -> Result<()> {
-        let items = std::mem::take(&mut draft.items);
-        draft.weight = 0;
-        if draft.is_rejected() || items.is_empty() {
+    /// Moves the buffered items of `pending` to its staging key.
+    fn write_page(&mut self, pending: &mut PendingCollection) -> Result<()> {
+        let items = std::mem::take(&mut pending.items);
+        pending.weight = 0;
+        if pending.is_rejected() || items.is_empty() {
             return Ok(());
         }
-        let is_first = draft.staging.is_none();
-        let staging = draft.staging.get_or_insert_with(|| staging_name(&draft.key)).clone();
+        let is_first = pending.staging.is_none();
+        let staging = pending.staging.get_or_insert_with(|| staging_name(&pending.key)).clone();
         let mut commands = Vec::new();
         match is_first {
-            true => reset(&staging, draft.key_type, &mut commands),
+            true => reset(&staging, pending.key_type, &mut commands),
             false => commands.push(command("EXISTS", &staging)),
         }
-        add_items(&staging, draft.key_type, &items, &mut commands);
+        add_items(&staging, pending.key_type, &items, &mut commands);
         commands.push(command("PEXPIRE", &staging).arg(STAGING_TTL_MS).take());
         let added = items.iter().filter(|item| item.is_element()).count() as u64;
-        draft.length += added;
+        pending.length += added;
 
-        let (database, deadline) = (split_database(&draft.key).0, Instant::now() + RETRY_TIMEOUT);
+        let (database, deadline) = (split_database(&pending.key).0, Instant::now() + RETRY_TIMEOUT);
         let mut is_retry = false;
-        draft.rejection = loop {
+        pending.rejection = loop {
             match self.attempt(database, &commands) {
                 Ok(replies) if !is_first && replies.first() == Some(&Value::Int(0)) => {
                     break Some(STAGING_KEY_LOST.to_owned());
@@ -335,7 +346,7 @@ impl<'a> Loader<'a> {
                 Err(Failure::Fatal(error)) => return Err(error),
                 Err(Failure::Transient(reason)) => pause(deadline, &reason)?,
             }
-            if added > 0 && self.has_length(draft, &staging)? == Some(true) {
+            if added > 0 && self.has_length(pending, &staging)? == Some(true) {
                 break None;
             }
             is_retry = true;
@@ -345,19 +356,23 @@ impl<'a> Loader<'a> {
 
     /// Returns whether the length of the staging key equals the number of elements sent, or `None` if writes to
     /// this type are idempotent and need no check.
-    fn has_length(&mut self, draft: &Draft, staging: &[u8]) -> Result<Option<bool>> {
-        let Some(length) = draft.length_command(staging) else { return Ok(None) };
+    fn has_length(&mut self, pending: &PendingCollection, staging: &[u8]) -> Result<Option<bool>> {
+        let Some(length) = pending.length_command(staging) else { return Ok(None) };
         // Including a write ensures that the read is ordered after any earlier attempt that is still in the log.
         let commands = [command("PEXPIRE", staging).arg(STAGING_TTL_MS).take(), length];
-        let replies = self.execute(split_database(&draft.key).0, &commands)?;
-        Ok(Some(replies.is_ok_and(|replies| replies.last() == Some(&Value::Int(draft.length as i64)))))
+        let replies = self.execute(split_database(&pending.key).0, &commands)?;
+        Ok(Some(replies.is_ok_and(|replies| replies.last() == Some(&Value::Int(pending.length as i64)))))
     }
 
-    /// Renames the staging key of `draft` to its final name. The inner error is the reason for a rejection.
-    fn publish(&mut self, draft: &Draft, expires_at_ms: Option<u64>) -> Result<Result<(), String>> {
+    /// Renames the staging key of `pending` to its final name. The inner error is the reason for a rejection.
+    fn publish(
+        &mut self,
+        pending: &PendingCollection,
+        expires_at_ms: Option<u64>,
+    ) -> Result<Result<(), String>> {
         let ((database, name), staging) =
-            (split_database(&draft.key), draft.staging.as_deref().unwrap_or_default());
-        if self.has_length(draft, staging)? == Some(false) {
+            (split_database(&pending.key), pending.staging.as_deref().unwrap_or_default());
+        if self.has_length(pending, staging)? == Some(false) {
             return Ok(Err("a write was repeated during a failover; try again".to_owned()));
         }
         let set_ttl = match expires_at_ms {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
 pub struct ClearArgs {
-    /// Group to clear; a group has the index of the worker that created it
+    /// Group to clear, identified by the index of the worker that created it
     #[arg(value_name = "IDX", required_unless_present = "all", conflicts_with = "all")]
     index: Option<u32>,
     /// Clear all groups
@@ -40,13 +40,13 @@ impl ClearArgs {
             }
             let groups: Vec<String> = cleared.iter().map(u32::to_string).collect();
             let detail = format!(
-                "the outcome is partial: cleared group {}, then failed ({}); \
+                "partial outcome: some groups ({}) were cleared before an error occurred ({}); \
                  other groups may still hold keys",
                 groups.join(", "),
                 error.code().as_str()
             );
             Error::new(ErrorCode::UnknownOutcome, detail)
-                .hint("check catstore status, then run the command again")
+                .hint("check `catstore status`, then run the command again")
         })
     }
 
@@ -89,7 +89,7 @@ pub struct CloseArgs {
     #[arg(value_name = "IDX", required_unless_present = "master")]
     index: Option<u32>,
     /// With IDX, the address of the cluster. Without IDX, the master to close or open; ADDR is optional if
-    /// there is only one
+    /// there is only one master
     #[arg(long, value_name = "ADDR,…", num_args = 0..=1)]
     master: Option<Option<String>>,
     #[command(flatten)]
@@ -134,7 +134,7 @@ fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
 /// Arguments of `catstore promote`.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
-    /// Worker whose replica the group restarts from
+    /// Worker whose replica is used to restart the group
     #[arg(value_name = "IDX")]
     index: u32,
     /// Perform the promotion instead of only reporting what may be lost
@@ -164,8 +164,8 @@ impl PromoteArgs {
         let plan = client.promote(index, false)?;
         if plan.incarnation.is_none() && !self.accept_data_loss {
             let error = Error::new(ErrorCode::Conflict, data_loss_warning(&plan)).hint(format!(
-                "nothing was changed: restart a lost voter if possible (see catstore status), or run \
-                 catstore promote {index} --accept-data-loss"
+                "nothing was changed: restart a lost voter if possible (see `catstore status`), or run \
+                 `catstore promote {index} --accept-data-loss`"
             ));
             if self.json {
                 output::write_json(&PromotionPreview {

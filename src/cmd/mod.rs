@@ -75,7 +75,7 @@ pub enum CliCommand {
     /// Print the value of a key
     ///
     /// A collection is printed with one element per line: a value, a field and its value, a member and its
-    /// score, or an entry ID and its fields. Columns are separated by tabs, and escaped as in `list`.
+    /// score, or an entry ID and its fields. Columns are separated by tabs and escaped as in `catstore list`.
     Get(get::Args),
     /// Show the type, size, version and TTL of a key
     Stat(stat::Args),
@@ -83,15 +83,16 @@ pub enum CliCommand {
     Delete(put::DeleteArgs),
     /// List keys in byte order
     ///
-    /// Prints a table on a terminal, and otherwise the key, size, version and type separated by tabs. Backslashes,
-    /// control characters and invalid UTF-8 are escaped as `\\`, `\n` and `\x00`.
+    /// Prints a table if the output is a terminal. Otherwise, prints the key, size, version and type, separated
+    /// by tabs. Backslashes, control characters and invalid UTF-8 are escaped as `\\`, `\n` and `\x00`.
     List(list::Args),
     /// Print changes to keys as they happen
     ///
-    /// Prints the event (put, delete or expire), key, version, type and, with --values, the value, separated by tabs
-    /// and escaped as in `list`. With --initial, `synced` follows the existing keys.
-    /// Reconnects to any node without missing a change. If changes were missed anyway, for example because of
-    /// `clear`, prints `reset`. It then lists the keys again if --initial is set, and fails otherwise.
+    /// Prints the event (put, delete or expire), key, version, type and, with --values, the value, separated by
+    /// tabs and escaped as in `catstore list`. With --initial, the existing keys are printed first, followed by
+    /// a `synced` event. If the connection is lost, the watch resumes on any available node without missing a
+    /// change. If it cannot continue, for example after `catstore clear`, the command fails. With --initial, it
+    /// prints `reset` and lists the keys again instead.
     Watch(watch::Args),
     /// Delete every key in a group, or in all groups
     Clear(maintenance::ClearArgs),
@@ -118,14 +119,14 @@ pub enum CliCommand {
     Restore(backup::RestoreArgs),
     /// Copy the keys of a Redis server
     ///
-    /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces keys that
-    /// exist. The copy is not a snapshot, so stop the writers first. Keys that cannot be imported are reported on
-    /// standard error, and the exit code is then 4.
+    /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces existing keys
+    /// with the same names. The copy is not a snapshot, so stop all writes to the Redis server first. Keys that
+    /// cannot be imported are reported on standard error, and the exit code is then 4.
     Import(import::Args),
     /// Measure the throughput and latency of a cluster
     ///
-    /// Creates --keys temporary keys, reads and writes them for --seconds, and deletes them. Latency is
-    /// measured from the time a request was scheduled until its response is complete.
+    /// Creates temporary keys (see --keys), reads and writes them for the duration set by --seconds, and then
+    /// deletes them. Latency is measured from the time a request is scheduled until its response is complete.
     Bench(bench::Args),
     /// Run a temporary cluster with sample data
     Demo(demo::Args),

@@ -28,31 +28,32 @@ pub struct MasterArgs {
     /// Replace this lost master; the new master gets its own address and index
     #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
     replace: Option<u32>,
-    /// Target group size: a new worker without --clone joins the first group with fewer members.
-    /// Cluster-wide; use the same value on every master [default: 1]
+    /// Target group size. A new worker started without --clone joins the first group with fewer than N members.
+    /// Applies to the whole cluster, so use the same value on every master [default: 1]
     #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// Transfer a node's vote to a live learner after it has been down this long. Cluster-wide [default: 10m]
+    /// Replace a voter with a live learner after the voter has been down this long. Applies to the whole
+    /// cluster [default: 10m]
     #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
     dead_after: Option<Duration>,
-    /// After losing the data of all masters, rebuild the topology from these workers and the others they
-    /// know. Shows the result and prompts for confirmation
+    /// If the data of all masters is lost, rebuild the topology from these workers and any other workers that
+    /// they know about. Shows the result and prompts for confirmation
     #[arg(long, value_name = "ADDR,…", env = "CATSTORE_RECOVER", conflicts_with = "join")]
     #[arg(value_delimiter = ',', value_parser = parse_address)]
     recover: Vec<String>,
     /// Skip the confirmation prompt of --recover
     #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
     yes: bool,
-    /// Move slots only on `catstore rebalance` or `catstore drain`. Cluster-wide
+    /// Move slots only when you run `catstore rebalance` or `catstore drain`. Applies to the whole cluster
     #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
     no_rebalance: bool,
-    /// Maximum migration bandwidth per group, in bytes per second. Cluster-wide [default: half of the
-    /// achievable rate]
+    /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half
+    /// of the achievable rate]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
     move_rate: Option<usize>,
     /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
-    /// transaction per group, which is not atomic. Cluster-wide [default: reject]
+    /// transaction per group, which is not atomic. Applies to the whole cluster [default: reject]
     #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
     #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
     cross_group_multi: Option<String>,
@@ -76,7 +77,7 @@ pub struct WorkerArgs {
     /// Replace this lost worker in its group; the new worker gets its own index
     #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
     replace: Option<u32>,
-    /// Allow --replace when no replica of the group remains; the group restarts empty
+    /// Allow --replace when no replica of the group remains; the group restarts with no data
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", requires = "replace")]
     #[arg(value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,

@@ -48,7 +48,7 @@ pub struct Connection {
 impl Connection {
     /// Connects to `address` (`host:port`), with TLS if `ca` is given.
     pub fn open(address: &str, ca: Option<&Arc<CaBundle>>) -> io::Result<Connection> {
-        let mut result = Err(io::Error::other("the host name has no address"));
+        let mut result = Err(io::Error::other("the host name did not resolve to any address"));
         for candidate in address.to_socket_addrs()? {
             result = result.or_else(|_| TcpStream::connect_timeout(&candidate, CONNECT_TIMEOUT));
         }

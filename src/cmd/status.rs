@@ -269,7 +269,7 @@ fn worker_notes(worker: &WorkerStatus) -> String {
         }
         if report.unrecoverable_values > 0 {
             text += &format!(
-                "worker {index} has {unrecoverable} with no intact replica: run catstore verify {index}\n"
+                "worker {index} has {unrecoverable} with no intact replica: run `catstore verify {index}`\n"
             );
         }
     }
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(
             worker_notes(&worker),
             "worker 1 repaired 1 corrupt value from other replicas\n\
-             worker 1 has 2 corrupt values with no intact replica: run catstore verify 1\n"
+             worker 1 has 2 corrupt values with no intact replica: run `catstore verify 1`\n"
         );
     }
 

@@ -28,11 +28,11 @@ pub struct Args {
     /// Restrict the new token to keys with this prefix
     #[arg(long = "for", value_name = "PREFIX", requires = "role")]
     prefix: Option<OsString>,
-    /// Write the new token to this new file, with mode 0600, instead of printing it
+    /// Write the token to a new file with mode 0600 instead of printing it
     #[arg(short, long, value_name = "CLIENT_FILE", requires = "role")]
     output: Option<PathBuf>,
-    /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address, signed by
-    /// catstore-ca.pem
+    /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address. The certificates
+    /// are signed by the CA in catstore-ca.pem
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
     #[arg(value_parser = parse_host)]
     tls: Vec<String>,
@@ -45,7 +45,7 @@ impl Args {
         if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty() || is_admin) {
             return Err(Error::new(
                 ErrorCode::Usage,
-                "--for requires a non-empty prefix and the role read or write",
+                "--for requires a non-empty prefix and the read or write role",
             ));
         }
         if !self.file.exists() {

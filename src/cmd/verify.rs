@@ -147,7 +147,7 @@ fn verify_dir(data: &Path) -> Result<Report> {
         _ => "see docs/operations.md for how to replace a lost master".to_owned(),
     };
     let repair_hint = format!(
-        "start or open worker {index} and run catstore verify {index} to repair it, or {replace_hint}"
+        "start or open worker {index} and run `catstore verify {index}` to repair it, or {replace_hint}"
     );
     let outcome = match (corruption, stats) {
         (Some(corruption), _) => Err(Error::new(ErrorCode::Corrupt, corruption.as_str()).hint(replace_hint)),

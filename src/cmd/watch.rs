@@ -23,7 +23,7 @@ pub struct Args {
     /// Resume after the event with this cursor, as printed by --json or --progress
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     since: Option<String>,
-    /// Print the existing keys first, and again after a reset
+    /// Print the existing keys first (unless resuming with --since), and again after a reset
     #[arg(long)]
     initial: bool,
     /// Include string values of up to 1 MiB

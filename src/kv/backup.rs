@@ -41,7 +41,7 @@ const PART_BYTES: u64 = 1 << 20;
 pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Result<BackupView> {
     let published = &snapshot.published;
     // The new owner of a frozen slot may already have accepted writes to it.
-    if published.awaits_slots() || published.migrations.freezes_any() {
+    if published.awaits_slots() || published.migrations.has_frozen_slots() {
         let detail = "slots of this group are being migrated or reassigned";
         return Err(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment"));
     }
@@ -243,7 +243,8 @@ pub fn read_chunk(bytes: &[u8]) -> Result<BackupChunk> {
     Ok(BackupChunk { rows, next: chunk.end.filter(has_more) })
 }
 
-/// Returns a position before all keys that start with `prefix`. Other keys may come in between.
+/// Returns a position before all keys that start with `prefix`. Other keys may lie between this position and
+/// the first matching key.
 pub fn before_keys(prefix: &[u8]) -> Vec<u8> {
     keys::record(prefix.split_last().map_or(prefix, |(_, shorter)| shorter))
 }

@@ -14,7 +14,8 @@ use crate::codec::Blob;
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
-/// Tells the leader to park a blocking command if no data is available. It must be the only command in its request.
+/// Tells the leader to park a blocking command if no data is available. The command must be the only one in its
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
     /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::Stop::Blocked).
@@ -37,7 +38,7 @@ pub(super) enum Interest {
 impl Interest {
     /// Returns whether waiters with this interest compete for the same elements, so that each element is delivered
     /// to only one waiter.
-    pub(super) fn is_competitive(&self) -> bool {
+    pub(super) fn consumes_elements(&self) -> bool {
         *self != Interest::Stream
     }
 }

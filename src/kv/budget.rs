@@ -75,7 +75,7 @@ impl<'a> Budget<'a> {
     }
 
     /// Records how much time was left when a script finished. This makes all scripts in a transaction share one
-    /// time limit, even though the budget's own clock runs slowly on a busy machine.
+    /// time limit, even though the budget's own clock discounts time that the thread spends waiting.
     pub(super) fn limit_remaining_us(&self, remaining_us: u64) {
         self.max_remaining_us.set(remaining_us);
     }

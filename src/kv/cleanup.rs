@@ -26,7 +26,7 @@ pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
         more |= collect_garbage(txn)?;
     }
     if more {
-        txn.instruct(Instruction::ContinueCleanup);
+        txn.push_instruction(Instruction::ContinueCleanup);
     }
     Ok(())
 }
@@ -48,7 +48,7 @@ impl Txn<'_> {
             }
         }
         // This also forces a log entry, which records the clock.
-        self.instruct(Instruction::AdvanceExpiryCursor(cursor.into()));
+        self.push_instruction(Instruction::AdvanceExpiryCursor(cursor.into()));
         Ok(more)
     }
 

@@ -450,7 +450,7 @@ impl<'k, S: State> Collection<'k, S> {
     pub(crate) fn destroy(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         // The counts in the stored header predate the changes made through this handle.
         if self.exists {
-            self.entry.forget_members();
+            self.entry.detach_members();
         }
         txn.delete(&self.entry, Change::Delete)?;
         txn.release_members(self.rows.slot, self.rows.meta)
@@ -502,7 +502,7 @@ enum Guards {
     Absent,
     Present,
     /// The guards have been the only remaining rows since this time on the group clock.
-    AloneSince(u64),
+    OnlyRemainingSince(u64),
 }
 
 impl Txn<'_> {
@@ -615,15 +615,15 @@ impl DroppedMembers {
             txn.request_compaction();
         }
         match self.guards {
-            Guards::Present => self.guards = Guards::AloneSince(txn.now()),
+            Guards::Present => self.guards = Guards::OnlyRemainingSince(txn.now()),
             // After a migration, the time is on the clock of another group, which may be ahead.
-            Guards::AloneSince(time) if txn.now().abs_diff(time) >= GUARD_RETENTION_MS => {
+            Guards::OnlyRemainingSince(time) if txn.now().abs_diff(time) >= GUARD_RETENTION_MS => {
                 for space in Space::ALL {
                     txn.delete_row(&keys::member(space, slot, id, &[]))?;
                 }
                 self.guards = Guards::Absent;
             }
-            Guards::Absent | Guards::AloneSince(_) => {}
+            Guards::Absent | Guards::OnlyRemainingSince(_) => {}
         }
         Ok(())
     }

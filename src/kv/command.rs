@@ -111,7 +111,7 @@ impl Command {
         }
     }
 
-    /// Splits a command whose keys are independent of each other into one command per key, in key order.
+    /// Splits a command whose keys are independent of each other into one command per key, preserving their order.
     pub fn scatter(&self) -> Option<(Vec<Command>, Gather)> {
         match self {
             Command::String(command) => command.gather().map(|gather| (command.split(), gather)),
@@ -190,7 +190,7 @@ pub enum Gather {
 }
 
 impl Gather {
-    /// Combines `replies`, which must be in key order. The first error among them becomes the result.
+    /// Combines `replies`, which must be in the same order as the keys. The first error becomes the result.
     pub fn merge(self, replies: impl IntoIterator<Item = Reply>) -> Reply {
         let (mut elements, mut sum) = (Vec::new(), 0);
         for reply in replies {

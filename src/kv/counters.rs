@@ -28,7 +28,7 @@ pub struct Counters {
     /// The number of records with a TTL.
     pub expiring: u64,
     /// The number of sessions.
-    pub requests: u64,
+    pub sessions: u64,
     /// The number of chunk sequences that do not belong to any key: unfinished uploads and garbage.
     pub unreferenced: u64,
     /// The approximate total size of the unreferenced chunks, in bytes.
@@ -82,7 +82,7 @@ impl Counters {
             keys,
             bytes,
             expiring,
-            requests,
+            sessions,
             unreferenced,
             unreferenced_bytes,
             session_clock,
@@ -95,7 +95,7 @@ impl Counters {
             keys,
             bytes,
             expiring,
-            requests,
+            sessions,
             unreferenced,
             unreferenced_bytes,
             session_clock,

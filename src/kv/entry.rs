@@ -16,7 +16,7 @@ pub(super) const FORMAT: u8 = 4;
 /// 16 MiB.
 pub(super) const MAX_BYTES: usize = 15 << 20;
 
-/// What a client observes when a record changes. Importing and purging records is not a change.
+/// What a client observes when a record changes. Importing or purging a record does not count as a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Change {
     Set,

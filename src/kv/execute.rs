@@ -83,7 +83,7 @@ impl Response {
                 self.results.push(Err(Error::new(ErrorCode::BadRequest, error.0)))
             }
             Err(Failure::NotOwner(slot)) => {
-                self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.given_to(slot) });
+                self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.new_owner_of(slot) });
             }
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),
             Err(failure @ (Failure::NeedsFullBudget | Failure::NeedsLog | Failure::Storage(_))) => {

@@ -17,7 +17,7 @@ use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
     Applied, BatchContext, DigestInstruction, Effect, Payload, Position, RequestClass, StateMachine, Ticket,
-    open_payload,
+    parse_payload,
 };
 use crate::store::state::{self, State, View};
 use crate::store::value_log::ValuePointer;
@@ -61,7 +61,7 @@ fn decode_slots(row: &[u8]) -> Result<SlotTable> {
 pub(super) fn migrating(slot: u16) -> Error {
     Error::new(
         ErrorCode::Migrating,
-        format!("slot {slot} is being migrated to another group; nothing was done"),
+        format!("slot {slot} is being migrated to another group; the request was not executed"),
     )
     .hint("retry in a moment")
 }
@@ -87,7 +87,7 @@ pub struct Published {
 impl Published {
     /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
     pub fn awaits_slots(&self) -> bool {
-        self.migrations.awaits(self.config.promoted_incarnation)
+        self.migrations.awaits_slots(self.config.promoted_incarnation)
     }
 
     /// Checks that the group knows which slots it owns.
@@ -99,7 +99,8 @@ impl Published {
         if !self.awaits_slots() {
             return Ok(());
         }
-        let detail = "this group is waiting for its slot assignment after a promotion; nothing was done";
+        let detail =
+            "this group is waiting for its slot assignment after a promotion; the request was not executed";
         Err(Error::new(ErrorCode::Migrating, detail)
             .hint("retry in a moment; if the error persists, check that a master is running"))
     }
@@ -114,7 +115,7 @@ impl Published {
         if self.slots.owner(slot).is_none() {
             return Err(Stop::NotOwner { slot, new_owner: None }.into_error());
         }
-        if self.migrations.freezes(slot) { Err(migrating(slot)) } else { Ok(()) }
+        if self.migrations.is_slot_frozen(slot) { Err(migrating(slot)) } else { Ok(()) }
     }
 }
 
@@ -184,8 +185,8 @@ impl StateMachine for Keyspace {
     }
 
     fn uses_clock(&self) -> bool {
-        let Counters { expiring, requests, unreferenced, .. } = self.applied.counters;
-        expiring > 0 || requests > 0 || unreferenced > 0 || self.applied.migrations.active_id().is_some()
+        let Counters { expiring, sessions, unreferenced, .. } = self.applied.counters;
+        expiring > 0 || sessions > 0 || unreferenced > 0 || self.applied.migrations.active_id().is_some()
     }
 
     fn classify(request: &Request) -> RequestClass {
@@ -220,8 +221,8 @@ impl StateMachine for Keyspace {
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let body =
-            if payload.bytes.is_empty() { &[][..] } else { open_payload(&payload.bytes, entry::FORMAT)?.1 };
-        let (before, was_frozen) = (self.applied.counters, self.applied.migrations.freezes_any());
+            if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
+        let (before, was_frozen) = (self.applied.counters, self.applied.migrations.has_frozen_slots());
         let mut rows = state::Batch::default();
         let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
         for item in entry::items(body) {
@@ -257,11 +258,11 @@ impl StateMachine for Keyspace {
             self.hints.deletions.raise_floor(self.applied.counters.version);
         }
         // Waiters are released if their slot is no longer served, or their consumer group is gone.
-        if cleared || slots_changed || !was_frozen && self.applied.migrations.freezes_any() {
+        if cleared || slots_changed || !was_frozen && self.applied.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
         // Reset the cursor if it may have skipped rows of slots that are now served, or may be ahead of the clock.
-        let unfrozen = was_frozen && !self.applied.migrations.freezes_any();
+        let unfrozen = was_frozen && !self.applied.migrations.has_frozen_slots();
         if slots_changed || unfrozen || self.clock() < before.clock {
             self.expiry_cursor = Blob::default();
         }
@@ -275,12 +276,12 @@ impl StateMachine for Keyspace {
     }
 
     fn due(&self, clock: u64) -> Option<Request> {
-        let Counters { expiring, requests, unreferenced, .. } = self.applied.counters;
+        let Counters { expiring, sessions, unreferenced, .. } = self.applied.counters;
         // The target of a migration converts expiry times using the source's logged clock.
         let interval =
             if expiring > 0 || unreferenced > 0 || self.applied.migrations.active_outgoing().is_some() {
                 CLEANUP_INTERVAL_MS
-            } else if requests > 0 {
+            } else if sessions > 0 {
                 SESSION_CLEANUP_INTERVAL_MS
             } else {
                 return None;
@@ -290,7 +291,7 @@ impl StateMachine for Keyspace {
         (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
     }
 
-    fn parked_due(&self) -> Option<u64> {
+    fn next_parked_deadline(&self) -> Option<u64> {
         self.hints.waiters.due()
     }
 
@@ -302,7 +303,7 @@ impl StateMachine for Keyspace {
         self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
     }
 
-    fn succeed(&mut self, former: &Keyspace) {
+    fn inherit_local_state(&mut self, former: &Keyspace) {
         self.applied.pins = former.applied.pins.clone();
     }
 

@@ -7,8 +7,8 @@
 //!
 //! The leader *evaluates* a transaction: it runs the commands against a [`Txn`], which collects row changes
 //! in an overlay on the applied state. The log entry carries those changes rather than the commands, so
-//! *applying* it only writes rows. Budgets, panics and corrupt values therefore fail one transaction on the
-//! leader and never stop a replica. This is CockroachDB's proposer-evaluated KV.
+//! *applying* it only writes rows. An exceeded budget, a panic or a corrupt value therefore fails one transaction
+//! on the leader and never stops a replica. This is CockroachDB's proposer-evaluated KV.
 //!
 //! # Reads
 //!

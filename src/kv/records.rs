@@ -101,7 +101,7 @@ impl Entry<'_> {
     }
 
     /// Makes the caller responsible for releasing the rows of the collection.
-    pub(super) fn forget_members(&mut self) {
+    pub(super) fn detach_members(&mut self) {
         if let Some(stored) = &mut self.stored {
             (stored.meta.size, stored.meta.collection) = (stored.meta.stored_size(), None);
         }
@@ -452,7 +452,7 @@ impl Txn<'_> {
                 Contents::Row([&header[..], &state[..]].concat())
             }
             Body::Inline(value) => {
-                // Changing only the metadata of a value that this batch wrote copies nothing.
+                // No data is copied if this batch already wrote the value and only its metadata changes.
                 let is_shared = value.len() > 4096
                     && matches!(self.overlay.get(&keys::record(entry.key)),
                         Some(Contents::Value { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));

@@ -210,8 +210,8 @@ pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
         .hint("raise the limit with the worker's --max-value option"))
 }
 
-/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or a command with twice as many
-/// arguments.
+/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or for a command with more than
+/// twice that number of arguments.
 pub fn too_many_keys() -> Error {
     let (keys, arguments) = (MAX_TRANSACTION_KEYS, 2 * MAX_TRANSACTION_KEYS);
     let detail =

@@ -127,7 +127,7 @@ pub(super) fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Res
         }
         (_, Remembered::TooLarge) => (
             ErrorCode::UnknownOutcome,
-            "the request was already executed, but its reply was too large to be remembered",
+            "the request was already executed, but its reply was too large to retain",
             "read the keys to check the result",
         ),
     };
@@ -144,8 +144,8 @@ impl NewRequest {
     ) -> Result<(), Failure> {
         let tenant = txn.caller().tenant();
         if self.opens_session && open(txn, &self.session, tenant)? > tenant.max_sessions() {
-            let detail = "this token used too many request IDs in the last ten minutes (65536 with a prefix, \
-                          otherwise 1048576)";
+            let detail = "this token used too many request IDs in the last ten minutes \
+                          (the limit is 65536 for tokens restricted to a prefix, and 1048576 otherwise)";
             let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }
@@ -201,7 +201,7 @@ fn now(txn: &Txn<'_>) -> u64 {
 
 /// Counts a new session and schedules its expiry. Returns the number of sessions that `tenant` now has.
 fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
-    txn.counters_mut().requests += 1;
+    txn.counters_mut().sessions += 1;
     txn.put(&keys::session_age(now(txn), id), Vec::new())?;
     adjust_quota(txn, Quota::Sessions, tenant, 1)
 }
@@ -222,7 +222,7 @@ pub(super) fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<()
 
 /// Removes a bounded number of expired sessions. Returns whether more may remain.
 pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
-    let Some(cutoff) = now(txn).checked_sub(RETENTION_MS).filter(|_| txn.counters().requests > 0) else {
+    let Some(cutoff) = now(txn).checked_sub(RETENTION_MS).filter(|_| txn.counters().sessions > 0) else {
         return Ok(false);
     };
     let (from, to) = keys::session_ages_until(cutoff);
@@ -244,7 +244,7 @@ pub(super) fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             }
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;
-                txn.counters_mut().requests = txn.counters().requests.saturating_sub(1);
+                txn.counters_mut().sessions = txn.counters().sessions.saturating_sub(1);
                 adjust_quota(txn, Quota::Sessions, session.tenant, -1)?;
             }
             None => {}
@@ -281,8 +281,8 @@ impl ClearAllowance {
 
 /// Returns whether clearing the keyspace would preserve every remembered reply. The caller is responsible for
 /// limiting the number of sessions.
-pub(super) fn survive_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
-    if txn.counters().requests == 0 {
+pub(super) fn can_preserve_on_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
+    if txn.counters().sessions == 0 {
         return Ok(true);
     }
     txn.require_full_budget()?;

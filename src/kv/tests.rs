@@ -172,10 +172,10 @@ impl Group {
     fn check_counts(&self) {
         let (rows, published) = (self.rows(), self.machine.publish());
         let count = |filter: fn(&[u8]) -> bool| rows.keys().filter(|row| filter(row)).count() as u64;
-        let Counters { keys: records, expiring, requests, unreferenced, .. } = published.counters;
+        let Counters { keys: records, expiring, sessions, unreferenced, .. } = published.counters;
         assert_eq!(records, count(|row| keys::record_key(row).is_some()));
         assert_eq!(expiring, count(|row| keys::decode_expiry(row).is_some()));
-        assert_eq!(requests, count(|row| keys::decode_session(row).is_some()));
+        assert_eq!(sessions, count(|row| keys::decode_session(row).is_some()));
         assert_eq!(unreferenced, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
         assert_eq!(published.databases.iter().map(|count| count.keys).sum::<i64>(), records as i64);
         assert_eq!(published.databases.iter().map(|count| count.expiring).sum::<i64>(), expiring as i64);

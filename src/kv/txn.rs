@@ -229,7 +229,7 @@ impl<'a> Txn<'a> {
 
     /// Returns whether the group owns `slot` and has not frozen it.
     pub fn serves(&self, slot: u16) -> bool {
-        self.slots().owner(slot).is_some() && !self.migrations().freezes(slot)
+        self.slots().owner(slot).is_some() && !self.migrations().is_slot_frozen(slot)
     }
 
     /// Checks that the caller may use `key` and that the group serves it, and returns the key's slot.
@@ -239,10 +239,10 @@ impl<'a> Txn<'a> {
         if self.slots().owner(slot).is_none() {
             return Err(Failure::NotOwner(slot));
         }
-        if self.migrations().freezes(slot) {
+        if self.migrations().is_slot_frozen(slot) {
             return Err(Failure::Retry(migrating(slot)));
         }
-        if self.migrations().follows(slot) {
+        if self.migrations().records_changes_to(slot) {
             self.touched_migrating_slot = true;
             if std::mem::take(&mut self.may_throttle) {
                 migration::throttle(self, slot)?;
@@ -382,13 +382,13 @@ impl<'a> Txn<'a> {
         }
     }
 
-    pub(super) fn instruct(&mut self, instruction: Instruction) {
+    pub(super) fn push_instruction(&mut self, instruction: Instruction) {
         self.overlay.instructions.push(instruction);
     }
 
     /// Makes the replicas reclaim the space of deleted rows soon.
     pub fn request_compaction(&mut self) {
-        self.instruct(Instruction::Compact);
+        self.push_instruction(Instruction::Compact);
     }
 
     /// Marks the transaction as adding data, so that it is rejected if the disk is nearly full.
@@ -398,19 +398,19 @@ impl<'a> Txn<'a> {
 
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub(super) fn clear(&mut self) {
-        let Counters { index, term, version, clock, requests, session_clock, .. } = *self.counters();
+        let Counters { index, term, version, clock, sessions, session_clock, .. } = *self.counters();
         *self.counters_mut() = Counters {
             index,
             term,
             version: version + 1,
             clock,
-            requests,
+            sessions,
             session_clock,
             ..Counters::default()
         };
-        self.migrations_mut().forget_leftovers();
+        self.migrations_mut().mark_purged();
         self.migrations_mut().cleared_at = index + 1;
-        self.instruct(Instruction::Clear);
+        self.push_instruction(Instruction::Clear);
     }
 
     /// Returns whether half of the budget has been spent, in which case a resumable step should stop.

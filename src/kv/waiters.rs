@@ -193,7 +193,7 @@ impl Waiters {
         let next = match pass.after {
             None => queue.positions.first(),
             // These waiters compete for the same data, so if the first one is still blocked, so are the rest.
-            Some(_) if interest.is_competitive() => None,
+            Some(_) if interest.consumes_elements() => None,
             Some(after) => queue.positions.range((Bound::Excluded(after), Bound::Unbounded)).next(),
         };
         let position = match next {

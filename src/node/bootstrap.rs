@@ -19,7 +19,7 @@ const TOPOLOGY_FILE: &str = "routes.json";
 /// The index of the master that creates a cluster.
 const FIRST_MASTER: u32 = 0;
 
-/// Creates a cluster with a new ID and secret, and the master at `address` as its only node. Does nothing if
+/// Creates a cluster with a new ID and secret. The master at `address` is its only node. Does nothing if
 /// `dir` is already initialized.
 ///
 /// # Errors

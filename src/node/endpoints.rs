@@ -87,7 +87,7 @@ pub struct MigrateRequest {
 pub enum DigestRequest {
     /// Asks the leader to append a log entry that makes `members` (Raft IDs) compute digest `id` when they apply
     /// it.
-    Order { id: u64, members: Vec<u64> },
+    Start { id: u64, members: Vec<u64> },
     /// Fetches the result.
     Fetch { id: u64 },
 }

@@ -25,7 +25,7 @@ const UPSTREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval after a failed probe. It is short so that recovery is noticed quickly.
 const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node is unhealthy after this long without a successful probe. An election takes less.
+/// A node is unhealthy after this long without a successful probe. This is longer than an election takes.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that a request to this node can succeed now. Does no I/O.
@@ -38,7 +38,7 @@ pub fn check(node: &Node) -> Result<()> {
         let replica = worker.store.replica()?;
         if replica.is_catching_up() || awaits_slots(&replica)? {
             return Err(Error::new(ErrorCode::NotReady, "this worker is still catching up with its group")
-                .hint("use another node; run catstore status to see the progress"));
+                .hint("use another node; run `catstore status` to see the progress"));
         }
     }
     if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {

@@ -52,7 +52,8 @@ pub trait Listener {
     fn stop(self: Box<Self>);
 }
 
-/// Runs `node` until it stops. `start` receives the bound port and returns the ready line.
+/// Runs `node` until it stops. `start` receives the bound port and returns the line to print once the node
+/// is ready.
 pub(super) fn run(
     options: &NodeOptions,
     node: &Arc<Node>,

@@ -187,7 +187,7 @@ struct RoutingState {
     role: NodeRole,
     info: OnceLock<NodeInfo>,
     view: RwLock<Arc<ClusterView>>,
-    /// Set together with the first view. It is not part of the view, which clients can read.
+    /// Set together with the first view, but stored separately because clients can read the view.
     cursor_key: OnceLock<CursorKey>,
     stopping: watch::Receiver<bool>,
 }
@@ -448,7 +448,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if a worker's store is starting, closed or has failed.
+    /// Fails if a worker's store is starting, is closed, or has failed.
     pub fn check_open(&self) -> Result<()> {
         self.as_worker().map_or(Ok(()), |worker| worker.store.replica().map(drop))
     }

@@ -77,7 +77,8 @@ pub struct WorkerOptions {
     pub replace: Option<u32>,
     /// Allows `replace` to reset a group that has lost all of its replicas.
     pub accept_data_loss: bool,
-    /// The directory that `/put_file` may read. A loopback worker defaults to the current directory.
+    /// The directory that `/put_file` may read. Defaults to the current directory if the worker listens on a
+    /// loopback address.
     pub files: Option<PathBuf>,
     /// Maximum size of a value, in bytes.
     pub max_value: u64,

@@ -28,7 +28,7 @@ pub struct Store<M: StateMachine> {
     replica: RwLock<Result<Handle<M>>>,
     /// The data directory while the store is closed. Locked during opening and closing.
     dir: Mutex<Option<DataDir>>,
-    /// The number of times the data directory has been opened, including this time.
+    /// The number of times the data directory has been opened, including the current start.
     pub start_count: AtomicU64,
     /// The run ID that this process registers with. It is 0 until the ID is known.
     pub run_id: AtomicU64,
@@ -190,7 +190,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             None if replica.leader() == Leader::Unknown => {
                 let detail = format!("this {} knows of no leader for its group", self.role);
                 Err(Error::new(ErrorCode::NoQuorum, detail)
-                    .hint("run catstore status to see which nodes are down and how to restart them"))
+                    .hint("run `catstore status` to see which nodes are down and how to restart them"))
             }
             None => Ok(()),
         }

@@ -48,12 +48,12 @@ impl NodeTls {
         self.reload_certificate(host);
         self.authorities.reload_checked(|new| {
             // When all files are replaced together, the new certificate is rejected until its CA has been loaded.
-            let verifies_next = self.certificate.has_rejected(|(chain, _)| {
+            let accepts_pending_certificate = self.certificate.has_rejected(|(chain, _)| {
                 [Duration::ZERO, MIN_REMAINING_VALIDITY]
                     .iter()
                     .all(|delay| Self::verify_with(new, chain, host, *delay).is_ok())
             });
-            if verifies_next {
+            if accepts_pending_certificate {
                 return Ok(());
             }
             Self::verify_with(new, &self.certificate.get().0, host, Duration::ZERO)
@@ -68,7 +68,7 @@ impl NodeTls {
         self.certificate.reload_checked(|(chain, _)| {
             self.verify(chain, host, Duration::ZERO)?;
             if !stays_valid(chain) && stays_valid(&self.certificate.get().0) {
-                let detail = format!("the certificate will have expired in {MIN_REMAINING_VALIDITY:?}");
+                let detail = format!("the certificate expires within {MIN_REMAINING_VALIDITY:?}");
                 return Err(Error::new(ErrorCode::Usage, detail).hint("issue one that is valid for longer"));
             }
             Ok(())

@@ -128,11 +128,11 @@ struct Entry<'a> {
 /// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
 fn parse_line(line: &str, prefix_may_follow: bool) -> Result<Entry<'_>, &'static str> {
     let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
-        ["read" | "write" | "admin"] => return Err("the token is missing after the role"),
+        ["read" | "write" | "admin"] => return Err("expected a token after the role"),
         [word]
             if word.len() < MIN_BARE_TOKEN_LEN || !word.bytes().all(|byte| byte.is_ascii_alphanumeric()) =>
         {
-            return Err("a token without a role must be at least 32 letters and digits");
+            return Err("a token without a role must consist of at least 32 letters and digits");
         }
         [_] if prefix_may_follow => return Err("it has no role, and may be the previous line's prefix"),
         // Padded Base64 may contain slashes, but is not a prefix.

@@ -8,7 +8,7 @@ use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
     Applied, BatchContext, DiskAdmission, Effect, Effort, Evaluator, Payload, Position, Proposal,
-    RequestClass, StateMachine, begin_payload, open_payload,
+    RequestClass, StateMachine, begin_payload, parse_payload,
 };
 use crate::store::keys;
 use crate::store::state::{Batch, State, View};
@@ -126,7 +126,7 @@ impl StateMachine for TopologyMachine {
     fn apply(&mut self, _state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let mut rows = Batch::default();
         if !payload.bytes.is_empty() {
-            let (clock, topology) = open_payload(&payload.bytes, PAYLOAD_FORMAT)?;
+            let (clock, topology) = parse_payload(&payload.bytes, PAYLOAD_FORMAT)?;
             self.clock = self.clock.max(clock);
             self.topology = Arc::new(decode_topology(topology)?);
             rows.put(keys::TOPOLOGY_ROW.to_vec(), topology.to_vec());
@@ -164,7 +164,7 @@ mod tests {
         assert!(!evaluate(0).must_log, "rejected");
         assert!(!evaluate(1).must_log, "unchanged");
         let proposal = evaluate(3);
-        let (clock, topology) = open_payload(&proposal.payload, PAYLOAD_FORMAT).unwrap();
+        let (clock, topology) = parse_payload(&proposal.payload, PAYLOAD_FORMAT).unwrap();
         assert_eq!((proposal.must_log, clock), (true, 7));
         assert_eq!(decode_topology(topology).unwrap().settings.replicas, 3);
     }

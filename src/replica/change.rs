@@ -30,7 +30,7 @@ pub(super) fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
 /// Decodes a membership entry into its change and the incarnation in which it was proposed.
 pub fn decode_change(entry: &Entry) -> Result<(ConfChangeV2, u64)> {
     if entry.get_entry_type() != raft::eraftpb::EntryType::EntryConfChangeV2 {
-        return Err(Error::new(ErrorCode::IncompatibleDataDir, "unsupported type of membership entry"));
+        return Err(Error::new(ErrorCode::IncompatibleDataDir, "unsupported membership entry type"));
     }
     let mut change = ConfChangeV2::default();
     change

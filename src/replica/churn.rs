@@ -13,7 +13,7 @@ const DELETED_VALUE_BYTES: u64 = 256;
 const QUIET_SAMPLES: u32 = 3;
 const QUIET_BYTES: u64 = 64 << 10;
 /// The disk is considered nearly full when the free space exceeds the reserve by less than this.
-const TIGHT_BYTES: u64 = 256 << 20;
+const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// The minimum log size for trimming the log early, while writes are being rejected.
 const MIN_TRIM_BYTES_WHEN_FULL: u64 = 2 << 20;
 /// The minimum log size for trimming the log early at all other times.
@@ -64,7 +64,7 @@ pub(super) enum Pressure {
     #[default]
     Low,
     /// The disk is nearly full.
-    Tight,
+    NearlyFull,
     /// Writes are rejected, or would be if this replica were the leader.
     Full,
 }
@@ -97,7 +97,7 @@ impl Monitor {
         let Churn { logged, written, deleted } = churn;
         self.pressure = match free {
             Some(free) if free < reserve => Pressure::Full,
-            Some(free) if free - reserve < TIGHT_BYTES => Pressure::Tight,
+            Some(free) if free - reserve < NEARLY_FULL_BYTES => Pressure::NearlyFull,
             _ => Pressure::Low,
         };
         let is_quiet = logged + written + deleted < QUIET_BYTES;
@@ -150,7 +150,7 @@ impl Monitor {
         let wanted = match self.pressure {
             Pressure::Full if reaches(self.deleted_since_forced, MIN_CHURN_BYTES) => Some(Tolerance::Zero),
             Pressure::Full if reaches(self.changed, MIN_CHURN_BYTES) => Some(Tolerance::Low),
-            Pressure::Tight if reaches(self.changed, threshold) => Some(Tolerance::Low),
+            Pressure::NearlyFull if reaches(self.changed, threshold) => Some(Tolerance::Low),
             _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Low),
             // LevelDB's own compactions keep up with overwrites as long as writes continue.
             _ if self.deleted.max(self.shrunk) >= threshold => Some(Tolerance::High),

@@ -60,7 +60,7 @@ impl GroupClock {
         let jump = wall_clock - now - self.wall_offset.replace(wall_clock - now).unwrap_or(wall_clock - now);
         if jump.abs() > JUMP_WARNING {
             let effect = if may_jump {
-                "the group's clock follows, because nothing depends on it yet"
+                "adjusting the group's clock to match, because nothing depends on it yet"
             } else {
                 "TTLs follow the group's clock and are not affected"
             };

@@ -166,7 +166,7 @@ impl<L: RaftLog> Core<L> {
             ticks: 0,
             fault: None,
         };
-        core.draw_timeout();
+        core.reset_election_timeout();
         if core.is_sole_voter() {
             // A sole voter has made no promise, so it need not wait for an election timeout.
             core.node.campaign().map_err(|error| {
@@ -184,7 +184,7 @@ impl<L: RaftLog> Core<L> {
         if raft.state == StateRole::Leader || !campaigns || now >= self.promise {
             self.node.tick();
         }
-        self.draw_timeout();
+        self.reset_election_timeout();
         self.ticks += 1;
         if self.ticks.is_multiple_of(HEARTBEAT_TICKS as u64) {
             self.renew_lease(now);
@@ -218,7 +218,7 @@ impl<L: RaftLog> Core<L> {
         if from_leader && term == self.node.raft.term {
             self.promise = self.promise.max(now + PROMISE_MS);
         }
-        self.draw_timeout();
+        self.reset_election_timeout();
     }
 
     /// Returns the error for a log that has lost entries. A heartbeat's commit index never exceeds what the
@@ -405,7 +405,7 @@ impl<L: RaftLog> Core<L> {
         log::info!("stepping down: this leader is no longer a voter");
         let term = raft.term;
         raft.become_follower(term, INVALID_ID);
-        self.draw_timeout();
+        self.reset_election_timeout();
     }
 
     /// Proposes a membership change. Does nothing on a non-leader, or while another change is pending.
@@ -623,7 +623,7 @@ impl<L: RaftLog> Core<L> {
 
     /// Replaces the random election timeout of raft-rs with a deterministic function of the seed and the Raft
     /// state.
-    fn draw_timeout(&mut self) {
+    fn reset_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let mut mixed = self.seed ^ raft.id.rotate_left(48) ^ raft.term.rotate_left(16) ^ raft.state as u64;
         // SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).

@@ -74,7 +74,7 @@ fn read_chunks(
     let mut last_keep_alive = Instant::now();
     while !stop() {
         if last_keep_alive.elapsed() > KEEP_ALIVE_INTERVAL {
-            // If this is lost, the leader offers another snapshot, but this one can still be installed.
+            // If the keep-alive is lost, the leader offers another snapshot, but this one can still be installed.
             let _ = transport.fetch_snapshot_chunk(from, name.id, None);
             last_keep_alive = Instant::now();
         }

@@ -212,7 +212,7 @@ impl<M: StateMachine> Replica<M> {
     fn read_result(&self, received: Option<Result<Result<()>, RecvError>>) -> Result<Arc<Snapshot<M>>> {
         let received = received.ok_or_else(|| {
             Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
-                .hint("run catstore status to see which members are down and how to restart them")
+                .hint("run `catstore status` to see which members are down and how to restart them")
         })?;
         received.map_err(|_| self.shared.closed_error())??;
         self.snapshot()
@@ -414,7 +414,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the digest for the [`super::DigestInstruction`] with this id, once it has been computed.
     pub fn digest(&self, id: u64) -> Option<Digest> {
         let digests = self.shared.digests.lock();
-        digests.iter().find(|(order, _)| *order == id).map(|(_, digest)| digest.clone())
+        digests.iter().find(|(digest_id, _)| *digest_id == id).map(|(_, digest)| digest.clone())
     }
 
     /// Sets the membership that the group converges to while this member is its leader.

@@ -168,7 +168,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
             return Err(self.shared.closed_error());
         }
         if submissions.log_readers.len() >= MAX_PENDING_READS {
-            return Err(overloaded("reads of the log are waiting"));
+            return Err(overloaded("log reads are queued"));
         }
         submissions.log_readers.push(reader);
         drop(submissions);

@@ -230,7 +230,7 @@ pub trait StateMachine: Send + Sized + 'static {
 
     /// The time, on the clock of [`Callers::now`], at which parked requests need a batch even if nothing is
     /// queued. 0 means immediately, and `None` means that no request is parked.
-    fn parked_due(&self) -> Option<u64> {
+    fn next_parked_deadline(&self) -> Option<u64> {
         None
     }
 
@@ -252,7 +252,7 @@ pub trait StateMachine: Send + Sized + 'static {
 
     /// Takes over local state from `former`, which this instance replaces after a Raft snapshot was
     /// installed.
-    fn succeed(&mut self, _former: &Self) {}
+    fn inherit_local_state(&mut self, _former: &Self) {}
 
     /// Returns the state for readers. Called for every applied entry and every tick, so it must be cheap.
     fn publish(&self) -> Self::Published;
@@ -274,7 +274,7 @@ pub struct Snapshot<M: StateMachine> {
 /// # Errors
 ///
 /// `IncompatibleDataDir` for another format, `Corrupt` for a truncated payload.
-pub fn open_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
+pub fn parse_payload(payload: &[u8], format: u8) -> Result<(u64, &[u8])> {
     let unknown = |what: String| {
         Error::new(ErrorCode::IncompatibleDataDir, what)
             .hint("it was written by a newer catstore; use that version with this data directory")

@@ -12,16 +12,17 @@
 //! # Snapshot transfer
 //!
 //! A member that needs entries which the leader has truncated receives a Raft snapshot. The leader takes a
-//! view of its state, and sends only its name (a random id, the index and the term) in Raft's message:
+//! view of its state, and sends only the view's name (a random id, the index and the term) in Raft's message:
 //!
 //! 1. The member fetches the rows in order, in checksummed chunks of 6 MiB, and resumes after the last row if
 //!    the connection breaks. Each value is verified before it is sent. Only a few chunks are in memory at a
 //!    time.
-//! 2. The rows fill a new generation. While that is made durable, the member sends a keep-alive every 3
-//!    seconds. After 15 seconds without a request, the leader reports the transfer to Raft as failed.
-//! 3. Only then is the message passed to Raft, as if the *current* leader had sent it. A snapshot holds only
-//!    committed entries, so a leader change does not invalidate it. Until then, the message counts as a
-//!    heartbeat.
+//! 2. The member writes the rows to a new *generation* (a separate LevelDB instance). While that is being made
+//!    durable, the member sends a keep-alive every 3 seconds. After 15 seconds without a request, the leader
+//!    reports the transfer to Raft as failed.
+//! 3. Until the generation is durable, the leader's snapshot message is treated only as a heartbeat. It is then
+//!    passed to Raft, as if the *current* leader had sent it. A snapshot holds only committed entries, so a leader
+//!    change does not invalidate it.
 //! 4. One log frame makes the new generation live.
 //!
 //! Transfers and digests run at a low thread priority, and the store paces its table writes, so that they
@@ -32,12 +33,13 @@
 //!
 //! # Log retention
 //!
-//! In a single-member group, the log is truncated at every flush. Otherwise each member retains one more flush
-//! interval, in case it becomes the leader, and a leader also retains what any peer that was active in the
-//! last 15 seconds needs. Retention is limited to a quarter of the free disk space (between 512 MiB and 16
-//! GiB) and two million entries. The limit must be large because a member needs everything that was written
-//! during its snapshot transfer, and it must be bounded because the whole log is read at startup. A long log
-//! is truncated early when the disk is full.
+//! In a single-member group, the log is truncated at every flush. Otherwise each member also retains the entries
+//! from the previous flush interval, in case it becomes the leader. A leader additionally retains the entries needed
+//! by any peer that was active in the last 15 seconds.
+//!
+//! Retention is limited to a quarter of the free disk space (between 512 MiB and 16 GiB) and two million entries.
+//! The limit must be large because a member needs everything that was written during its snapshot transfer, and it
+//! must be bounded because the whole log is read at startup. A long log is truncated early when the disk is full.
 //!
 //! Every member also retains recent entries for watchers, within its [`HistoryLimits`]. That allowance shrinks
 //! to nothing as the disk fills up, well before writes are rejected.
@@ -54,8 +56,9 @@
 //! it adds or removes a learner, or moves from one odd number of voters to another through a joint
 //! configuration. A separate entry leaves the joint configuration. A leader that is not among the new voters
 //! transfers leadership before that entry is proposed, or steps down if it inherited the entry from a previous
-//! leader. A configuration is synced to the log store before it takes effect, and is skipped on replay, because
-//! an unsynced one could elect two leaders in one term.
+//! leader. A configuration is synced to the log store before it takes effect, because losing it in a crash
+//! could allow two leaders to be elected in one term. Configuration changes that have already been synced are
+//! skipped on replay.
 //!
 //! A drained member is removed from the topology first and from the configuration later. It must keep running
 //! until a majority of the remaining voters (of both halves, if the configuration is joint) has *applied* a
@@ -67,7 +70,7 @@
 //!
 //! A leader that is shutting down transfers leadership to a voter that has caught up. A sole voter first
 //! promotes a live learner. Meanwhile it rejects requests with `NotLeader`. It stops once there is a new
-//! leader and its own entry is resolved, or after a timeout.
+//! leader and it knows whether its own last entry was committed, or after a timeout.
 
 mod change;
 mod churn;
@@ -102,7 +105,7 @@ pub use handle::{Leader, Options, Replica};
 pub use history::HistoryLimits;
 pub use machine::{
     Applied, BatchContext, Callers, DigestInstruction, DiskAdmission, Effect, Effort, Evaluator, Payload,
-    Position, Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, open_payload,
+    Position, Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
 pub use shared::ReplicaStats;
 pub use transport::PeerTransport;

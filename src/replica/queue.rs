@@ -369,7 +369,7 @@ mod tests {
     }
 
     fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
-        // The margin exceeds every timeout, which must not reject fresh requests.
+        // Newly queued requests must not be rejected, even though the margin exceeds their timeouts.
         let cutoff = Cutoff { now: 0, margin: 5000, is_cancelled: &|_| false };
         let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
         responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()

@@ -218,7 +218,7 @@ impl<M: StateMachine> Shared<M> {
     /// Stops serving. Only the first error is kept.
     pub(super) fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
-            log::error!("fatal error, so this node stops serving: {error}");
+            log::error!("this node has stopped serving after a fatal error: {error}");
             error
         });
         self.closing.store(true, Ordering::Release);

@@ -6,9 +6,9 @@ use crate::store::log::MAX_ENTRY_SIZE;
 
 /// Even deletions are rejected below this many free bytes, or below a quarter of the reserve if that is less.
 /// The space is needed to write LevelDB's two memtables to tables during crash recovery.
-const LAST_RESERVE: u64 = 48 << 20;
+const RECOVERY_RESERVE: u64 = 48 << 20;
 
-/// Admitted bytes count this many times against the free space.
+/// The factor by which admitted bytes are multiplied when they are counted against the free space.
 const WRITE_AMPLIFICATION: u64 = 3;
 
 /// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
@@ -24,7 +24,7 @@ pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
 /// Whether writes are being rejected while the log holds `bytes` that could be freed, and there is still
 /// enough space for the flush that must precede truncation.
 pub fn should_truncate_for_space(free: Option<u64>, reserve: u64, bytes: u64) -> bool {
-    let rejects_writes = free.is_some_and(|free| (LAST_RESERVE..reserve).contains(&free));
+    let rejects_writes = free.is_some_and(|free| (RECOVERY_RESERVE..reserve).contains(&free));
     rejects_writes && bytes > retained_log_bytes(free, reserve)
 }
 
@@ -35,7 +35,7 @@ pub struct DiskAdmission {
     free: Option<FreeSpace>,
     reserve: u64,
     admitted: u64,
-    /// Whether the watch history may occupy space that is about to be released.
+    /// Whether the watch history might be occupying space that is about to be released.
     awaits_history: bool,
 }
 
@@ -46,27 +46,27 @@ impl DiskAdmission {
         DiskAdmission { free, reserve, admitted: 0, awaits_history: false }
     }
 
-    /// Sets whether the watch history may occupy space that is about to be released. See
+    /// Sets whether the watch history might be occupying space that is about to be released. See
     /// [`DiskAdmission::must_wait`].
     pub(super) fn awaiting_history(self, awaits_history: bool) -> DiskAdmission {
         DiskAdmission { awaits_history, ..self }
     }
 
-    /// Whether part of the largest possible batch could be rejected for lack of bytes.
+    /// Returns whether free space is so low that part of a maximum-size batch could be rejected.
     pub(super) fn is_short(&self, grows: bool) -> bool {
         let batch = WRITE_AMPLIFICATION * (self.admitted + MAX_ENTRY_SIZE as u64);
         self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
     }
 
-    /// Whether writes must wait until the history has been released. Its space cannot be counted as free instead:
-    /// live values may remain in it, and the log must never run out of real space.
+    /// Whether writes must wait until the history has been released. The space used by the history cannot simply be
+    /// counted as free, because it may still contain live values and the log must never run out of disk space.
     pub(super) fn must_wait(&self, grows: bool) -> bool {
         self.awaits_history && self.is_short(grows)
     }
 
-    /// The free bytes that a write needs.
+    /// Returns the number of bytes that must be free for a write to be admitted.
     fn required(&self, grows: bool) -> u64 {
-        if grows { self.reserve } else { LAST_RESERVE.min(self.reserve / 4) }
+        if grows { self.reserve } else { RECOVERY_RESERVE.min(self.reserve / 4) }
     }
 
     /// Counts `bytes` against the free space unconditionally.
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_wait_for_the_history_before_any_could_be_rejected() {
+    fn writes_wait_for_history_release_instead_of_being_rejected() {
         const RESERVE: u64 = 1 << 30;
         let free = FreeSpace { bytes: RESERVE + (100 << 20), inodes: 100 };
         let mut space = DiskAdmission::new(Some(free), RESERVE).awaiting_history(true);

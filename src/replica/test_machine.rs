@@ -119,7 +119,7 @@ impl StateMachine for TestMachine {
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let (mut rows, mut clear) = (Batch::default(), false);
         if !payload.bytes.is_empty() {
-            let (clock, body) = open_payload(&payload.bytes, FORMAT)?;
+            let (clock, body) = parse_payload(&payload.bytes, FORMAT)?;
             let effects: Effects = postcard::from_bytes(body).unwrap();
             (self.clock, self.counters, clear) = (clock, effects.counters, effects.clear);
             for (key, value) in effects.writes {

@@ -112,7 +112,7 @@ impl ChunkStream {
 }
 
 impl Router {
-    /// Streams `range` of a chunked value from a reply. `name` is its key, for error messages.
+    /// Streams `range` of a chunked value that a reply refers to. `name` is the value's key, for error messages.
     pub fn open_chunks(
         self: &Arc<Router>,
         caller: &Caller,

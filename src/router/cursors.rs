@@ -183,8 +183,7 @@ impl Router {
         if self.cursors.lock().insert(caller.token_id, cursor, entry, resumed) {
             return Ok(cursor);
         }
-        let detail =
-            format!("the unfinished scans of this token exceed {} MiB of cursors", QUOTA_BYTES >> 20);
+        let detail = format!("the cursors of this token's unfinished scans exceed {} MiB", QUOTA_BYTES >> 20);
         Err(Error::new(ErrorCode::Overloaded, detail)
             .hint("retry later; unused cursors expire after ten minutes"))
     }
@@ -193,8 +192,8 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the cursor is unknown, belongs to another token, or its node does not reply;
-    /// `Overloaded`.
+    /// `NotFound` if the cursor is unknown or belongs to another token, or if the node that issued it does not
+    /// reply. `Overloaded` if this node or the issuing node is overloaded.
     pub async fn resume_cursor(&self, caller: &Caller, cursor: u64) -> Result<Vec<u8>> {
         if let Some(after) = self.cursors.lock().resume(caller.token_id, cursor, self.now()) {
             return Ok(after);

@@ -73,7 +73,7 @@ impl Router {
             }
             reply => Err(reply.unexpected()),
         };
-        let moving = "slots migrated while their keys were counted";
+        let moving = "slots migrated while their keys were being counted";
         let counted =
             self.read_all_groups(caller, KeyspaceCommand::Count, options, usize::MAX, moving, add).await;
         counted.map(|(totals, _)| totals)

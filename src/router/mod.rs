@@ -310,7 +310,7 @@ impl Router {
     }
 }
 
-/// Returns the leader according to `replica`, and whether the replica is stuck and may have been replaced.
+/// Returns the leader according to `replica`, and whether the replica is stuck and may have missed a leader change.
 fn leadership(replica: &Replica<Keyspace>) -> (Leader, bool) {
     match replica.is_thread_stuck() {
         // A stuck member that is the only voter keeps its lease, and can still serve reads.

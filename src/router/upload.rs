@@ -182,7 +182,8 @@ impl Router {
         let result = self
             .execute(caller, Transaction::single(UploadCommand::Finish(finish)).with_id(id), options)
             .await;
-        // After other errors the value may still be committed, or the group is unavailable anyway.
+        // Keep the upload after any other error: either the value may still be committed, or the group is
+        // unavailable and could not discard it anyway.
         if result.as_ref().is_err_and(|error| {
             matches!(error.code(), ErrorCode::ValueTooLarge | ErrorCode::Conflict | ErrorCode::Overloaded)
         }) {

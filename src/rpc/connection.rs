@@ -37,8 +37,8 @@ const IDLE_TICKS: u32 = 200;
 /// Before writing to a connection that has been quiet for this long, check that the socket is still open.
 const PROBE_AFTER: Duration = Duration::from_millis(2);
 
-/// Receives the status of the notifications to one peer: an error when some were or may have been lost, and `Ok`
-/// a few times a second while they arrive. It must not block.
+/// Receives the delivery status of the notifications sent to one peer: an error when some may have been lost, and
+/// `Ok` a few times a second while they are being delivered. It must not block.
 pub type Observer = Arc<dyn Fn(Result<(), &Error>) + Send + Sync>;
 
 /// How a call ended.
@@ -197,7 +197,7 @@ impl Connection {
         Ok(PendingCall { connection: self, id: Some(id), completion: receiver })
     }
 
-    /// Queues a notification. `observer` replaces the previous one.
+    /// Queues a notification. If `observer` is set, it replaces the current observer.
     pub fn notify(&self, method: Method, body: Bytes, observer: Option<&Observer>) -> Result<()> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.retired {
@@ -467,8 +467,8 @@ impl<'a> Driver<'a> {
             return false;
         }
         let now = Instant::now();
-        // A write to a connection that the peer has already closed would have an unknown outcome. Read first;
-        // the runtime is about to wake this task for that.
+        // A write to a connection that the peer has already closed would have an unknown outcome. If there is
+        // unread input, read it first; the runtime will wake this task because the socket is readable.
         let is_quiet = !self.awaits_input && now.duration_since(self.last_received) > PROBE_AFTER;
         if is_quiet && has_unread_input(self.wire.stream()) {
             return false;

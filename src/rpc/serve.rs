@@ -52,7 +52,7 @@ const FRAMES_PER_TURN: usize = 128;
 pub struct Peer {
     /// The kind of traffic that the connection carries.
     pub channel: Channel,
-    /// The address that the client's node advertises, if it knows it yet.
+    /// The address that the client's node advertises, or `None` if that node does not know its address yet.
     pub address: Option<String>,
     /// The client's cluster ID, if it sent one.
     pub cluster: Option<String>,
@@ -197,7 +197,7 @@ pub async fn serve<S: Service>(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let served = poll_fn(|cx| {
         if stopping.as_mut().poll(cx).is_ready() {
-            session.say_goodbye(&stopping_error());
+            session.send_goodbye(&stopping_error());
         }
         while ticks.poll_tick(cx).is_ready() {
             session.tick()?;
@@ -252,9 +252,10 @@ fn check_cluster(service: &impl Service, peer: &Peer) -> Result<bool> {
     match service.cluster() {
         Some(own) if own != *expected => {
             let expected: String = expected.escape_debug().take(64).collect();
-            let detail = format!("this node belongs to cluster {own}, not {expected}; nothing was done");
+            let detail =
+                format!("this node belongs to cluster {own}, not {expected}; the request was not executed");
             Err(Error::new(ErrorCode::WrongCluster, detail)
-                .hint("refresh your routes from a node of your cluster, for example with catstore status"))
+                .hint("refresh your routes from a node of your cluster, for example with `catstore status`"))
         }
         own => Ok(own.is_some()),
     }
@@ -371,7 +372,7 @@ where
     }
 
     fn may_read(&self) -> bool {
-        // The client has the same limit on calls, and must still be able to cancel one when it has reached it.
+        // The client enforces the same limit on calls. Keep reading at the limit, so that it can still cancel one.
         self.in_flight.len() <= self.peer.channel.max_calls()
             && self.in_flight_bytes < scale_to_memory(MAX_IN_FLIGHT_BYTES)
             && self.wire.backlog() < PAUSE_READING_BYTES
@@ -462,7 +463,7 @@ where
         });
     }
 
-    fn say_goodbye(&mut self, reason: &Error) {
+    fn send_goodbye(&mut self, reason: &Error) {
         if !std::mem::replace(&mut self.said_goodbye, true) {
             self.wire.push(Frame::with_error(Kind::Goodbye, self.last_call_id, reason));
         }
@@ -473,7 +474,7 @@ where
         let authenticated = self.service.authenticate(self.token.as_deref());
         match authenticated.and_then(|()| check_cluster(self.service, self.peer)) {
             Ok(checked) => self.cluster_checked = checked,
-            Err(error) => self.say_goodbye(&error),
+            Err(error) => self.send_goodbye(&error),
         }
     }
 
@@ -490,7 +491,7 @@ where
                 self.wire.push(Frame::new(Kind::KeepAlive, 0, Bytes::new()));
             }
         } else if self.ticks - self.active_at >= IDLE_TICKS {
-            self.say_goodbye(&Error::new(ErrorCode::Unreachable, "the connection was idle for too long"));
+            self.send_goodbye(&Error::new(ErrorCode::Unreachable, "the connection was idle for too long"));
         }
         if self.ticks.is_multiple_of(RECHECK_TICKS) {
             self.recheck();

@@ -62,7 +62,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.queued += bytes.len() as u64;
     }
 
-    /// Queues a frame. Returns the value that [`Wire::written`] will have once all of it has been written.
+    /// Queues a frame. Returns the value that [`Wire::written`] will have once the whole frame has been written.
     pub fn push(&mut self, frame: Frame) -> u64 {
         self.push_raw(&frame.header());
         if frame.body.len() > MAX_COPIED_BYTES {

@@ -168,7 +168,7 @@ impl node::Listener for Listener {
     }
 
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
-    /// request was executed. They are therefore accepted and sent an error stating that nothing was done.
+    /// request was executed. They are therefore accepted and sent an error stating that the request was not executed.
     fn stop_accepting(&mut self) {
         let mut paused = pin!(self.handle.pause());
         wait_until(Instant::now() + COMMAND_TIMEOUT, || paused.as_mut().now_or_never().is_some());
@@ -180,7 +180,7 @@ impl node::Listener for Listener {
                 log::debug!("cannot stop listening on a socket: {error}");
             }
         }
-        let error = Error::new(ErrorCode::Closed, "this node is stopping; nothing was done");
+        let error = Error::new(ErrorCode::Closed, "this node is stopping; the request was not executed");
         let response = http::raw_response(&error.hint("use another node"));
         for stream in &mut self.rejected {
             // The send buffer is empty, so this does not block. It fails only if the client is gone.
@@ -236,7 +236,7 @@ fn service(
                 .on_connect_ext(http::on_connect)
                 .h1(map_config(app, |()| AppConfig::default()));
             let (http, idle_tracked) = (http.new_service(()).await?, Rc::default());
-            spawn_local(keep_blocking_thread());
+            spawn_local(keep_blocking_pool_alive());
             spawn_local(close_idle_connections(Arc::clone(&node), Rc::clone(&idle_tracked)));
             let thread = Rc::new(NetworkThread { node, admission, http, idle_tracked });
             Ok(fn_service(move |tcp| Rc::clone(&thread).accept(tcp)))
@@ -383,7 +383,7 @@ async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
 
 /// Keeps one thread of this runtime's blocking pool alive. Tokio stops blocking threads that have been idle for ten
 /// seconds, and panics if the pool is empty and the system cannot create a thread.
-async fn keep_blocking_thread() {
+async fn keep_blocking_pool_alive() {
     loop {
         let _ = spawn_blocking(|| ()).await;
         sleep(Duration::from_secs(5)).await;

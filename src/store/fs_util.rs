@@ -135,7 +135,8 @@ pub(super) fn lock_stores(dir: &Path) -> Result<File> {
         Ok(()) => Ok(file),
         // Only inspections take the lock in shared mode.
         Err(TryLockError::WouldBlock) if file.try_lock_shared().is_ok() => {
-            let detail = format!("the data directory {} is in use by catstore verify --data", dir.display());
+            let detail =
+                format!("the data directory {} is in use by `catstore verify --data`", dir.display());
             Err(Error::new(ErrorCode::DataDirInUse, detail).hint("wait for the verification to finish"))
         }
         Err(error) => Err(lock_error(error, dir)),

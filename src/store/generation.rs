@@ -1,5 +1,5 @@
-//! Generations of the state. Each is a LevelDB in its own directory under `state/`, and the Raft log records
-//! which one is live.
+//! Generations of the state. Each is a LevelDB database in its own directory under `state/`, and the Raft log
+//! records which one is live.
 //!
 //! To replace the whole state, a new generation is built next to the live one and made durable. A single log
 //! frame then makes it live and, for a snapshot, also resets the log. A crash therefore leaves either the old

@@ -69,7 +69,7 @@ pub struct Identity {
     pub start_count: u64,
     /// The run ID of a start that no master has confirmed yet. The next start reuses it and does not
     /// increment `start_count`. This way, an interrupted start is not mistaken for a copy of the directory,
-    /// and a rejected copy cannot catch up by restarting.
+    /// and a rejected copy cannot reach the original's `start_count` by restarting.
     pub pending_run: Option<u64>,
     /// The kernel's boot ID at the last start.
     pub boot_id: String,

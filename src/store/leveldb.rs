@@ -126,9 +126,9 @@ unsafe extern "C" fn extend_checksum(crc: u32, start: *const c_char, length: usi
 
 /// Weighs a cached row by its size in bytes plus an estimated overhead.
 #[derive(Clone)]
-struct RowWeight;
+struct RowWeighter;
 
-impl Weighter<InlineKey, Vec<u8>> for RowWeight {
+impl Weighter<InlineKey, Vec<u8>> for RowWeighter {
     fn weight(&self, row: &InlineKey, value: &Vec<u8>) -> u64 {
         (row.len() + value.len()) as u64 + 96
     }
@@ -149,7 +149,7 @@ pub struct LevelDbContext {
 pub struct LevelDbState {
     database: Database<Row>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
-    cache: RowCache<InlineKey, Vec<u8>, RowWeight, RandomState>,
+    cache: RowCache<InlineKey, Vec<u8>, RowWeighter, RandomState>,
     /// The rows that may exist in the database.
     filter: BloomFilter,
     dir: PathBuf,
@@ -203,7 +203,7 @@ impl LevelDbState {
             cache: RowCache::with(
                 context.cache_size / TYPICAL_ROW_SIZE,
                 context.cache_size as u64,
-                RowWeight,
+                RowWeighter,
                 RandomState::default(),
                 Default::default(),
             ),
@@ -235,8 +235,8 @@ impl LevelDbState {
         let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..FILTER_LOAD_BATCH {
-            // In either case, the filter stays incomplete and is never used. A read error is reported by
-            // whichever request needs the affected rows.
+            // If a read fails or the filter is full, the filter stays incomplete and is never used. A read error
+            // is reported by whichever request needs the affected rows.
             if cursor.error().is_some() || self.filter.is_full() {
                 return true;
             }

@@ -9,7 +9,8 @@ use crate::error::Result;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// The [write backlog](State::write_backlog) at which [`State::write`] blocks until the buffers are written.
+/// The [write backlog](State::write_backlog) at which [`State::write`] blocks until the buffers have been written
+/// out.
 pub const MAX_WRITE_BACKLOG: usize = 8;
 
 /// A set of row changes that is applied atomically. If a row appears twice, the later change wins.

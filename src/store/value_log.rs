@@ -23,8 +23,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-/// Values larger than this many bytes are stored in the value log. For comparison, inlining 1 KiB values more
-/// than halves write throughput.
+/// Values larger than this many bytes are stored in the value log. Storing 1 KiB values inline would reduce
+/// write throughput by more than half.
 pub const MAX_INLINE_SIZE: usize = 256;
 /// Size in bytes after which a new value file is started.
 const VALUE_FILE_SIZE: u32 = 64 << 20;

@@ -100,7 +100,7 @@ impl Cluster {
 pub fn fill(node: &Node, tags: usize, size: usize) {
     let (mut session, value) = (Session::new(node.port), "x".repeat(size));
     for tag in 0..tags {
-        let key = |index: usize| format!("{{tag{tag}}}still/{tag:05}{index:02}");
+        let key = |index: usize| format!("{{tag{tag}}}extra/{tag:05}{index:02}");
         let put = |index: usize| serde_json::json!({"op": "put", "key": key(index), "value": value});
         session.batch(&(0..100).map(put).collect::<Vec<_>>()).assert_status(200);
     }

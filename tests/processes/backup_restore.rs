@@ -12,7 +12,7 @@ use serde_json::json;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The number of bulk keys, which do not change during the backup.
+/// The number of preloaded keys, which do not change during the backup.
 const KEYS: usize = 2000;
 
 /// Atomically writes the same value to pairs of keys until `stop` is set.

@@ -39,7 +39,7 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),
         // A 30-day certificate that expires in 50 seconds.
-        (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "will have expired"),
+        (format!("faketime -f -{} {}", 30 * 86_400 - 50, sign("right")), "expires within"),
         (other_authority.to_owned(), "another authority"),
     ] {
         shell(&env, &script).assert_exit(0);

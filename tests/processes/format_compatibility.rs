@@ -1,11 +1,11 @@
-//! The current build opens the data directories and restores the backups that earlier builds wrote.
+//! Checks that the current build can open data directories and restore backups written by earlier builds.
 //!
 //! Each `tests/golden/format-N.tar.gz` holds the directories of a master and a worker in format N, and a backup of the
 //! same keys. The keys under `flushed:` are in LevelDB tables. Those under `logged:` are only in the Raft log, because
 //! the worker was killed.
 //!
-//! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist, with the binary in
-//! `CATSTORE_PREVIOUS_BIN` if that is set. Never replace the archive of a format that has been released.
+//! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
+//! set, that binary is used to write the data. Never replace the archive of a format that has been released.
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::{BINARY, Node, NodeSpec, Reply, Rng, TestEnv, free_port, list_files, run_command};
@@ -47,7 +47,7 @@ const WRITES: &[&str] = &[
 const SCRIPT: &str =
     "for n = 1, 130 do redis.call('HSET', KEYS[1], n, n * n) redis.call('SADD', KEYS[2], n) end";
 
-/// Commands and their replies. The last ones continue where [`WRITES`] stopped.
+/// Commands and their expected replies. The last few modify the keys that [`WRITES`] created.
 const CHECKS: &[(&str, &str)] = &[
     ("GET @string", "happy"),
     ("TTL @string", "-1"),
@@ -79,12 +79,12 @@ const CHECKS: &[(&str, &str)] = &[
     ("APPEND @blocks !", "70011"),
 ];
 
-/// A value that is stored in the value log.
+/// Returns a value that is large enough to be stored in the value log.
 fn large_value() -> Vec<u8> {
     Rng::new(1).bytes(1000)
 }
 
-/// Starts a master and a worker on the directories of these names in `env`.
+/// Starts a master and a worker that use the `master` and `worker` data directories in `env`.
 fn start(env: &TestEnv, program: &str) -> [Node; 2] {
     let (tokens, master_port) = (env.path("tokens").display().to_string(), free_port());
     std::fs::write(&tokens, format!("admin {ADMIN_TOKEN}\nwrite {WRITE_TOKEN}\n")).unwrap();
@@ -95,7 +95,7 @@ fn start(env: &TestEnv, program: &str) -> [Node; 2] {
     [spawn("master", master_port, &[]), spawn("worker", free_port(), &["--master", &master_port.to_string()])]
 }
 
-/// Runs a program in the root of `env`, with the variables that direct `catstore` to `node`.
+/// Runs a program in the root directory of `env`, with environment variables that point `catstore` at `node`.
 #[track_caller]
 fn run(env: &TestEnv, node: Option<&Node>, program: &str, args: &[&str]) {
     let mut command = env.command(program);
@@ -127,7 +127,7 @@ fn show(reply: &Value) -> String {
     }
 }
 
-/// Creates a key. A repeat succeeds only if the group remembers the request ID.
+/// Creates a key. Repeating the call succeeds only if the group remembers the request ID.
 fn create_once(node: &Node, prefix: &str) {
     let headers = [("Catstore-Request-Id", prefix), ("If-None-Match", "*")];
     http(node, "PUT", &format!("/kv/{prefix}once"), &headers, Some(b"paid")).assert_status(201);

@@ -20,9 +20,9 @@ fn wait_for_health(node: &Node, healthy: bool) {
     let status = if healthy { 200 } else { 503 };
     wait_until(&format!("the health checks of {} report {status}", node.ready_line), || {
         node.get("/livez").assert_status(200);
-        let http_agrees = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
+        let http_status_matches = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
         let pong = redis(node, "PING") == Value::Simple("PONG".into());
-        (http_agrees && pong == healthy && (healthy || !reports_leader_role(node))).then_some(())
+        (http_status_matches && pong == healthy && (healthy || !reports_leader_role(node))).then_some(())
     });
 }
 

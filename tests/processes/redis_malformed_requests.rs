@@ -100,8 +100,8 @@ fn check_many_arguments(node: &Node) {
     assert_unaffected("many arguments", node);
 }
 
-/// Checks for a cross-protocol attack, in which a web page makes a browser send Redis commands in the body of a
-/// form.
+/// Checks that the node resists a cross-protocol attack, in which a web page makes a browser send Redis commands in
+/// the body of a form.
 fn check_mixed_protocols(node: &Node) {
     let evil = encode_command(&["SET", "evil", "1"]);
     let mut connection = Redis::connect(node.port).unwrap();

@@ -97,7 +97,7 @@ fn partial_write_is_reported_as_an_unknown_outcome() {
     let mut client = Redis::connect(first.port).unwrap();
     client.query("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
     client.query("DEL a b").unwrap().assert_error("ERR outcome");
-    client.query("SET a 1").unwrap().assert_error("LOADING nothing was done");
+    client.query("SET a 1").unwrap().assert_error("LOADING command not executed");
 
     // The results of a failed command must not be mistaken for those of the next one.
     client.query("SET c 3").unwrap();

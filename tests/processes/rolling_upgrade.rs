@@ -8,7 +8,8 @@ use crate::common::redis_client::{Redis, Value};
 use crate::common::{BINARY, Node, NodeSpec, Rng, TestEnv, free_port, wait_until};
 use catstore::client::Client;
 
-/// Adds element number `count` to a key of each type through `node`, and checks that no earlier one is missing.
+/// Adds element number `count` to a key of each type through `node`, and checks that all earlier elements are still
+/// present.
 fn extend_collections(node: &Node, count: i64) {
     let (mut redis, value) = (Redis::connect(node.port).expect("connect"), "x".repeat(1000));
     let reply = redis.transaction(&[

@@ -20,7 +20,7 @@ fn size(node: &Node, directory: &str) -> u64 {
 
 /// Runs `command KEY arguments...` for `count` keys. The keys are long, so that even a small number of
 /// them produces a large index.
-fn for_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
+fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
     let (mut redis, mut rng) = (Redis::connect(node.port).unwrap(), Rng::new(1));
     for _ in 0..count / 500 {
         let encode = |_| encode_command(&[&[command.as_bytes(), &rng.bytes(200)], arguments].concat());
@@ -41,11 +41,11 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
     let (node, chunked) = (&group.workers[leader], Rng::new(2).bytes(12 << 20));
     node.put("kept", &chunked[..1000]);
     node.put("chunked", &chunked);
-    for_keys(node, 30_000, "SET", &[&[b'v'; 250]]);
+    run_on_keys(node, 30_000, "SET", &[&[b'v'; 250]]);
     for number in 0..12 {
         node.put(format!("long{number}"), &chunked[..1 << 20]);
     }
-    for_keys(node, 30_000, "DEL", &[]);
+    run_on_keys(node, 30_000, "DEL", &[]);
     for key in (0..12).map(|number| format!("long{number}")).chain(["chunked".to_owned()]) {
         node.request("DELETE", &kv(key), &[], None).assert_status(204);
     }
@@ -70,8 +70,8 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
 fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
     let mut cluster = Cluster::start_with(&SHORT_HISTORY);
     let worker = &mut cluster.worker;
-    for_keys(worker, 40_000, "SET", &[&[b'v'; 250]]);
-    for_keys(worker, 40_000, "EXPIRE", &[b"3"]);
+    run_on_keys(worker, 40_000, "SET", &[&[b'v'; 250]]);
+    run_on_keys(worker, 40_000, "EXPIRE", &[b"3"]);
     worker.stop();
     worker.restart();
     wait_until("the data directory has shrunk", || (size(worker, "") < 8 * MIB).then_some(()));
@@ -97,13 +97,13 @@ fn full_disk_accepts_writes_again_after_its_keys_expire() {
     let master = env.master();
     let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
     let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
-    for_keys(&worker, 40_000, "SET", &[&[b'v'; 250]]);
+    run_on_keys(&worker, 40_000, "SET", &[&[b'v'; 250]]);
     // Fill the disk so that writes can resume only after the node's files have shrunk to 8 MiB.
     let ballast = free_bytes(&disk.path) as u64 + size(&worker, "") - (128 + 8) * MIB;
     std::fs::write(disk.path.join("ballast"), vec![0; ballast as usize]).unwrap();
     let put = || worker.request("PUT", "/kv/probe", &[], Some(b"x")).status;
     wait_until("writes are rejected", || (put() == 507).then_some(()));
 
-    for_keys(&worker, 40_000, "EXPIRE", &[b"1"]);
+    run_on_keys(&worker, 40_000, "EXPIRE", &[b"1"]);
     wait_until("writes are accepted again", || (put() < 300).then_some(()));
 }

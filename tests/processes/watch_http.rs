@@ -103,7 +103,7 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
 }
 
 #[test]
-fn forged_cursor_is_rejected_and_the_secret_is_never_shown() {
+fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
     let env = TestEnv::new();
     let master = &env.master();
     let (worker, second) = (&env.worker(master), env.worker(master));
@@ -117,7 +117,8 @@ fn forged_cursor_is_rejected_and_the_secret_is_never_shown() {
         format!("since={}", URL_SAFE_NO_PAD.encode(bytes))
     };
     assert_eq!(forge(fields), format!("since={cursor}"));
-    // The format byte, the cluster hash, the reset reason, the group count, and nine fields per group.
+    // A cursor consists of the format byte, the cluster hash, the reset reason, the group count, and nine fields
+    // per group.
     let numbers: Vec<&[u8]> = fields.split_inclusive(|byte| *byte < 0x80).collect();
     assert_eq!((numbers.len(), numbers[3]), (4 + 2 * 9, &[2][..]));
     let head = numbers[..3].concat();

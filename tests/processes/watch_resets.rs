@@ -126,9 +126,9 @@ fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
 fn value_truncated_from_the_log_is_omitted_instead_of_causing_a_reset() {
     let Cluster { master, worker, .. } = &Cluster::start_with(&["--watch-history", "500ms"]);
     let mut stalled = EventStream::open(master.port, "key=k&values=true");
-    let mut attentive = EventStream::open(master.port, "key=k");
+    let mut active = EventStream::open(master.port, "key=k");
     let value = vec![b'x'; 900_000];
-    let mut write = || (worker.put("k", &value).version(), attentive.next_event().id.unwrap());
+    let mut write = || (worker.put("k", &value).version(), active.next_event().id.unwrap());
     // These values do not fit into the socket buffers.
     let changes: Vec<_> = (0..16).map(|_| write()).collect();
     let query = format!("key=k&since={}", changes[15].1);

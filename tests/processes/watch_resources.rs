@@ -57,15 +57,15 @@ fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watch
     let nodes = [&cluster.worker, &cluster.master];
     let stall = |node: &Node| (0..STALLED).map(|_| EventStream::open(node.port, QUERY)).collect::<Vec<_>>();
     let stalled = nodes.map(stall);
-    let attentive = nodes.map(|node| Watcher::start(&[node.port], "prefix=hot", usize::MAX));
-    attentive.iter().for_each(Watcher::wait_until_synced);
+    let active = nodes.map(|node| Watcher::start(&[node.port], "prefix=hot", usize::MAX));
+    active.iter().for_each(Watcher::wait_until_synced);
 
     // These values fill the socket buffers and the node's internal buffers.
     let mut versions = overwrite(&cluster.worker, "hot", 200, 200_000);
     let before = nodes.map(|node| anon_rss_bytes(node.pid()));
     versions.extend(overwrite(&cluster.worker, "hot", 600, 200_000));
     let changes: Vec<Change> = versions.iter().copied().map(Change::Put).collect();
-    for watcher in &attentive {
+    for watcher in &active {
         wait_until("the other watchers have received every change", || {
             watcher.inspect(|received| received.changes.get("hot") == Some(&changes)).then_some(())
         });
@@ -101,7 +101,7 @@ fn churn(node: &Node, megabytes: usize) -> Vec<u64> {
     (0..megabytes / 10).flat_map(burst).collect()
 }
 
-/// Takes all but `free` bytes of the disk at once.
+/// Fills the disk with a single allocation, leaving `free` bytes available.
 fn fill(disk: &Tmpfs, free: u64) {
     let ballast = std::fs::File::create(disk.path.join("ballast")).unwrap();
     let length = free_bytes(&disk.path) as u64 - free;
@@ -123,7 +123,7 @@ fn history_is_released_when_other_files_fill_the_disk() {
     let mut versions = churn(&cluster.worker, 200);
     assert!(catches_up(&cluster.worker, early, &versions), "the history should be retained");
 
-    // Less than the reserve is free until the history has been released.
+    // Free space stays below the reserve until the history has been released.
     fill(&disk, 100 * MIB);
     versions.extend(churn(&cluster.worker, 100));
     assert!(!catches_up(&cluster.worker, late, &versions), "the disk cannot hold this history");
@@ -141,7 +141,7 @@ fn follower_releases_its_history_before_its_log_runs_out_of_space() {
             (follower.get("/worker").json()["version"].as_u64() >= version).then_some(())
         });
     };
-    // A follower needs the log of the last two flushes. What precedes it is history.
+    // A follower needs the log entries covered by its last two flushes. Older entries are kept only as history.
     [1, 200, 200, 200].into_iter().for_each(replicate);
 
     fill(&disk, 30 * MIB);

@@ -156,9 +156,9 @@ impl World {
         }
         let Some((_, process)) = self.workers.process(id) else { return };
         let published = &process.live.published;
-        let has_returned =
-            |slot| published.migrations.given_to(slot).is_some() && published.check_serves(slot).is_ok();
-        let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| has_returned(slot(key))) else {
+        let is_reacquired =
+            |slot| published.migrations.new_owner_of(slot).is_some() && published.check_serves(slot).is_ok();
+        let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| is_reacquired(slot(key))) else {
             return;
         };
         self.write(id, Transaction::single(KeyCommand::Delete(vec![key])));

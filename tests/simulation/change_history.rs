@@ -3,7 +3,7 @@
 //! The history is derived from the rows written when an entry is applied, not from the tags that the change feed
 //! reads. Every write to a record in a slot that the group owns is a change.
 
-use crate::watch_feed::RetentionPromise;
+use crate::watch_feed::RetentionGuarantee;
 use catstore::cluster::slots::slot;
 use catstore::kv::changes::{ChangeKind, KeyChange};
 use catstore::kv::{Keyspace, Meta, Published, ValueType, checksum};
@@ -43,7 +43,7 @@ pub struct GroupLog {
     /// The last entry that cleared the group.
     pub last_clear: u64,
     /// The last entry that was applied while the group owned a slot.
-    pub last_as_owner: u64,
+    pub last_index_with_slots: u64,
 }
 
 /// An offset into each key's list of changes.
@@ -57,7 +57,7 @@ pub struct ChangeHistory {
     /// The records that migrations wrote, by group and log index.
     pub imported: BTreeMap<(u32, u64), (Vec<u8>, Meta)>,
     /// What each member must retain, by Raft ID.
-    pub retention: BTreeMap<u64, RetentionPromise>,
+    pub retention: BTreeMap<u64, RetentionGuarantee>,
 }
 
 impl ChangeHistory {
@@ -82,7 +82,7 @@ impl ChangeHistory {
         let log = self.groups.entry(group).or_default();
         log.applied = index;
         if !before.slots.assigned_slots().is_empty() {
-            log.last_as_owner = index;
+            log.last_index_with_slots = index;
         }
         let owns = |key: &[u8]| before.slots.owner(slot(key)).is_some();
         let Effect::Write(rows) = effect else {
@@ -128,7 +128,7 @@ impl ChangeHistory {
     }
 
     /// Returns the last of the first `count` changes to `key`.
-    fn last_of(&self, key: &[u8], count: usize) -> Option<&Committed> {
+    fn nth_change(&self, key: &[u8], count: usize) -> Option<&Committed> {
         self.changes.get(key)?.get(count.checked_sub(1)?)
     }
 }
@@ -149,7 +149,7 @@ impl Mirror {
 
     /// Applies an event from the initial listing, which must match the key's state when the watch started.
     pub fn apply_listed(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<(), String> {
-        let expected = history.last_of(&event.key, self.seen(&event.key));
+        let expected = history.nth_change(&event.key, self.seen(&event.key));
         self.apply(event, expected)
     }
 
@@ -157,7 +157,8 @@ impl Mirror {
     /// a different group.
     pub fn apply_change(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<bool, String> {
         let seen = self.seen(&event.key);
-        let (previous, expected) = (history.last_of(&event.key, seen), history.last_of(&event.key, seen + 1));
+        let (previous, expected) =
+            (history.nth_change(&event.key, seen), history.nth_change(&event.key, seen + 1));
         self.apply(event, expected)?;
         self.seen.insert(event.key.to_vec(), seen + 1);
         let had_ttl = previous.and_then(Committed::stored).is_some_and(|meta| meta.expires.is_some());
@@ -204,13 +205,14 @@ impl Mirror {
             let is_permanent =
                 |change: &&Committed| change.stored().is_some_and(|meta| meta.expires.is_none());
             let missed = match seen < *count {
-                true => history.last_of(key, seen + 1),
-                false => {
-                    history.last_of(key, seen).filter(is_permanent).filter(|_| !self.latest.contains_key(key))
-                }
+                true => history.nth_change(key, seen + 1),
+                false => history
+                    .nth_change(key, seen)
+                    .filter(is_permanent)
+                    .filter(|_| !self.latest.contains_key(key)),
             };
             if let Some(missed) = missed {
-                return Err(format!("missed a change of {}: {missed:?}", key.escape_ascii()));
+                return Err(format!("missed a change to {}: {missed:?}", key.escape_ascii()));
             }
         }
         Ok(())

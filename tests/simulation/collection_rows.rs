@@ -27,7 +27,7 @@ pub fn check(state: &dyn State) -> Result<(), String> {
     found.retain(|collection, _| !garbage.contains(collection));
     match counted == found {
         true => Ok(()),
-        false => Err(format!("the headers of collections count {counted:?}, but their rows are {found:?}")),
+        false => Err(format!("collection headers record {counted:?} rows, but the scan found {found:?}")),
     }
 }
 

@@ -143,7 +143,7 @@ impl Generator<'_> {
     pub fn blocking(&mut self) -> Command {
         let timeout_ms = Some(match self.sys.between(0, 39) {
             0..=3 => 0,
-            // Longer than one attempt.
+            // Longer than the router's `MAX_ATTEMPT_WAIT`, so that the command needs a second attempt.
             4 => self.sys.between(5100, 6000),
             _ => self.sys.between(1, 1200),
         });

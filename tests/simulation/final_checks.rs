@@ -104,10 +104,10 @@ fn check_membership<M: SimMachine>(
 /// Checks that a group has no leftover migration state or orphaned rows, that every chunked value is
 /// complete, and that the counters match the rows.
 fn check_storage(process: &Process<Instrumented>, published: &Published) -> Result<(), String> {
-    if published.migrations.active_id().is_some() || published.migrations.has_leftovers() {
+    if published.migrations.active_id().is_some() || published.migrations.needs_purge() {
         return Err(format!("a migration is not finished: {:?}", published.migrations));
     }
-    let (mut records, mut bytes, mut expiring, mut expiries, mut requests, mut unreferenced) =
+    let (mut records, mut bytes, mut expiring, mut expiries, mut sessions, mut unreferenced) =
         (0, 0, 0, 0, 0, 0);
     let (mut needed, mut chunks) = (BTreeMap::new(), BTreeMap::<_, u64>::new());
     let mut unexpected = Vec::new();
@@ -130,7 +130,7 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
         } else if keys::decode_outbox(row).is_some() || keys::record_key(row).is_some() {
             unexpected.push(row.to_vec());
         }
-        requests += u64::from(keys::decode_session(row).is_some());
+        sessions += u64::from(keys::decode_session(row).is_some());
         expiries += u64::from(keys::decode_expiry(row).is_some());
         unreferenced += u64::from(keys::is_upload(row) || keys::decode_garbage(row).is_some());
         ControlFlow::Continue(())
@@ -142,10 +142,10 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
         counters.bytes,
         counters.expiring,
         counters.expiring,
-        counters.requests,
+        counters.sessions,
         counters.unreferenced,
     ];
-    let found = [records, bytes, expiring, expiries, requests, unreferenced];
+    let found = [records, bytes, expiring, expiries, sessions, unreferenced];
     let incomplete = needed.iter().find(|(upload, count)| chunks.get(*upload) != Some(*count));
     // Chunks of abandoned uploads are collected long after the simulation ends.
     let orphaned = chunks.keys().filter(|upload| !needed.contains_key(*upload)).count() as u64;

@@ -79,7 +79,7 @@ pub enum Bug {
     ReorderedPipeline,
     /// Writes are evaluated even if their slot is frozen.
     WriteToFrozenSlot,
-    /// The attempts of a blocking pop lack their request ID, so a retry loses an element.
+    /// A blocking pop is sent without its request ID, so a retry loses an element.
     PopWithoutRequestId,
     /// Changes to the members of collections are not sent after the copy phase of a migration.
     MemberChangesNotMigrated,

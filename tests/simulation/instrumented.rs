@@ -169,9 +169,10 @@ impl StateMachine for Instrumented {
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
         let Instrumented { keyspace, config, outdated_view, unfrozen, parked } = self;
-        // Waiters that a write has signaled may be deferred to the next batch. In that case `parked_due` returns 0.
+        // Waiters that a write has signaled may be deferred to the next batch. In that case
+        // `next_parked_deadline` returns 0.
         if config.bug == Bug::None
-            && keyspace.parked_due().is_some_and(|due| due > 0)
+            && keyspace.next_parked_deadline().is_some_and(|due| due > 0)
             && let Some(key) =
                 parked.values().find_map(|tagged| collection_rows::ready_key(view, &tagged.request))
         {
@@ -179,11 +180,12 @@ impl StateMachine for Instrumented {
                 .journal
                 .lock()
                 .violation
-                .get_or_insert(format!("a pop waits although {key:?} has elements"));
+                .get_or_insert(format!("a pop is still blocked even though {key:?} has elements"));
         }
-        *unfrozen = (config.bug == Bug::WriteToFrozenSlot && keyspace.publish().migrations.freezes_any())
-            .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
-            .flatten();
+        *unfrozen = (config.bug == Bug::WriteToFrozenSlot
+            && keyspace.publish().migrations.has_frozen_slots())
+        .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
+        .flatten();
         Batch {
             normal: keyspace.begin_batch(outdated_view.as_deref().unwrap_or(view), context),
             unfrozen: unfrozen.as_mut().map(|unfrozen| unfrozen.begin_batch(view, context)),
@@ -235,8 +237,8 @@ impl StateMachine for Instrumented {
         Ok(applied)
     }
 
-    fn parked_due(&self) -> Option<u64> {
-        self.keyspace.parked_due()
+    fn next_parked_deadline(&self) -> Option<u64> {
+        self.keyspace.next_parked_deadline()
     }
 
     fn release_parked(&mut self) -> Vec<Ticket> {
@@ -265,8 +267,8 @@ impl StateMachine for Instrumented {
         self.keyspace.size_of_state()
     }
 
-    fn succeed(&mut self, former: &Instrumented) {
-        self.keyspace.succeed(&former.keyspace);
+    fn inherit_local_state(&mut self, former: &Instrumented) {
+        self.keyspace.inherit_local_state(&former.keyspace);
     }
 
     fn publish(&self) -> Published {

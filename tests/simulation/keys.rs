@@ -50,11 +50,11 @@ pub enum Kind {
 
 const KINDS: [Kind; 7] =
     [Kind::Queue, Kind::List, Kind::Hash, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Blocks];
-/// The number of slots that also hold one collection key of each kind. They are the slots of the first string keys.
+/// The number of slots that hold one collection key of each kind. These slots also hold the first string keys.
 pub const COLLECTION_SLOTS: usize = 2;
 pub const COLLECTION_COUNT: usize = COLLECTION_SLOTS * KINDS.len();
 
-/// Collection keys sort after the string keys, so that they do not displace them in listings.
+/// Collection keys sort after the string keys, so that they do not push string keys out of listings.
 static COLLECTIONS: LazyLock<[Key; COLLECTION_COUNT]> = LazyLock::new(|| {
     std::array::from_fn(|number| {
         let name = format!("~{{{}}}{:?}", TAGS[number / KINDS.len()], KINDS[number % KINDS.len()]);
@@ -62,12 +62,12 @@ static COLLECTIONS: LazyLock<[Key; COLLECTION_COUNT]> = LazyLock::new(|| {
     })
 });
 
-/// Returns the collection key of `kind` in the same slot as string key `slot`.
-pub fn collection(slot: usize, kind: Kind) -> Key {
-    COLLECTIONS[slot * KINDS.len() + kind as usize].clone()
+/// Returns the collection key of `kind` in the same slot as the string key with index `number`.
+pub fn collection(number: usize, kind: Kind) -> Key {
+    COLLECTIONS[number * KINDS.len() + kind as usize].clone()
 }
 
-/// Returns a number below [`COLLECTION_COUNT`] if `key` is a collection key.
+/// Returns the index of `key`, which is less than [`COLLECTION_COUNT`], or `None` if it is not a collection key.
 pub fn collection_number(key: &[u8]) -> Option<usize> {
     key.starts_with(b"~").then(|| COLLECTIONS.iter().position(|known| **known == *key))?
 }

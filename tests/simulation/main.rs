@@ -18,7 +18,7 @@
 //!   blocking commands and Lua.
 //! - `faults` injects failures according to the seed's entry in `profiles`.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
-//! - `watcher` follows the changes through `watch_feed`, and `change_history` checks what it receives.
+//! - `watcher` follows changes through `watch_feed`, and `change_history` checks the delivered events.
 //! - `injected_bugs` tests the simulator itself: it must detect each deliberately introduced bug.
 
 mod bug_hooks;

@@ -20,7 +20,7 @@ pub struct Assignments {
     pub outgoing: Option<MigrationTask>,
     /// The unfinished migration in which the worker's group is the target.
     pub incoming: Option<MigrationTask>,
-    /// The masters know all migrations with a lower ID.
+    /// The next migration ID. The masters have recorded every migration with a lower ID.
     pub next_migration: u64,
 }
 
@@ -30,7 +30,7 @@ pub struct MigrationDriver {
     pub assignments: Assignments,
     generation: u64,
     migrator: Migrator,
-    /// ID and target group of the request in flight. The group is `None` for a local proposal.
+    /// ID and target group of the in-flight request. The group is `None` for a local proposal.
     pending: Option<(u64, Option<u32>)>,
     /// Last known leader of each group.
     leaders: BTreeMap<u32, u64>,

@@ -1,4 +1,4 @@
-//! The sequential specification of the keyspace: which replies a transaction may get in which state.
+//! The sequential specification of the keyspace, which defines the valid replies to a transaction in each state.
 //!
 //! The model does not predict versions. It learns each one when a reply first reveals it, and requires the
 //! versions of a key to increase.
@@ -13,11 +13,11 @@ use catstore::kv::{
     StringCommand, Transaction, Ttl, ValueData, checksum, parse_integer,
 };
 
-/// How early a key may expire: a percentage of its TTL for clock drift, plus milliseconds for migrations, which
-/// can advance the group's clock.
+/// How early a key may expire, as (percentage of its TTL, milliseconds). The percentage allows for clock drift.
+/// The fixed amount allows for migrations, which can advance the group's clock.
 const EXPIRY_TOLERANCE: (u64, u64) = (15, 5000);
 
-/// A reply that is not known and therefore matches any state, such as one group's share of a count.
+/// A placeholder for an unknown count, such as one group's share of a total. It matches any state.
 pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -32,9 +32,9 @@ struct Stored {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct KeyState {
     stored: Option<Stored>,
-    /// A lower bound of the key's version. If the key is absent, its next version must be higher.
+    /// A lower bound on the key's version. If the key is absent, its next version must be higher.
     version: u64,
-    /// A lower bound of the version that the key had when it was last deleted.
+    /// A lower bound on the version that the key had when it was last deleted.
     deleted_version: u64,
 }
 
@@ -85,7 +85,8 @@ impl KeyState {
         self.value().cloned().map(|value| self.store(value, expires)).is_some()
     }
 
-    /// A client learns a version only from an earlier reply, so a version that is not known yet cannot match.
+    /// Returns whether the key satisfies `condition`. Clients learn versions only from earlier replies, so a
+    /// version that no reply has revealed yet cannot match.
     fn satisfies(&self, condition: Condition) -> bool {
         match condition {
             Condition::Any => true,
@@ -97,7 +98,7 @@ impl KeyState {
         }
     }
 
-    /// Checks a reply that reveals the key's version, or that it is absent.
+    /// Checks a reply that reveals either the key's version or that the key is absent.
     fn observe_version(&mut self, version: Option<u64>) -> Check {
         let (Some(stored), Some(version)) = (&mut self.stored, version) else {
             return ensure(!self.exists() && version.is_none());
@@ -152,8 +153,8 @@ fn check_count(reply: &Reply, count: usize) -> Check {
 }
 
 impl Model {
-    /// Returns the keys that `transaction` accesses and that may have expired by `time`. The numbers of collection
-    /// keys follow those of the strings.
+    /// Returns the keys that `transaction` accesses and that may have expired by `time`. Collection keys are
+    /// numbered after the string keys.
     pub fn expirable_keys(&self, transaction: &Transaction, time: u64) -> Vec<usize> {
         let is_accessed = |number: usize| {
             let key = keys::key(number);
@@ -193,8 +194,8 @@ impl Model {
         transaction.keys().map(state).collect::<Vec<_>>().join(", ")
     }
 
-    /// Executes a transaction that was sent at `invoked`. Returns `false`, and leaves the state undefined, if it
-    /// cannot have this outcome.
+    /// Executes a transaction that was sent at `invoked`. If `outcome` is impossible, returns `false` and leaves
+    /// the state undefined.
     pub fn execute(&mut self, transaction: &Transaction, outcome: &Outcome, invoked: u64) -> bool {
         self.check_transaction(transaction, outcome, invoked).is_some()
     }
@@ -359,7 +360,7 @@ impl Model {
         }
     }
 
-    /// A page must hold exactly the keys that exist in its range and its slots.
+    /// Checks that `page` contains exactly the keys that exist in its key range and slots.
     fn check_page(&mut self, query: &ListQuery, page: &Page) -> Check {
         ensure(page.entries.is_sorted_by(|first, second| first.key < second.key))?;
         (0..KEY_COUNT).try_for_each(|number| {

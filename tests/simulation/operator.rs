@@ -26,7 +26,7 @@ const LIVENESS_TIMEOUT: u64 = 5 * SECOND;
 // There are too few tasks for their size to matter.
 #[allow(clippy::large_enum_variant)]
 pub enum Task {
-    /// Registers a new worker, optionally as a replacement. Without a group, it creates one.
+    /// Registers a new worker, optionally as a replacement. If `group` is `None`, a new group is created.
     Join { group: Option<u32>, replace: Option<u32> },
     /// Registers a new master, optionally as a replacement.
     JoinMaster { replace: Option<u32> },
@@ -41,7 +41,8 @@ pub struct Operator {
     last_task_id: u64,
     /// Time and report of the latest heartbeat, by master and worker index.
     heartbeats: BTreeMap<(u64, u32), (u64, WorkerReport)>,
-    /// When each master, as leader, last saw each node, keyed by (master, is worker, node index).
+    /// The time at which a master last heard from a node while it was the leader, keyed by (master, is worker,
+    /// node index).
     last_seen: BTreeMap<(u64, bool, u32), u64>,
     /// A node that is unreachable for this long is declared dead and may no longer vote.
     dead_after: u64,
@@ -55,7 +56,7 @@ impl Operator {
         Operator { tasks, last_task_id: 0, heartbeats, last_seen, dead_after, loss_pending: false }
     }
 
-    /// Whether no node is joining, being lost, being replaced or being drained.
+    /// Whether no node is joining, being replaced, being drained, or about to be declared lost.
     pub fn is_idle(&self) -> bool {
         let keeps_members = |task: &Task| match task {
             Task::Command(command) => !matches!(command, TopologyCommand::DrainMember { .. }),
@@ -107,7 +108,7 @@ impl World {
         self.send_task(task_id);
     }
 
-    /// Submits a pending task to the leading master and schedules a retry.
+    /// Submits a pending task to the leader of the masters and schedules a retry.
     fn send_task(&mut self, task_id: u64) {
         let Some(task) = self.operator.tasks.get(&task_id).cloned() else { return };
         self.sys.after(700 * MS, move |world| world.send_task(task_id));
@@ -203,7 +204,7 @@ impl World {
         }
     }
 
-    /// Takes a node down, and replaces it if the group can do without it.
+    /// Takes a node down, and replaces it if the group can tolerate its loss.
     ///
     /// The leader considers the node alive for a short while and might make it the only voter, so its disk
     /// counts as lost only after a delay.
@@ -218,7 +219,7 @@ impl World {
         sys.after(7 * SECOND, move |world| world.confirm_loss::<M>(victim, 8));
     }
 
-    /// Picks a random node, and returns it if its group can lose it permanently.
+    /// Picks a random node, and returns it if its group can tolerate its permanent loss.
     pub fn pick_expendable<M: SimMachine>(&mut self, group: u32) -> Option<u64> {
         let settled = self.operator.is_idle() && !self.has_leaving_member(group);
         let (nodes, sys) = M::nodes(self);
@@ -272,8 +273,9 @@ impl World {
     /// Handles a heartbeat on a master and replies with that master's view of the cluster.
     fn on_heartbeat(&mut self, master: u64, worker: u64) {
         let now = self.sys.now;
-        let Some((_, process)) = awake(&self.masters, now, master) else { return };
-        let (topology, leads) = (process.member.machine().publish(), process.status.role == RaftRole::Leader);
+        let Some((_, process)) = responsive_node(&self.masters, now, master) else { return };
+        let (topology, is_leader) =
+            (process.member.machine().publish(), process.status.role == RaftRole::Leader);
         let Some(report) = self.worker_report(worker) else { return };
         let (index, group) = (report.index, report.group);
         self.operator.heartbeats.insert((master, index), (now, report));
@@ -284,7 +286,7 @@ impl World {
         let has_members = view.group(group).is_some_and(|group| !group.members.is_empty());
         let is_needed = has_members && is_still_needed(index, group, 1, live_reports).unwrap_or(true);
         let Some(node) = self.workers.0.get_mut(&worker) else { return };
-        if leads && !is_needed && view.is_removed(index) {
+        if is_leader && !is_needed && view.is_removed(index) {
             self.sys.count("removed worker stopped");
             node.stop(&mut self.sys, StopKind::Kill);
             node.removed = true;
@@ -295,7 +297,7 @@ impl World {
         let incoming = view.migrations.iter().find(|task| task.to == group).cloned();
         let assignments = Assignments { outgoing, incoming, next_migration: view.next_migration_id };
         for delay in self.sys.send(Endpoint::Master(master), Endpoint::Worker(worker)) {
-            // Occasionally deliver a view after newer ones.
+            // Occasionally delay a view so that it arrives out of order.
             let extra_delay = if self.sys.faults_enabled && self.sys.one_in(6) {
                 self.sys.between(0, 6 * SECOND)
             } else {
@@ -375,12 +377,12 @@ impl World {
         workers.chain(masters).filter_map(register).collect()
     }
 
-    /// Runs failure detection and migration planning on the leading master, once per second.
-    pub fn run_master_duties(&mut self) {
-        self.sys.after(SECOND, World::run_master_duties);
+    /// Runs failure detection and migration planning on the leader of the masters, once per second.
+    pub fn tick_masters(&mut self) {
+        self.sys.after(SECOND, World::tick_masters);
         let now = self.sys.now;
         for master in self.masters.member_ids(MASTERS) {
-            let Some((node, process)) = awake(&self.masters, now, master) else { continue };
+            let Some((node, process)) = responsive_node(&self.masters, now, master) else { continue };
             if process.status.role != RaftRole::Leader {
                 self.operator.last_seen.retain(|(observer, ..), _| *observer != master);
                 continue;
@@ -420,6 +422,6 @@ impl World {
 }
 
 /// Returns the node if it is running and not paused.
-fn awake<M: SimMachine>(nodes: &Nodes<M>, now: u64, id: u64) -> Option<(&Node<M>, &Process<M>)> {
+fn responsive_node<M: SimMachine>(nodes: &Nodes<M>, now: u64, id: u64) -> Option<(&Node<M>, &Process<M>)> {
     nodes.process(id).filter(|(node, _)| node.paused_until <= now)
 }

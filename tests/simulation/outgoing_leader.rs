@@ -25,7 +25,8 @@ enum Stage {
 }
 
 impl World {
-    /// Starts the scenario, either by making a sole voter yield to its learner or by replacing a live voter.
+    /// Starts the scenario, either by making the sole voter transfer leadership to its learner or by replacing a
+    /// live voter.
     pub fn elect_outgoing_voter(&mut self, group: u32) {
         if let [sole_voter] = self.voters(group)[..] {
             let delay = self.sys.between(8, 14) * SECOND;

@@ -83,7 +83,8 @@ pub struct Profile {
     pub max_workers: Option<u64>,
     /// Mean time between faults.
     pub interval_ms: u64,
-    /// A member loses power after one in this many granted votes; 0 disables the fault.
+    /// After granting a vote, a member loses power with probability 1/N, where N is this value. A value of 0
+    /// disables this fault.
     pub power_loss_after_vote: u64,
     /// Faults are drawn uniformly from this list, so repeating an entry increases its weight.
     pub faults: &'static [Fault],

@@ -97,7 +97,7 @@ const REQUIRED_EVENTS: &[&str] = &[
 ];
 
 thread_local! {
-    /// Captures the latest panic message while a seed runs on this thread.
+    /// The latest panic message captured while a seed is running on this thread.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 

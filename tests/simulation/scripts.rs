@@ -5,14 +5,15 @@ use catstore::codec::Blob;
 use catstore::kv::{Command, Key, Reply, Script, ScriptCommand};
 use std::sync::LazyLock;
 
-/// A script. Each returns an array that starts with its only argument, because a [`ScriptCommand`] is opaque.
+/// A test script. Each script returns its only argument as the first element of its reply, because the model
+/// cannot read the argument from the opaque [`ScriptCommand`].
 #[derive(Debug, Clone, Copy)]
 pub enum Program {
     /// Pushes its argument to a list, records it in a hash, and stores it in a string. Returns the previous state.
     Enqueue,
     /// A read-only script that returns the state of the same keys.
     Inspect,
-    /// Exchanges two strings, and returns their previous values.
+    /// Swaps two strings and returns their previous values.
     Swap,
 }
 

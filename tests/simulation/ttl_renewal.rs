@@ -1,7 +1,8 @@
 //! Chunked values whose TTL changes while their slot is being copied.
 //!
-//! The clients overwrite their keys too often for this to happen by chance. These keys are written once and then
-//! left alone. Their chunks are checked when a group starts to serve their slot, and again at the end.
+//! The clients overwrite their keys too often for this to happen by chance. This module therefore uses separate
+//! keys that are written only once. Their chunks are checked when a group starts to serve their slot, and again at
+//! the end of the run.
 
 use crate::keys;
 use crate::system::MS;
@@ -18,8 +19,8 @@ use std::ops::ControlFlow;
 const VALUE: &str = "renewed";
 
 impl World {
-    /// Stores a chunked value with a short TTL in one of `slots`, which `leader` is about to migrate. The TTL is then
-    /// removed, extended, or allowed to expire.
+    /// Stores a chunked value with a short TTL in one of `slots`, which `leader` is about to migrate. The TTL is
+    /// then removed, extended, or allowed to expire.
     pub fn renew_during_migration(&mut self, leader: u64, slots: &SlotSet) {
         let Some(base) = (0..keys::KEY_COUNT).map(keys::key).find(|key| slots.contains(slot(key))) else {
             return;
@@ -41,7 +42,7 @@ impl World {
         self.sys.after(ttl / 2 * MS, move |world| world.write(leader, Transaction::single(renewal)));
     }
 
-    /// Fails unless every chunked value in the slots that worker `id` serves has all of its chunks.
+    /// Checks that no chunked value served by worker `id` is missing a chunk.
     pub fn check_chunks(&mut self, id: u64) {
         let Some((_, process)) = self.workers.process(id) else { return };
         let (state, published) = (process.member.state(), process.member.machine().publish());

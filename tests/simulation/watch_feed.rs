@@ -1,4 +1,4 @@
-//! The members' side of a watch: reading the log and the keys. The bugs of the change feed are injected here.
+//! The member side of a watch, which reads the log and lists keys. Change feed bugs are injected here.
 
 use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
@@ -22,12 +22,13 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Whether a run with `bug` has watchers. Any other bug must be found by the checker that it is meant for.
+/// Whether a run with `bug` has watchers. They are disabled for bugs unrelated to watches, so that each such bug
+/// has to be detected by the checker that it is designed to test.
 pub fn has_watchers(bug: Bug) -> bool {
     bug == Bug::None || format!("{bug:?}").starts_with("Watch")
 }
 
-/// Returns how long members retain their logs for watchers. Most periods are short, so that logs are truncated.
+/// Returns how long members retain their logs for watchers. The period is usually short, to force truncation.
 pub fn history_limits(seed: u64, bug: Bug) -> HistoryLimits {
     let mut random = SeededRng::new(!seed);
     let millis = match random.up_to(5) {
@@ -41,20 +42,20 @@ pub fn history_limits(seed: u64, bug: Bug) -> HistoryLimits {
 
 /// Records that a member must retain all entries after `index` until the time `until`.
 #[derive(Clone, Copy)]
-pub struct RetentionPromise {
-    /// Changes when a snapshot or a clear replaces the log.
+pub struct RetentionGuarantee {
+    /// The log's generation, which changes when the log is replaced by a snapshot or a clear operation.
     generation: u32,
     /// The highest index that any member had applied when this was recorded.
     index: u64,
     until: u64,
 }
 
-/// A serving node's access to the groups.
+/// The interface through which the node that serves a watch reads from the groups.
 pub struct Feed<'a> {
     pub sys: &'a mut System,
     pub workers: &'a mut Nodes<Instrumented>,
     pub reader: Endpoint,
-    /// Whether the run is over, so that a lease cannot be renewed.
+    /// Whether the run is over. Leases can no longer be renewed at that point, so their expiry is ignored.
     pub is_final: bool,
 }
 
@@ -66,14 +67,14 @@ impl Feed<'_> {
 
     fn can_reach(&self, id: u64) -> bool {
         let (now, member) = (self.sys.now, Endpoint::Worker(id));
-        let is_awake = self.workers.process(id).is_some_and(|(node, _)| node.paused_until <= now);
-        is_awake
+        let is_responsive = self.workers.process(id).is_some_and(|(node, _)| node.paused_until <= now);
+        is_responsive
             && !self.sys.net.is_cut(self.reader, member, now)
             && !self.sys.net.is_cut(member, self.reader, now)
     }
 
-    /// Ignores an error that an injected disk fault has caused.
-    fn unless_faulty<T>(&self, id: u64, result: Result<T>) -> Result<Option<T>, String> {
+    /// Converts an error to `Ok(None)` if it was caused by an injected disk fault.
+    fn ignore_injected_fault<T>(&self, id: u64, result: Result<T>) -> Result<Option<T>, String> {
         match result {
             Err(_) if self.workers.0[&id].disk.fault_triggered() => Ok(None),
             result => result.map(Some).map_err(|error| format!("cannot read from worker {id}: {error}")),
@@ -94,30 +95,30 @@ impl Feed<'_> {
         }
         let (mut snapshot, request) =
             (process.keyspace_snapshot(), Request::single(Caller::admin(), Transaction::single(command)));
-        // The budgets of most seeds are too small for a page with a large value.
+        // Use the default budgets, because most seeds choose budgets too small for a page with a large value.
         snapshot.published.config = Arc::default();
         let (clock, wall_clock) = (process.group_clock(now), node.clock.wall_ms(self.sys.now));
         let mut response = kv::Response::default();
         let progress =
             kv::read(&snapshot, &request, &mut response, clock, wall_clock, ReadBudget::Large, &|| 0);
-        self.unless_faulty(node.id, progress)?;
+        self.ignore_injected_fault(node.id, progress)?;
         let outcome = response.results.pop().and_then(Result::ok);
         Ok(outcome.map(|outcome| (outcome.into_reply(), snapshot.published.counters.index)))
     }
 
-    /// Answers `query` from the log of member `id`, unless that is unreachable.
+    /// Answers `query` from the log of member `id`. Returns `None` if the member is unreachable.
     pub fn read_changes(&mut self, id: u64, query: &Query) -> Result<Option<ReadOutcome>, String> {
         if !self.can_reach(id) {
             return Ok(None);
         }
         self.check_retention(id)?;
         let answer = self.answer(id, query.clone());
-        self.unless_faulty(id, answer)
+        self.ignore_injected_fault(id, answer)
     }
 
     fn answer(&mut self, id: u64, mut query: Query) -> Result<ReadOutcome> {
         let node = self.workers.0.get_mut(&id).expect("the member exists");
-        let (bug, member) = (self.sys.bug, &mut node.process.as_mut().expect("it is running").member);
+        let (bug, member) = (self.sys.bug, &mut node.process.as_mut().expect("member is up").member);
         let current = member.snapshot()?;
         let (view, state, published) =
             (current.view.clone(), current.state.clone(), current.published.clone());
@@ -134,7 +135,7 @@ impl Feed<'_> {
             read = Some(log.read_detached(query.from.index, log.last_index() + 1, u64::MAX));
         }
         let mut entries = read.map(LogRead::finish).transpose()?;
-        // The production code does not know the batch ID that `Instrumented` appends.
+        // The production code does not expect the batch ID that `Instrumented` appends, so strip it.
         for (_, payload) in entries.iter_mut().flatten() {
             payload.truncate(payload.len().saturating_sub(size_of::<u64>()));
         }
@@ -145,28 +146,28 @@ impl Feed<'_> {
         Ok(answer)
     }
 
-    /// Checks that member `id` has discarded no entry before the end of the retention period.
+    /// Checks that member `id` has not discarded any entry before the end of the retention period.
     fn check_retention(&mut self, id: u64) -> Result<(), String> {
         let Some((node, process)) = self.workers.process(id) else { return Ok(()) };
         let (log, now, journal) = (process.member.core().log(), self.sys.now, &mut *self.sys.journal.lock());
         // The member's clock may run fast.
         let until = now + self.sys.history.millis * MS * 9 / 10;
         let index = journal.changes.group(node.group).applied;
-        let renewed = RetentionPromise { generation: log.generation(), index, until };
-        let promise = journal.changes.retention.entry(id).or_insert(renewed);
-        if promise.generation != renewed.generation || promise.until <= now {
-            *promise = renewed;
+        let renewed = RetentionGuarantee { generation: log.generation(), index, until };
+        let guarantee = journal.changes.retention.entry(id).or_insert(renewed);
+        if guarantee.generation != renewed.generation || guarantee.until <= now {
+            *guarantee = renewed;
         }
         match log.truncated().0 {
-            discarded if discarded > promise.index => {
-                Err(format!("lost entry {discarded} of worker {id} too early"))
+            discarded if discarded > guarantee.index => {
+                Err(format!("worker {id} discarded entry {discarded} before the end of the retention period"))
             }
             _ => Ok(()),
         }
     }
 
     /// Returns the keys of `page` to deliver to the watcher.
-    pub fn pass_page(&self, listing: &mut Listing, page: Page) -> Vec<Arc<KeyChange>> {
+    pub fn filter_page(&self, listing: &mut Listing, page: Page) -> Vec<Arc<KeyChange>> {
         if self.sys.bug != Bug::WatchListsNewerKeys {
             return listing.on_page(page);
         }
@@ -231,7 +232,7 @@ pub fn merge_pages(replies: impl Iterator<Item = Reply>) -> Option<Page> {
     (covered.count() == SLOT_COUNT).then_some(merged)
 }
 
-/// Returns the records of all groups, once no migration has left any rows behind.
+/// Returns the records of all groups. Call this only after all rows left over from migrations have been deleted.
 pub fn stored_records(workers: &Nodes<Instrumented>) -> Result<BTreeMap<Vec<u8>, Meta>, String> {
     let mut records = BTreeMap::new();
     for (_, leader) in workers.groups().into_iter().filter_map(|group| workers.leader(group)) {

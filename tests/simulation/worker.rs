@@ -1,6 +1,7 @@
-//! Request handling on a worker: the counterpart of the router's asynchronous serving code.
+//! Request handling on a worker. This module stands in for the router's asynchronous serving code.
 //!
-//! The chunks of a value in a reply are read in the background and take virtual time, so they race with writes.
+//! The chunks of a value in a reply are read in the background. These reads take virtual time, so they race with
+//! writes.
 
 use crate::injected_bugs::Bug;
 use crate::instrumented::{Instrumented, InstrumentedConfig, TaggedRequest};
@@ -38,7 +39,7 @@ impl Incoming {
 
 /// A chunked value that is being read.
 struct ChunkReader {
-    /// Its pin protects the chunks for as long as the member remains the leader.
+    /// The value being read. Its pin keeps the chunks from being deleted while the member remains the leader.
     value: ChunkedValue,
     checksum: u32,
     bytes: Vec<u8>,
@@ -57,7 +58,7 @@ pub fn random_config(sys: &mut System) -> kv::Config {
     if sys.one_in(4) {
         return defaults;
     }
-    // Any single value fits the full budget.
+    // Any single value fits within the full budget.
     let mut limits = |rows: (u64, u64), min_bytes: u64| Limits {
         rows: sys.between(rows.0, rows.1),
         work_bytes: sys.between(min_bytes, 3 * min_bytes),
@@ -173,7 +174,7 @@ impl Node<Instrumented> {
         }
     }
 
-    /// Serves the leading reads of a request from the published snapshot.
+    /// Serves the reads at the start of a request from the published snapshot.
     fn read(&mut self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
         let (mut snapshot, request) = (process.keyspace_snapshot(), &incoming.tagged.request);
@@ -250,7 +251,7 @@ impl Node<Instrumented> {
         response.filter(|_| batch.finish().is_ok_and(|proposal| !proposal.must_log))
     }
 
-    /// Notes the version that a reply acknowledges, and starts reading its chunked values.
+    /// Records the version that a reply acknowledges, and starts reading its chunked values.
     fn inspect_reply(&mut self, sys: &mut System, reply: &mut Reply) {
         match reply {
             // The reply to a repeated request may come from the previous owner of the slot.
@@ -293,10 +294,10 @@ impl Node<Instrumented> {
         match read_chunk(&process.keyspace_snapshot(), &reader.value, reader.next, None) {
             Ok(chunk) => reader.bytes.extend_from_slice(&chunk),
             Err(error) if error.code() == ErrorCode::Conflict => {
-                let leads = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);
+                let is_leader = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);
                 let removal_expected =
                     process.live.published.migrations.outgoing.is_some() || sys.counts.contains_key("clear");
-                if leads && !removal_expected {
+                if is_leader && !removal_expected {
                     sys.fail(format!("worker {} removed a chunk that is being read", self.id));
                 }
                 return Ok(());

@@ -9,7 +9,7 @@ use catstore::kv::{
     ListQuery, Precondition, Set, StringCommand, Transaction, Ttl,
 };
 
-/// The size of the largest values. Two of them exceed the tightest budgets.
+/// The maximum size of a generated value. Two values of this size exceed the smallest budgets.
 pub const LARGE_VALUE_SIZE: u64 = 400;
 
 /// Generates the transactions of one pipeline.
@@ -18,7 +18,7 @@ pub struct Generator<'a> {
     pub history: &'a mut History,
     /// The keys to choose from. If they are in several slots, transactions may span groups.
     candidates: Vec<usize>,
-    /// The last version that the client has seen of each key.
+    /// The latest version of each key that the client has seen.
     versions: &'a [Option<u64>; KEY_COUNT],
 }
 

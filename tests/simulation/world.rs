@@ -1,4 +1,4 @@
-//! The cluster and clients of one seed. A run has a fault period, a recovery period, and final checks.
+//! The cluster and clients of one simulation run. A run has a fault period, a recovery period, and final checks.
 
 use crate::client::Client;
 use crate::history::History;
@@ -35,7 +35,7 @@ const READ_ONLY_PERIOD: u64 = 8 * SECOND;
 /// The recipient of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// A client's attempt, routed from `origin`. `relay` is the member that relayed it, if any.
+    /// One attempt of a client's request, routed from `origin`. `relay` is the member that relayed it, if any.
     Client { client: u64, attempt: u64, origin: Endpoint, relay: Option<Endpoint> },
     /// An operator task ID.
     Operator(u64),
@@ -92,7 +92,8 @@ pub struct World {
     pub clients: Vec<Client>,
     pub watchers: Vec<Watcher>,
     pub history: History,
-    /// For each group, the highest applied index seen and the slots with keys that it served at that index.
+    /// For each group, the highest applied index seen and the slots that the group served at that index. Only slots
+    /// that contain test keys are tracked.
     served: BTreeMap<u32, (u64, Vec<u16>)>,
     /// Whether the final checks have run.
     finished: bool,
@@ -165,7 +166,7 @@ impl World {
             let start_delay = self.sys.between(2000, 4000) * MS;
             self.sys.after(start_delay, move |world| world.run_client(number));
         }
-        self.sys.after(SECOND, World::run_master_duties);
+        self.sys.after(SECOND, World::tick_masters);
         let first_fault_delay = self.sys.between(4, 8) * SECOND;
         self.sys.after(first_fault_delay, World::inject_next_fault);
         self.sys.after(MIN_FAULT_PERIOD, World::start_recovery);
@@ -190,7 +191,7 @@ impl World {
         });
     }
 
-    /// Like [`World::write`], for whichever group owns the keys.
+    /// Calls [`World::write`] on every group's leader, so that the transaction reaches the owner of its keys.
     pub fn write_to_all_leaders(&mut self, transaction: &Transaction) {
         for group in self.workers.groups() {
             if let Some(leader) = self.workers.leader(group).map(|(node, _)| node.id) {
@@ -199,12 +200,12 @@ impl World {
         }
     }
 
-    /// Returns the topology according to the leading master.
+    /// Returns the topology as seen by the leader of the masters.
     pub fn topology(&self) -> Option<Arc<Topology>> {
         self.masters.leader(MASTERS).map(|(_, process)| process.member.machine().publish())
     }
 
-    /// Makes the clients send rapid requests to `leader`, to hit races that last a few hundred milliseconds.
+    /// Makes the clients send a burst of requests to `leader`, to hit race windows of a few hundred milliseconds.
     pub fn start_burst(&mut self, leader: u64) {
         let until = self.sys.now + 3 * SECOND;
         self.clients.iter_mut().for_each(|client| client.burst = (until, leader));

@@ -83,7 +83,7 @@ impl FaultInjector {
             6..11 => {
                 self.count(format!("{role} stopped"));
                 node_of(fleet, node).signal(Signal::STOP);
-                self.heal_within(10_000, Fault::Stopped(node));
+                self.schedule_heal(10_000, Fault::Stopped(node));
             }
             11..19 => self.cut(fleet, node),
             _ => {
@@ -99,7 +99,7 @@ impl FaultInjector {
 
     fn kill(&mut self, fleet: &mut Fleet, node: usize, max_ms: u64) {
         node_of(fleet, node).kill();
-        self.heal_within(max_ms, Fault::Killed(node));
+        self.schedule_heal(max_ms, Fault::Killed(node));
     }
 
     fn cut(&mut self, fleet: &Fleet, node: usize) {
@@ -127,7 +127,7 @@ impl FaultInjector {
         for (from, to) in &links {
             net.set(*from, *to, state);
         }
-        self.heal_within(8000, Fault::Cut(links));
+        self.schedule_heal(8000, Fault::Cut(links));
     }
 
     /// Heals the faults that are due. Killed nodes restart on background threads.
@@ -152,7 +152,7 @@ impl FaultInjector {
         }
     }
 
-    /// Returns restarted nodes to the fleet. With `wait`, blocks until all of them have started.
+    /// Returns restarted nodes to the fleet. If `wait` is set, blocks until all of them have started.
     fn collect_restarts(&mut self, fleet: &mut Fleet, wait: bool) {
         let (done, pending): (Vec<_>, Vec<_>) = std::mem::take(&mut self.starting)
             .into_iter()
@@ -182,7 +182,7 @@ impl FaultInjector {
             && !self.starting.iter().any(|(starting, _)| *starting == node)
     }
 
-    fn heal_within(&mut self, max_ms: u64, fault: Fault) {
+    fn schedule_heal(&mut self, max_ms: u64, fault: Fault) {
         let delay = Duration::from_millis(self.rng.below(max_ms));
         self.active.push((Instant::now() + delay, fault));
     }

@@ -29,7 +29,8 @@ const REPLICAS: u32 = 3;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const PREAMBLE: &[u8] = b"\xCAtstore rpc \r\n\r\n";
 
-/// A worker's connection to the master. The RPC client would need a thread of its own for each connection.
+/// A worker's connection to the master. The regular RPC client is not used because it needs a dedicated thread for
+/// each connection.
 struct Connection {
     stream: TcpStream,
     input: BytesMut,
@@ -61,7 +62,8 @@ impl Connection {
             match decoder.decode(&mut self.input).expect("a valid frame") {
                 Some(frame) if frame.kind == Kind::KeepAlive => {}
                 Some(frame) => {
-                    // Do not keep a buffer of the size of the topology for every worker.
+                    // Shrink the buffer, so that each worker does not hold on to an allocation as large as the
+                    // topology.
                     self.input = BytesMut::from(&self.input[..]);
                     return frame;
                 }
@@ -74,7 +76,7 @@ impl Connection {
         }
     }
 
-    /// Returns the JSON text of the reply.
+    /// Sends a request and returns the JSON text of the reply.
     fn call(&mut self, method: Method, request: &impl serde::Serialize) -> Result<Bytes, Error> {
         self.last_id += 1;
         self.send(Kind::Call, method as u8, self.last_id, &Json(request));
@@ -149,7 +151,7 @@ impl Simulation {
         }
     }
 
-    /// The worker that created a group is its leader.
+    /// Updates `report` from the current routes. The worker that created a group always acts as its leader.
     fn update_report(&self, report: &mut WorkerReport) {
         let view = self.view.read();
         let Some(group) = view.group(report.group) else { return };
@@ -218,7 +220,7 @@ fn master_manages_many_groups() {
                 let start = Instant::now();
                 for number in first..groups * REPLICAS {
                     scope.spawn(move || simulation.run_worker(port, number));
-                    // Spreads the heartbeats over their interval.
+                    // Stagger the workers so that their heartbeats are spread over the interval.
                     sleep_ms(1);
                 }
                 let expected = u64::from(groups * REPLICAS);

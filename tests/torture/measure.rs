@@ -8,18 +8,18 @@ use std::time::Duration;
 
 pub const MIB: f64 = (1 << 20) as f64;
 
-/// The number in the environment variable `name`, or `default` if it is not set.
+/// Parses the environment variable `name` as a number, or returns `default` if it is not set.
 pub fn setting(name: &str, default: f64) -> f64 {
     let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} must be a number"));
     std::env::var(name).map_or(default, parse)
 }
 
-/// The disk space that is allocated to the files under `dir`, in bytes.
+/// Returns the disk space allocated to the files under `dir`, in bytes.
 pub fn allocated_bytes(dir: &Path) -> u64 {
     list_files(dir).iter().filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
 }
 
-/// The CPU time of process `pid` and of the children that it has reaped, in seconds.
+/// Returns the CPU time used by process `pid` and its reaped children, in seconds.
 pub fn cpu_seconds(pid: u32) -> f64 {
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read the process statistics");
@@ -36,7 +36,7 @@ pub fn describe_latencies(mut latencies: Vec<Duration>) -> String {
     format!("{} requests, p50 {median:.1?}, p99 {p99:.1?}, longest {longest:.1?}", latencies.len())
 }
 
-/// Sets a flag when it is dropped, so that the threads of a scope also stop after a panic.
+/// Sets a flag when it is dropped, so that scoped threads stop even if the test panics.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

@@ -1,11 +1,11 @@
-//! Disk use stays proportional to the data while it is overwritten at full speed. Run it with
-//! `make test-overwrite`.
+//! Checks that disk usage stays proportional to the data size while the data is overwritten at full speed. Run it
+//! with `make test-overwrite`.
 //!
 //! | Variable | Default | Meaning |
 //! |---|---|---|
-//! | `OVERWRITE_GIB` | 10 | The size of the values |
+//! | `OVERWRITE_GIB` | 10 | The total size of all values |
 //! | `OVERWRITE_VALUE_KIB` | 16 | The size of one value |
-//! | `OVERWRITE_ORDER` | `shuffled` | `shuffled` overwrites each key once per pass. `uniform` picks every key independently, so that files do not become empty by themselves. |
+//! | `OVERWRITE_ORDER` | `shuffled` | `shuffled` overwrites each key once per pass. `uniform` picks every key independently, so that old files still contain some live values. |
 
 use crate::common::redis_client::{Redis, Value, encode_command};
 use crate::common::{Cluster, Rng, sleep_ms, wait_until};
@@ -15,8 +15,9 @@ use std::time::Instant;
 
 const OVERWRITES: u8 = 5;
 const MAX_AMPLIFICATION: f64 = 2.2;
-/// The watch history, the log segments and the garbage allowance do not shrink with the data. This
-/// raises the limit only for data sets below 4 GiB.
+/// The watch history, the log segments and a fixed amount of uncollected garbage take up space
+/// regardless of the data size.
+/// Allowing for this overhead raises the limit only for data sets smaller than 4 GiB.
 const FIXED_OVERHEAD: f64 = 768.0 * MIB;
 const CONNECTIONS: usize = 4;
 const PIPELINE_BYTES: usize = 512 << 10;
@@ -58,7 +59,7 @@ impl Values {
             redis.send(&pipeline).expect("send a pipeline");
             let replies = keys.iter().map(|_| redis.read().expect("read a reply"));
             let error = replies.filter(|reply| *reply != Value::ok()).reduce(|first, _| first);
-            error.inspect(|error| println!("repeating a pipeline after {error:?}")).is_none().then_some(())
+            error.inspect(|error| println!("retrying a pipeline after {error:?}")).is_none().then_some(())
         });
     }
 }

@@ -1,6 +1,6 @@
 //! Redis clients for the torture test. Each increments its own pair of counters in a transaction, and reads
-//! the pairs of the others. A pair must always be equal, include every acknowledged increment, and include no
-//! increment that was reported as not executed.
+//! the pairs of the others. The two counters in a pair must always be equal, include every acknowledged increment,
+//! and exclude every increment that was reported as not executed.
 
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
@@ -16,7 +16,7 @@ use std::time::Duration;
 const CLIENTS: usize = 6;
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The values that a pair of counters can have.
+/// The lower and upper bounds on the value of a pair of counters.
 #[derive(Default)]
 struct Bounds {
     /// The highest value that any client has seen.

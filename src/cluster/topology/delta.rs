@@ -3,20 +3,21 @@
 //! Most of a topology is its list of workers, and every worker must receive every change. Sending the whole list
 //! would make the cost of one change quadratic in the size of the cluster.
 //!
-//! A version does not determine the list exactly, because a restart updates a worker's entry without a new epoch.
-//! A delta therefore carries a checksum, and a worker that cannot reproduce it requests the whole topology.
+//! The version does not uniquely identify the list, because a restart updates a worker's entry without incrementing
+//! the epoch. A delta therefore carries a checksum. If the checksum does not match after the delta is applied, the
+//! worker requests the whole topology.
 
 use super::{NodeEntry, Topology};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-/// A topology without the workers that the receiver already knows.
+/// A topology update that omits the worker entries that the receiver already has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopologyDelta {
     /// The new topology, with only the workers that have changed.
     partial: Topology,
-    /// The checksum of all workers of the new topology.
+    /// The checksum of the complete list of workers in the new topology.
     checksum: u64,
 }
 
@@ -34,23 +35,24 @@ impl TopologyDelta {
     }
 }
 
-/// Builds may disagree on the hash function, which only makes them fall back to whole topologies.
+/// Hashes the list of workers. The hash function may differ between builds, but a mismatch only causes the worker
+/// to request the whole topology.
 fn checksum(workers: &BTreeMap<u32, NodeEntry>) -> u64 {
     let mut hasher = DefaultHasher::new();
     workers.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Follows a master's topology, and builds deltas that lead to it.
+/// Tracks changes to a master's topology, and builds deltas from earlier versions to the latest one.
 #[derive(Debug, Default)]
 pub struct DeltaSource {
-    /// The version of the first topology of this incarnation that was observed.
+    /// The first topology version that was observed in the current incarnation.
     oldest_base: Option<(u64, u64)>,
     /// The latest topology, without its workers.
     header: Topology,
     workers: BTreeMap<u32, NodeEntry>,
     checksum: u64,
-    /// The epoch at which each worker was last seen to change.
+    /// The epoch at which a change to each worker's entry was last observed.
     changed_at: BTreeMap<u32, u64>,
 }
 
@@ -105,7 +107,7 @@ mod tests {
         assert_eq!(
             delta.apply(topology(5, &[0, 1, 1])),
             None,
-            "worker 0 restarted before the first topology"
+            "worker 0 restarted before the first observed topology"
         );
         assert_eq!(source.delta_since((1, 4)), None);
 

@@ -111,8 +111,8 @@ impl Topology {
         if self.members(group).count() == 1 {
             if !entry.draining {
                 return reject(format!(
-                    "worker {index} is the last member of group {group}; run catstore drain --group \
-                     {group} to migrate its slots first"
+                    "worker {index} is the last member of group {group}; run `catstore drain --group \
+                     {group}` to migrate its slots first"
                 ));
             }
             if self.slots.count(group) > 0 || self.migration_of(group).is_some() {

@@ -133,7 +133,7 @@ pub struct RebalanceOptions {
     pub accept_fewer_copies: bool,
 }
 
-/// A change to the topology. The master leader evaluates it and replicates the resulting topology.
+/// A change to the topology. The leader of the masters evaluates it and replicates the resulting topology.
 ///
 /// Liveness is recorded in the command, so that applying it needs no other input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,7 +275,7 @@ impl Secret {
         Secret(random)
     }
 
-    /// Returns the secret, in order to derive a key from it.
+    /// Returns the bytes of the secret, for use in key derivation.
     pub fn expose(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -298,7 +298,7 @@ impl fmt::Debug for Secret {
 pub struct Topology {
     /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// Authenticates watch cursors. It is created with the cluster and never changes.
+    /// The secret used to authenticate watch cursors. It is created with the cluster and never changes.
     #[serde(skip_serializing_if = "Secret::is_empty")]
     pub secret: Secret,
     /// The masters' incarnation. Master recovery increases it to fence the previous masters.
@@ -401,8 +401,8 @@ impl Topology {
         in_group.filter(|(_, worker)| worker.removal_reason.is_none()).map(|(index, _)| *index)
     }
 
-    /// Returns the number of members of each group that has any. Use this instead of calling
-    /// [`Topology::members`], which scans all workers, for every group.
+    /// Returns the number of members in each non-empty group. This is cheaper than calling [`Topology::members`]
+    /// for every group, because each such call scans all workers.
     pub fn group_sizes(&self) -> BTreeMap<u32, usize> {
         let mut sizes = BTreeMap::new();
         for worker in self.workers.values().filter(|worker| worker.removal_reason.is_none()) {
@@ -432,7 +432,7 @@ impl Topology {
     fn set_dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
         let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
-            return reject(format!("there is no {role} {index}; see catstore status"));
+            return reject(format!("there is no {role} {index}; see `catstore status`"));
         };
         self.epoch += u64::from(node.dead != dead);
         node.dead = dead;
@@ -508,7 +508,7 @@ type CommandResult = Result<TopologyReply, TopologyReply>;
 
 /// Builds a rejection. `message` is split at the first `"; "` into the detail and the hint.
 fn reject<T>(message: String) -> Result<T, TopologyReply> {
-    let (detail, hint) = message.split_once("; ").unwrap_or((&message, "see catstore status"));
+    let (detail, hint) = message.split_once("; ").unwrap_or((&message, "see `catstore status`"));
     Err(TopologyReply::Rejected { detail: detail.to_owned(), hint: Some(hint.to_owned()) })
 }
 

@@ -152,7 +152,7 @@ impl Topology {
         let survivor = health.most_up_to_date(Some(lost));
         if survivor.is_some() || !request.accept_data_loss {
             let alternative = match survivor {
-                Some(survivor) => format!("run catstore promote {survivor}, then use --clone {survivor}"),
+                Some(survivor) => format!("run `catstore promote {survivor}`, then use --clone {survivor}"),
                 None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
             return reject(format!(
@@ -197,7 +197,7 @@ impl Topology {
         }
         if self.has_majority(group, health, None) {
             let advice = match health.closed.first() {
-                Some(closed) => format!("run catstore open {closed}"),
+                Some(closed) => format!("run `catstore open {closed}`"),
                 None => "the group will recover on its own".into(),
             };
             let available = format_ids(health.available.iter().copied());
@@ -216,7 +216,7 @@ impl Topology {
         match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {
             Some(best) => reject(format!(
                 "worker {best} is more up to date: its log ends at entry {}, worker {index}'s at entry {}; \
-                 run catstore promote {best} --accept-data-loss",
+                 run `catstore promote {best} --accept-data-loss`",
                 health.last_entries[&best].1, last_entry.1
             )),
             None => Ok(()),
@@ -249,7 +249,7 @@ impl Topology {
 fn check_closed(health: &GroupHealth) -> Result<(), TopologyReply> {
     match health.closed.first() {
         Some(closed) => reject(format!(
-            "worker {closed} is closed and may have newer data than the others; run catstore open {closed}"
+            "worker {closed} is closed and may have newer data than the others; run `catstore open {closed}`"
         )),
         None => Ok(()),
     }

@@ -143,7 +143,9 @@ impl Topology {
                     master.address
                 )),
                 Some(_) => Ok(Some(lost)),
-                None => reject(format!("there is no master {lost}; run catstore status to list the masters")),
+                None => {
+                    reject(format!("there is no master {lost}; run `catstore status` to list the masters"))
+                }
             };
         }
         match node_at_address(&self.master_nodes, request) {
@@ -255,7 +257,7 @@ impl Topology {
         if self.group(group).draining {
             return reject(format!(
                 "group {group} of worker {source} is draining; clone a worker of another group, or run \
-                 catstore drain --group {group} --undo"
+                 `catstore drain --group {group} --undo`"
             ));
         }
         Ok(GroupAssignment { group: Some(group), ..GroupAssignment::default() })

@@ -263,12 +263,12 @@ fn replacement_without_a_quorum_is_rejected_if_a_replica_survives() {
         message.contains("group 0 has no quorum without worker 0: restart worker 0 with --data /data/a"),
         "{message}"
     );
-    assert!(message.contains("or run catstore promote 1, then use --clone 1"), "{message}");
+    assert!(message.contains("or run `catstore promote 1`, then use --clone 1"), "{message}");
     assert_rejected(join(&mut topology, replace("c", 3003, 0), &[1], &GroupHealth::default()), "no quorum");
     let accept = RegisterRequest { accept_data_loss: true, ..replace("c", 3003, 0) };
     let closed = GroupHealth { available: vec![1], closed: vec![1], ..group_health(&[0], &[]) };
     assert_rejected(join(&mut topology, accept.clone(), &[1], &closed), "catstore open 1");
-    assert_rejected(join(&mut topology, accept, &[1], &survivor), "or run catstore promote 1");
+    assert_rejected(join(&mut topology, accept, &[1], &survivor), "or run `catstore promote 1`");
 }
 
 #[test]

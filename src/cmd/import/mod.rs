@@ -5,7 +5,7 @@
 
 mod source;
 
-use super::loader::{Draft, Loader, Rejection};
+use super::loader::{Loader, PendingCollection, Rejection};
 use super::options::{ClientArgs, arg_bytes, parse_database};
 use super::{output, progress, text};
 use crate::client::MAX_KEY_LEN;
@@ -67,7 +67,7 @@ impl Args {
         location.password = location.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
         let same = u8::try_from(location.database).ok().filter(|database| *database < DATABASE_COUNT);
         let database = self.db.or(same).ok_or_else(|| {
-            Error::new(ErrorCode::Usage, "databases are 0 to 15").hint("choose one with --db N")
+            Error::new(ErrorCode::Usage, "the database must be 0 to 15").hint("choose one with --db N")
         })?;
         let mut source = Source::connect(&location, &self.source_ca)?;
         let client = if self.dry_run { None } else { Some(self.client.connect()?) };
@@ -144,7 +144,7 @@ impl Import<'_> {
         if !(1..=max_length).contains(&name.len()) {
             self.report(name, &format!("keys must be 1 to {max_length} bytes long"));
         } else if self.prefix.is_empty() && split_database(name).0 != 0 {
-            self.report(name, "its first bytes are reserved for the keys of other databases");
+            self.report(name, "it starts with a prefix that is reserved for other databases");
         } else {
             return true;
         }
@@ -172,20 +172,20 @@ impl Import<'_> {
                 self.loader.as_mut().map_or(Ok(()), |loader| loader.put_string(key, value, expires_at_ms))
             }
             Contents::Collection(key_type, items) => {
-                let mut draft = Draft::new(key, key_type);
-                self.extend(&mut draft, items)?;
-                self.finish(draft, expires_at_ms)
+                let mut pending = PendingCollection::new(key, key_type);
+                self.extend(&mut pending, items)?;
+                self.finish(pending, expires_at_ms)
             }
         }
     }
 
-    fn extend(&mut self, draft: &mut Draft, items: Vec<Item>) -> Result<()> {
-        self.loader.as_mut().map_or(Ok(()), |loader| loader.extend(draft, items))
+    fn extend(&mut self, pending: &mut PendingCollection, items: Vec<Item>) -> Result<()> {
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.extend(pending, items))
     }
 
-    fn finish(&mut self, draft: Draft, expires_at_ms: Option<u64>) -> Result<()> {
+    fn finish(&mut self, pending: PendingCollection, expires_at_ms: Option<u64>) -> Result<()> {
         self.read += 1;
-        self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(draft, expires_at_ms))
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(pending, expires_at_ms))
     }
 
     /// Copies a key that could not be read as part of a pipeline, retrying if it changes while it is being read.
@@ -197,7 +197,7 @@ impl Import<'_> {
                 Ok(()) | Err(ReadError::Deleted) => return Ok(()),
                 Err(ReadError::Changed) if attempts < MAX_ATTEMPTS => {}
                 Err(ReadError::Changed) => {
-                    break "it kept changing while it was read; stop its writers".to_owned();
+                    break "it kept changing while it was being read; stop writing to it".to_owned();
                 }
                 Err(ReadError::Unreadable(reason)) => break reason,
                 Err(ReadError::Fatal(error)) => return Err(error),
@@ -213,18 +213,18 @@ impl Import<'_> {
             let (value, expires_at_ms) = (source.read_string(name)?, source.expiry(name)?);
             return Ok(self.store(name, Contents::String(value), expires_at_ms)?);
         }
-        let (mut draft, mut count) = (Draft::new(self.key(name), key_type), 0);
+        let (mut pending, mut count) = (PendingCollection::new(self.key(name), key_type), 0);
         let read = source.read_collection(name, key_type, &mut |items| {
             count += items.len();
             self.bar.set_message(format!("{}: {count} elements", text::escape(&name[..name.len().min(24)])));
-            self.extend(&mut draft, items)
+            self.extend(&mut pending, items)
         });
         self.bar.set_message("");
         match read.and_then(|()| source.expiry(name)) {
-            Ok(expires_at_ms) => Ok(self.finish(draft, expires_at_ms)?),
+            Ok(expires_at_ms) => Ok(self.finish(pending, expires_at_ms)?),
             Err(error) => {
                 if let Some(loader) = &mut self.loader {
-                    loader.abandon(draft);
+                    loader.abandon(pending);
                 }
                 Err(error)
             }

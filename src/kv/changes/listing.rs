@@ -5,7 +5,7 @@
 //! since the cut, so the feed reports them instead. This works across migrations, because the target raises its
 //! version counter to match the source's.
 
-use super::{ChangeKind, Filter, KeyChange, Tenure};
+use super::{ChangeKind, Filter, KeyChange, OwnershipPeriod};
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{SLOT_COUNT, slot};
 use crate::codec::Blob;
@@ -35,7 +35,7 @@ pub struct Head {
     /// The IDs of the group's latest outgoing and incoming migrations.
     pub migrations: (u64, u64),
     /// The start of the group's current period of slot ownership.
-    pub tenure: Tenure,
+    pub ownership_period: OwnershipPeriod,
 }
 
 /// Returns the head that corresponds to a member's applied state.
@@ -47,10 +47,10 @@ pub fn head(applied: &Published) -> Head {
         index: applied.counters.index,
         version: applied.counters.version,
         slots: applied.slots.assigned_slots(),
-        is_frozen: migrations.freezes_any(),
+        is_frozen: migrations.has_frozen_slots(),
         migrated_to: migrated_to(migrations),
         migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
-        tenure: migrations.tenure,
+        ownership_period: migrations.ownership_period,
     }
 }
 
@@ -109,7 +109,7 @@ impl Listing {
         Listing { cut, filter, values, after: None, is_done: false }
     }
 
-    /// Returns the query for the next page, which must be linearizable and cover all groups.
+    /// Returns the query for the next page. The query must be run as a linearizable read across all groups.
     pub fn query(&self) -> Option<ListQuery> {
         (!self.is_done).then(|| ListQuery {
             prefix: self.filter.prefix.clone(),

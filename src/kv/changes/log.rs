@@ -9,7 +9,7 @@ use crate::kv::{
     self, KeyspaceCommand, ListQuery, Outcome, ReadBudget, Reply, Request, Response, Snapshot, Transaction,
     ValueType,
 };
-use crate::replica::open_payload;
+use crate::replica::parse_payload;
 use crate::store::{keys, record};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -128,7 +128,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     };
     let mut weight = 0;
     for (index, payload) in entries {
-        let body = if payload.is_empty() { &[][..] } else { open_payload(payload, entry::FORMAT)?.1 };
+        let body = if payload.is_empty() { &[][..] } else { parse_payload(payload, entry::FORMAT)?.1 };
         let mut next = Position { index: *index, offset: 0 };
         for item in entry::items(body) {
             let Some(found) = find_record(item?) else { continue };

@@ -1,6 +1,6 @@
 //! Merges the records of all groups into the feed of one watcher.
 
-use super::cursor::{Lane, hash};
+use super::cursor::{GroupProgress, hash};
 use super::{Batch, Cursor, Cut, Event, EventKind, Head, Position, Record, ResetReason, Source};
 use crate::error::Result;
 use std::collections::BTreeMap;
@@ -35,14 +35,14 @@ impl Merge {
     /// Starts a merge after a confirmed `cut`. If `initial` is true, the feed cannot be resumed from any cursor
     /// issued before [`EventKind::Synced`].
     pub fn start(cluster: &str, cut: &Cut, initial: bool) -> Merge {
-        let lanes = cut.0.iter().map(|(group, head)| Lane {
+        let groups = cut.0.iter().map(|(group, head)| GroupProgress {
             group: *group,
             incarnation: head.incarnation,
             position: Position::after_entry(head.index),
-            ..Lane::default()
+            ..GroupProgress::default()
         });
-        let (cluster, obstacle) = (hash(cluster), initial.then_some(ResetReason::Unsynced));
-        Merge::at(Cursor { cluster, obstacle, lanes: lanes.collect() })
+        let (cluster, reset_reason) = (hash(cluster), initial.then_some(ResetReason::Unsynced));
+        Merge::at(Cursor { cluster, reset_reason, groups: groups.collect() })
     }
 
     /// Resumes a merge after the event that `cursor` belongs to.
@@ -51,7 +51,7 @@ impl Merge {
     ///
     /// `CursorExpired` if the cursor is from another cluster, from an initial listing, or from a reset.
     pub fn resume(cluster: &str, cursor: Cursor) -> Result<Merge> {
-        match cursor.obstacle {
+        match cursor.reset_reason {
             _ if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
             Some(reason) => Err(reason.into_error()),
             None => Ok(Merge::at(cursor)),
@@ -64,32 +64,32 @@ impl Merge {
 
     /// Returns why the feed has ended, if it has.
     pub fn ended(&self) -> Option<ResetReason> {
-        self.cursor.obstacle.filter(|reason| *reason != ResetReason::Unsynced)
+        self.cursor.reset_reason.filter(|reason| *reason != ResetReason::Unsynced)
     }
 
     /// Returns the groups that can advance, and what is needed from each.
     pub fn needs(&self) -> Vec<(u32, Need)> {
-        // A lane that is waiting for a removed group must still be read, so that the end of the feed is detected.
-        let is_pending = |entry: &Source| !self.has_passed(entry) && !self.has_dropped(entry.group);
-        let is_waiting = |lane: &Lane| self.waiting.get(&lane.group).is_some_and(is_pending);
-        let lanes = self.cursor.lanes.iter().filter(|_| self.ended().is_none());
-        lanes
-            .filter(|lane| !lane.is_removed && !is_waiting(lane))
-            .map(|lane| match lane.incarnation {
-                0 => (lane.group, Need::Head),
-                incarnation => (lane.group, Need::Changes { incarnation, from: lane.position }),
+        // A group that is waiting for a removed group must still be read, so that the end of the feed is detected.
+        let is_pending = |entry: &Source| !self.has_passed(entry) && !self.is_group_removed(entry.group);
+        let is_waiting = |progress: &GroupProgress| self.waiting.get(&progress.group).is_some_and(is_pending);
+        let groups = self.cursor.groups.iter().filter(|_| self.ended().is_none());
+        groups
+            .filter(|progress| !progress.is_removed && !is_waiting(progress))
+            .map(|progress| match progress.incarnation {
+                0 => (progress.group, Need::Head),
+                incarnation => (progress.group, Need::Changes { incarnation, from: progress.position }),
             })
             .collect()
     }
 
     /// Returns whether `group` has been removed, and will not be needed again.
-    pub fn has_dropped(&self, group: u32) -> bool {
-        self.lane(group).is_some_and(|lane| lane.is_removed)
+    pub fn is_group_removed(&self, group: u32) -> bool {
+        self.progress(group).is_some_and(|progress| progress.is_removed)
     }
 
     /// Returns every group that the cursor names, and whether it has been removed.
     pub fn groups(&self) -> impl Iterator<Item = (u32, bool)> {
-        self.cursor.lanes.iter().map(|lane| (lane.group, lane.is_removed))
+        self.cursor.groups.iter().map(|progress| (progress.group, progress.is_removed))
     }
 
     /// Returns the index of the next entry of `group` that another group or [`EventKind::Synced`] waits for. The
@@ -101,8 +101,8 @@ impl Merge {
 
     /// Returns the approximate memory usage in bytes of the cursor in each event, including its text form.
     pub fn cursor_weight(&self) -> usize {
-        const TEXT_BYTES_PER_LANE: usize = 32;
-        self.cursor.lanes.len() * (size_of::<Lane>() + TEXT_BYTES_PER_LANE)
+        const TEXT_BYTES_PER_GROUP: usize = 32;
+        self.cursor.groups.len() * (size_of::<GroupProgress>() + TEXT_BYTES_PER_GROUP)
     }
 
     /// Returns an event with the current cursor.
@@ -112,41 +112,46 @@ impl Merge {
 
     /// Handles the reply to a current or earlier [`Need::Changes`].
     pub fn on_batch(&mut self, group: u32, batch: Batch, events: &mut Vec<Event>) {
-        let is_started = |lane: &&Lane| lane.incarnation != 0 && self.ended().is_none();
-        let Some(from) = self.lane(group).filter(is_started).map(|lane| lane.position) else { return };
+        let is_started = |progress: &&GroupProgress| progress.incarnation != 0 && self.ended().is_none();
+        let Some(from) = self.progress(group).filter(is_started).map(|progress| progress.position) else {
+            return;
+        };
         for (position, record) in batch.records.into_iter().filter(|(position, _)| *position >= from) {
-            self.lane_mut(group).position = position;
-            match self.pass(group, record) {
+            self.progress_mut(group).position = position;
+            match self.process_record(group, record) {
                 Ok(Some(kind)) => {
-                    self.lane_mut(group).position = position.successor();
+                    self.progress_mut(group).position = position.successor();
                     events.push(self.event(kind));
                 }
                 Ok(None) => return self.check_synced(events),
                 Err(reason) => return self.reset(reason, events),
             }
         }
-        let lane = self.lane_mut(group);
-        lane.position = lane.position.max(batch.next);
+        let progress = self.progress_mut(group);
+        progress.position = progress.position.max(batch.next);
         self.check_synced(events);
     }
 
     /// Handles the reply to [`Need::Head`].
     pub fn on_head(&mut self, group: u32, head: &Head, events: &mut Vec<Event>) {
-        let Some(lane) = self.lane(group).filter(|lane| lane.incarnation == 0) else { return };
-        if head.tenure.migration > lane.first_migration {
+        let Some(progress) = self.progress(group).filter(|progress| progress.incarnation == 0) else {
+            return;
+        };
+        if head.ownership_period.migration > progress.first_migration {
             // The group has since released all of its slots and acquired new ones.
             return self.reset(ResetReason::TooOld, events);
         }
-        let lane = self.lane_mut(group);
-        (lane.incarnation, lane.first_migration) = (head.incarnation, head.tenure.migration);
-        lane.position = Position { index: head.tenure.index, offset: 0 };
+        let progress = self.progress_mut(group);
+        (progress.incarnation, progress.first_migration) =
+            (head.incarnation, head.ownership_period.migration);
+        progress.position = Position { index: head.ownership_period.index, offset: 0 };
     }
 
     /// Records that `group` has been dissolved, and that none of its former members responds.
     pub fn on_removed(&mut self, group: u32, events: &mut Vec<Event>) {
-        match self.lane(group) {
-            Some(lane) if lane.is_exhausted() => {
-                self.lane_mut(group).is_removed = true;
+        match self.progress(group) {
+            Some(progress) if progress.is_exhausted() => {
+                self.progress_mut(group).is_removed = true;
                 self.check_synced(events);
             }
             Some(_) => self.reset(ResetReason::GroupRemoved, events),
@@ -157,7 +162,7 @@ impl Merge {
     /// Ends the feed.
     pub fn reset(&mut self, reason: ResetReason, events: &mut Vec<Event>) {
         if self.ended().is_none() {
-            (self.cursor.obstacle, self.sync_at) = (Some(reason), None);
+            (self.cursor.reset_reason, self.sync_at) = (Some(reason), None);
             events.push(self.event(EventKind::Reset(reason)));
         }
     }
@@ -175,7 +180,7 @@ impl Merge {
     }
 
     /// Returns the event for `record`, or `None` if it has to wait for another group.
-    fn pass(&mut self, group: u32, record: Record) -> Result<Option<EventKind>, ResetReason> {
+    fn process_record(&mut self, group: u32, record: Record) -> Result<Option<EventKind>, ResetReason> {
         match record {
             Record::Change(change) => return Ok(Some(EventKind::Change(change))),
             Record::Reset(reason) => return Err(reason),
@@ -188,8 +193,8 @@ impl Merge {
                     self.waiting.insert(group, source);
                     return if from.is_removed { Err(ResetReason::GroupRemoved) } else { Ok(None) };
                 }
-                let lane = self.lane_mut(group);
-                (lane.acquired, lane.is_empty) = (migration, false);
+                let progress = self.progress_mut(group);
+                (progress.acquired, progress.is_empty) = (migration, false);
             }
             Record::Released { migration, to, is_empty } => {
                 let target = self.follow(to, migration)?;
@@ -197,7 +202,7 @@ impl Merge {
                 if target.is_removed && !target.is_exhausted() {
                     return Err(ResetReason::GroupRemoved);
                 }
-                self.lane_mut(group).is_empty = is_empty;
+                self.progress_mut(group).is_empty = is_empty;
             }
         }
         // Emit a new cursor, because earlier ones depend on the source group, which may soon be removed.
@@ -205,43 +210,44 @@ impl Merge {
     }
 
     /// Ensures that the changes of `group` are delivered, starting no later than `migration`.
-    fn follow(&mut self, group: u32, migration: u64) -> Result<&mut Lane, ResetReason> {
-        let is_new = self.lane(group).is_none();
-        let lane = self.lane_mut(group);
-        if is_new || lane.incarnation == 0 && migration < lane.first_migration {
-            lane.first_migration = migration;
+    fn follow(&mut self, group: u32, migration: u64) -> Result<&mut GroupProgress, ResetReason> {
+        let is_new = self.progress(group).is_none();
+        let progress = self.progress_mut(group);
+        if is_new || progress.incarnation == 0 && migration < progress.first_migration {
+            progress.first_migration = migration;
         }
-        if migration < lane.first_migration { Err(ResetReason::TooOld) } else { Ok(lane) }
+        if migration < progress.first_migration { Err(ResetReason::TooOld) } else { Ok(progress) }
     }
 
-    /// Returns whether the lane for `entry.group` has advanced past `entry.index`.
+    /// Returns whether the progress of `entry.group` has advanced past `entry.index`.
     fn has_passed(&self, entry: &Source) -> bool {
-        self.lane(entry.group).is_some_and(|lane| lane.incarnation != 0 && lane.position.index > entry.index)
+        self.progress(entry.group)
+            .is_some_and(|progress| progress.incarnation != 0 && progress.position.index > entry.index)
     }
 
     fn check_synced(&mut self, events: &mut Vec<Event>) {
         let is_reached = |entry: &Source| {
-            self.lane(entry.group).is_some_and(|lane| lane.incarnation == entry.incarnation)
-                && (self.has_passed(entry) || self.has_dropped(entry.group))
+            self.progress(entry.group).is_some_and(|progress| progress.incarnation == entry.incarnation)
+                && (self.has_passed(entry) || self.is_group_removed(entry.group))
         };
         if self.sync_at.as_ref().is_some_and(|entries| entries.iter().all(is_reached)) {
-            (self.cursor.obstacle, self.sync_at) = (None, None);
+            (self.cursor.reset_reason, self.sync_at) = (None, None);
             events.push(self.event(EventKind::Synced));
         }
     }
 
-    fn lane(&self, group: u32) -> Option<&Lane> {
-        let lanes = &self.cursor.lanes;
-        lanes.get(lanes.binary_search_by_key(&group, |lane| lane.group).ok()?)
+    fn progress(&self, group: u32) -> Option<&GroupProgress> {
+        let groups = &self.cursor.groups;
+        groups.get(groups.binary_search_by_key(&group, |progress| progress.group).ok()?)
     }
 
-    /// Returns the lane for `group`, creating it if necessary.
-    fn lane_mut(&mut self, group: u32) -> &mut Lane {
-        let lanes = &mut self.cursor.lanes;
-        let at = lanes.binary_search_by_key(&group, |lane| lane.group).unwrap_or_else(|at| {
-            lanes.insert(at, Lane { group, ..Lane::default() });
+    /// Returns the progress of `group`, creating it if necessary.
+    fn progress_mut(&mut self, group: u32) -> &mut GroupProgress {
+        let groups = &mut self.cursor.groups;
+        let at = groups.binary_search_by_key(&group, |progress| progress.group).unwrap_or_else(|at| {
+            groups.insert(at, GroupProgress { group, ..GroupProgress::default() });
             at
         });
-        &mut lanes[at]
+        &mut groups[at]
     }
 }

@@ -73,7 +73,7 @@ pub struct Source {
 
 /// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tenure {
+pub struct OwnershipPeriod {
     /// The ID of the migration that started the period.
     pub migration: u64,
     /// The index of the entry that started the period.
@@ -199,7 +199,7 @@ impl ResetReason {
             ResetReason::Promoted => "a group was promoted and may have lost writes",
             ResetReason::GroupRemoved => "a group was removed before its last changes were read",
             ResetReason::OtherCluster => "the cursor belongs to another cluster",
-            ResetReason::Unsynced => "the initial listing was not complete",
+            ResetReason::Unsynced => "the initial listing did not finish",
         };
         Error::new(ErrorCode::CursorExpired, format!("the watch cannot be continued: {cause}"))
             .hint("watch again with initial=true and no cursor")

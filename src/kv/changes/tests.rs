@@ -163,7 +163,7 @@ fn values_match_the_event_version_or_are_omitted() {
     let mut merge = Merge::start("c", &cut(&groups), false);
     let [group] = &mut groups;
     let rename = |from, to| Command::from(KeyCommand::Rename { from: key(from), to: key(to), replace: true });
-    // These values are linked to their new keys, instead of being logged again.
+    // Renaming links these large values to their new keys instead of logging them again.
     group.run_all(vec![set("a", &"1".repeat(5000)), set("b", &"2".repeat(5000))]);
     group.run_all(vec![rename("a", "c"), rename("b", "d"), set("d", "new")]);
     group.run(set("big", &"3".repeat(MAX_VALUE_BYTES + 1)));

@@ -46,7 +46,7 @@ pub struct Inputs<'a> {
     pub group: u32,
     /// This group's incarnation.
     pub incarnation: u64,
-    /// The incarnation that this member started by a forced promotion, or 0.
+    /// The incarnation that began when this member was forcibly promoted, or 0 if it was not promoted.
     pub promoted_incarnation: u64,
     /// The group's applied migration state.
     pub migrations: &'a Migrations,
@@ -150,10 +150,10 @@ impl Migrator {
             return Action::WaitUntil(self.wait_until);
         }
         let action = match out {
-            _ if inputs.migrations.awaits(inputs.promoted_incarnation) => adopt(inputs),
+            _ if inputs.migrations.awaits_slots(inputs.promoted_incarnation) => adopt(inputs),
             Some(out) if out.phase == OutPhase::Frozen => self.switch(inputs, out),
-            _ if inputs.migrations.has_leftovers() => Action::Propose(Step::Purge),
-            Some(out) => self.follow(inputs, out),
+            _ if inputs.migrations.needs_purge() => Action::Propose(Step::Purge),
+            Some(out) => self.transfer(inputs, out),
             None => begin(inputs),
         };
         match &action {
@@ -234,11 +234,11 @@ impl Migrator {
             _ => None,
         };
         let phase = match out.phase {
-            OutPhase::Following if received.is_some() => MigrationPhase::CatchUp,
-            OutPhase::Following => MigrationPhase::Copy,
+            OutPhase::Transferring if received.is_some() => MigrationPhase::CatchUp,
+            OutPhase::Transferring => MigrationPhase::Copy,
             OutPhase::Frozen => MigrationPhase::Frozen,
-            _ if !migrations.has_leftovers() => MigrationPhase::Done,
-            OutPhase::Given => MigrationPhase::Release,
+            _ if !migrations.needs_purge() => MigrationPhase::Done,
+            OutPhase::Transferred => MigrationPhase::Release,
             OutPhase::Cancelled => MigrationPhase::Abort,
         };
         let (keys, bytes, bytes_per_second) = if is_current {
@@ -259,7 +259,7 @@ impl Migrator {
     }
 
     /// Sends the copy and then the changes, while this group still serves the slots.
-    fn follow(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
+    fn transfer(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
         let action = match self.target.clone() {
             Some(TargetState::Aborted) => return Action::Propose(Step::Cancel(out.id)),
             _ if is_cancelled(inputs, out) => {
@@ -359,7 +359,7 @@ impl Migrator {
         // Slowing clients down does not help a target that makes no progress.
         self.catch_up = CatchUp::Unknown;
         self.failures = self.failures.saturating_add(1);
-        let max = if inputs.migrations.freezes_any() { MAX_FROZEN_BACKOFF_MS } else { MAX_BACKOFF_MS };
+        let max = if inputs.migrations.has_frozen_slots() { MAX_FROZEN_BACKOFF_MS } else { MAX_BACKOFF_MS };
         self.wait_until = inputs.now + (BASE_BACKOFF_MS << self.failures.min(7)).min(max);
     }
 }

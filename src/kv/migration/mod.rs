@@ -41,7 +41,7 @@
 //! # Forced promotion
 //!
 //! A group that restarts from an old replica, or with no data, may have lost the last steps of a migration. It does
-//! not serve any slots until it has adopted the masters' assignment; see [`Migrations::awaits`].
+//! not serve any slots until it has adopted the masters' assignment; see [`Migrations::awaits_slots`].
 
 mod migrator;
 mod outbox;

@@ -3,7 +3,7 @@
 use crate::cluster::slot_migration::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::changes::Tenure;
+use crate::kv::changes::OwnershipPeriod;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the encoded row.
@@ -16,7 +16,7 @@ pub struct Migrations {
     pub outgoing: Option<Outgoing>,
     /// The latest migration with this group as the target.
     pub incoming: Option<Incoming>,
-    /// Slots that the group does not own, but may still have rows of.
+    /// Slots that the group does not own, but for which it may still store rows.
     pub purge: SlotSet,
     /// The last row that the purge has examined, or empty if it has not started.
     #[serde(with = "serde_bytes")]
@@ -31,7 +31,7 @@ pub struct Migrations {
     pub throttle: Option<Throttle>,
     /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
     /// from this point.
-    pub tenure: Tenure,
+    pub ownership_period: OwnershipPeriod,
     /// The index of the entry that last cleared the group, or 0.
     pub cleared_at: u64,
 }
@@ -58,11 +58,11 @@ pub struct Outgoing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutPhase {
     /// The source serves the slots and records their changes.
-    Following,
+    Transferring,
     /// Requests for the slots wait.
     Frozen,
     /// Final: the target owns the slots.
-    Given,
+    Transferred,
     /// Final: the source has kept the slots.
     Cancelled,
 }
@@ -80,7 +80,7 @@ pub struct Incoming {
     pub at: TransferPosition,
     /// How far this group's clock is ahead of the source's, in milliseconds. It is the time here when the latest
     /// rows were imported, minus the time at the source when they were read.
-    pub ahead: i64,
+    pub clock_offset: i64,
 }
 
 /// The phase of a migration at its target.
@@ -133,8 +133,8 @@ pub struct Throttle {
 
 impl Outgoing {
     /// Returns `true` if the outcome is final.
-    pub fn is_over(&self) -> bool {
-        matches!(self.phase, OutPhase::Given | OutPhase::Cancelled)
+    pub fn is_finished(&self) -> bool {
+        matches!(self.phase, OutPhase::Transferred | OutPhase::Cancelled)
     }
 }
 
@@ -169,7 +169,7 @@ impl Migrations {
 
     /// Returns the unfinished outgoing migration.
     pub fn active_outgoing(&self) -> Option<&Outgoing> {
-        self.outgoing.as_ref().filter(|out| !out.is_over())
+        self.outgoing.as_ref().filter(|out| !out.is_finished())
     }
 
     /// Returns the unfinished incoming migration.
@@ -178,23 +178,23 @@ impl Migrations {
     }
 
     /// Returns `true` if `slot` is frozen.
-    pub fn freezes(&self, slot: u16) -> bool {
+    pub fn is_slot_frozen(&self, slot: u16) -> bool {
         self.outgoing_in(OutPhase::Frozen).is_some_and(|out| out.slots.contains(slot))
     }
 
     /// Returns `true` if any slot is frozen.
-    pub fn freezes_any(&self) -> bool {
+    pub fn has_frozen_slots(&self) -> bool {
         self.outgoing_in(OutPhase::Frozen).is_some()
     }
 
     /// Returns `true` if changes to `slot` are recorded in the outbox.
-    pub fn follows(&self, slot: u16) -> bool {
-        self.outgoing_in(OutPhase::Following).is_some_and(|out| out.slots.contains(slot))
+    pub fn records_changes_to(&self, slot: u16) -> bool {
+        self.outgoing_in(OutPhase::Transferring).is_some_and(|out| out.slots.contains(slot))
     }
 
     /// Returns the group that received `slot` in the latest outgoing migration. The masters may not know yet.
-    pub fn given_to(&self, slot: u16) -> Option<u32> {
-        self.outgoing_in(OutPhase::Given).filter(|out| out.slots.contains(slot)).map(|out| out.to)
+    pub fn new_owner_of(&self, slot: u16) -> Option<u32> {
+        self.outgoing_in(OutPhase::Transferred).filter(|out| out.slots.contains(slot)).map(|out| out.to)
     }
 
     pub(super) fn outgoing_in(&self, phase: OutPhase) -> Option<&Outgoing> {
@@ -207,12 +207,12 @@ impl Migrations {
     }
 
     /// Returns `true` if finished migrations have left rows that [`Step::Purge`](super::Step::Purge) must delete.
-    pub fn has_leftovers(&self) -> bool {
+    pub fn needs_purge(&self) -> bool {
         !self.purge.is_empty() || self.outbox_start < self.first_needed_change()
     }
 
-    /// Records that all leftovers are gone, because the group has been cleared.
-    pub fn forget_leftovers(&mut self) {
+    /// Records that no rows remain to be purged, because the group has been cleared.
+    pub fn mark_purged(&mut self) {
         (self.purge, self.purge_cursor, self.outbox_start) =
             (SlotSet::default(), Vec::new(), self.outbox_end);
     }
@@ -226,7 +226,7 @@ impl Migrations {
     /// Returns `true` if the group has yet to adopt the masters' slot assignment after a forced promotion. Until
     /// then it serves nothing and accepts no members. `promoted_incarnation` is the incarnation that this member
     /// started, or 0.
-    pub fn awaits(&self, promoted_incarnation: u64) -> bool {
+    pub fn awaits_slots(&self, promoted_incarnation: u64) -> bool {
         self.adopted < promoted_incarnation
     }
 
@@ -243,7 +243,7 @@ impl Migrations {
 
     /// Returns the ID of the latest outgoing migration if it is over, and 0 otherwise.
     pub fn done(&self) -> u64 {
-        self.outgoing.as_ref().filter(|out| out.is_over()).map_or(0, |out| out.id)
+        self.outgoing.as_ref().filter(|out| out.is_finished()).map_or(0, |out| out.id)
     }
 
     /// Returns the ID of the latest incoming migration if the group has taken its slots.
@@ -271,7 +271,7 @@ mod tests {
     fn migrations() -> Migrations {
         let slots = SlotSet::from_spans([SlotSpan { first: 3, last: 9 }]);
         let (phase, at) = (InPhase::Receiving, TransferPosition::Changes(300));
-        let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, ahead: -2 };
+        let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, clock_offset: -2 };
         let phase = OutPhase::Frozen;
         Migrations {
             outgoing: Some(Outgoing { id: 7, slots, to: 1, phase, first: 4, is_source_promoted: false }),
@@ -299,20 +299,24 @@ mod tests {
     fn the_phase_determines_how_a_slot_is_served() {
         let mut migrations = migrations();
         assert!(
-            migrations.freezes(3)
-                && !migrations.freezes(10)
-                && !migrations.follows(3)
-                && !migrations.has_leftovers()
+            migrations.is_slot_frozen(3)
+                && !migrations.is_slot_frozen(10)
+                && !migrations.records_changes_to(3)
+                && !migrations.needs_purge()
         );
         let set = |migrations: &mut Migrations, phase| migrations.outgoing.as_mut().unwrap().phase = phase;
-        set(&mut migrations, OutPhase::Following);
-        assert!(!migrations.freezes(3) && migrations.follows(3) && migrations.given_to(3).is_none());
-        set(&mut migrations, OutPhase::Given);
+        set(&mut migrations, OutPhase::Transferring);
+        assert!(
+            !migrations.is_slot_frozen(3)
+                && migrations.records_changes_to(3)
+                && migrations.new_owner_of(3).is_none()
+        );
+        set(&mut migrations, OutPhase::Transferred);
         assert_eq!(
-            (migrations.given_to(3), migrations.given_to(10), migrations.active_id()),
+            (migrations.new_owner_of(3), migrations.new_owner_of(10), migrations.active_id()),
             (Some(1), None, Some(8))
         );
-        assert!(migrations.has_leftovers());
+        assert!(migrations.needs_purge());
     }
 
     proptest! {

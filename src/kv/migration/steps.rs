@@ -10,7 +10,7 @@ use super::{
 use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use crate::cluster::slots::SlotTable;
 use crate::error::{Error, ErrorCode};
-use crate::kv::changes::{Source, Tenure};
+use crate::kv::changes::{OwnershipPeriod, Source};
 use crate::kv::entry::Instruction;
 use crate::kv::{Failure, Reply, Txn, rows};
 use crate::store::keys;
@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 /// The number of versions that a forced promotion skips, so that the version of a lost write is never reused for
 /// another value. At 100,000 writes per second, a group would need over a hundred days to use this many.
 const SKIPPED_VERSIONS: u64 = 1 << 40;
-/// Maximum total length of the row keys that one purge examines. The keys of members can be long.
+/// Maximum total length of the row keys that one purge examines. Row keys of collection members can be long.
 const MAX_PURGE_BYTES: usize = 8 << 20;
 
 /// A change to a group's [`Migrations`]. An unnamed `u64` field is the migration ID. The [module](super)
@@ -113,8 +113,8 @@ impl Step {
     }
 }
 
-/// Evaluates `step`, which must be alone in its batch. Replies [`Reply::Migration`] to a step for the target, and
-/// [`Reply::Ok`] to the others.
+/// Evaluates `step`, which must be alone in its batch. Replies with [`Reply::Migration`] if the step is for the
+/// target, and with [`Reply::Ok`] otherwise.
 ///
 /// # Errors
 ///
@@ -148,17 +148,17 @@ fn is_in_phase(txn: &Txn<'_>, id: u64, phase: OutPhase) -> bool {
 
 fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
     let owns_all = !slots.is_empty() && slots.iter().all(|slot| txn.slots().owner(slot).is_some());
-    let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_over() && out.id < id);
+    let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_finished() && out.id < id);
     if owns_all && is_next {
         let migrations = txn.migrations_mut();
-        let (slots, phase, first) = (slots.clone(), OutPhase::Following, migrations.outbox_end);
+        let (slots, phase, first) = (slots.clone(), OutPhase::Transferring, migrations.outbox_end);
         migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, is_source_promoted: false });
         migrations.throttle = None;
     }
 }
 
 fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
-    if is_in_phase(txn, id, OutPhase::Following) {
+    if is_in_phase(txn, id, OutPhase::Transferring) {
         let expires = txn.now().saturating_add(duration_ms);
         txn.migrations_mut().throttle = (duration_ms > 0).then_some(Throttle { limit, expires });
     }
@@ -170,7 +170,7 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
 /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
 /// so its deletion must be in the outbox before the outbox becomes final.
 fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
-    if !is_in_phase(txn, id, OutPhase::Following) || txn.expire_keys()? {
+    if !is_in_phase(txn, id, OutPhase::Transferring) || txn.expire_keys()? {
         return Ok(());
     }
     // Changes to frozen slots are not recorded, so record them now rather than at the end of the transaction.
@@ -187,19 +187,23 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     }
     let migrations = txn.migrations_mut();
     let Some(out) = &mut migrations.outgoing else { return Ok(()) };
-    out.phase = OutPhase::Given;
+    out.phase = OutPhase::Transferred;
     let (slots, to) = (out.slots.clone(), out.to);
     schedule_purge(migrations, &slots);
     update_slots(txn, |table| table.unassign(&slots))?;
-    txn.instruct(Instruction::Released { migration: id, to, is_empty: txn.slots().ranges().is_empty() });
+    txn.push_instruction(Instruction::Released {
+        migration: id,
+        to,
+        is_empty: txn.slots().ranges().is_empty(),
+    });
     Ok(())
 }
 
 /// Marks migration `id` as cancelled. It is recorded even if it has not begun, so that a late `Begin` is ignored.
 fn cancel(migrations: &mut Migrations, id: u64) {
     match &mut migrations.outgoing {
-        Some(out) if out.id == id && !out.is_over() => out.phase = OutPhase::Cancelled,
-        Some(out) if out.id >= id || !out.is_over() => {}
+        Some(out) if out.id == id && !out.is_finished() => out.phase = OutPhase::Cancelled,
+        Some(out) if out.id >= id || !out.is_finished() => {}
         outgoing => {
             let (slots, phase) = (SlotSet::default(), OutPhase::Cancelled);
             *outgoing = Some(Outgoing { id, slots, to: 0, phase, first: 0, is_source_promoted: false });
@@ -224,15 +228,17 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     }
     // Each row keeps the TTL that it had left when it was read, so a delay can only make it expire late. The offset
     // includes that delay, so it must not be used to move this group's clock.
-    let ahead = txn.now() as i64 - *clock as i64;
+    let clock_offset = txn.now() as i64 - *clock as i64;
     for MigratedRow { row, value } in rows {
         match value {
-            Some(value) => txn.import_row(row, value, |time| time.saturating_add_signed(ahead).max(1))?,
+            Some(value) => {
+                txn.import_row(row, value, |time| time.saturating_add_signed(clock_offset).max(1))?
+            }
             None => txn.purge_row(row)?,
         }
     }
     if let Some(incoming) = &mut txn.migrations_mut().incoming {
-        (incoming.at, incoming.ahead) = (next.clone(), ahead);
+        (incoming.at, incoming.clock_offset) = (next.clone(), clock_offset);
         if last.is_some() {
             incoming.phase = InPhase::Owned;
         }
@@ -240,9 +246,10 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     let Some(version) = *last else { return Ok(()) };
     txn.counters_mut().version = txn.counters().version.max(version);
     if txn.slots().ranges().is_empty() {
-        txn.migrations_mut().tenure = Tenure { migration: *id, index: txn.counters().index + 1 };
+        txn.migrations_mut().ownership_period =
+            OwnershipPeriod { migration: *id, index: txn.counters().index + 1 };
     }
-    txn.instruct(Instruction::Acquired { migration: *id, source: *source });
+    txn.push_instruction(Instruction::Acquired { migration: *id, source: *source });
     update_slots(txn, |table| table.assign(slots, *to))
 }
 
@@ -266,7 +273,7 @@ fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
     abandon_import(migrations);
     if !owns_any && !migrations.purge.overlaps(slots) {
         let (slots, phase, at) = (slots.clone(), InPhase::Receiving, TransferPosition::default());
-        migrations.incoming = Some(Incoming { id, slots, phase, at, ahead: 0 });
+        migrations.incoming = Some(Incoming { id, slots, phase, at, clock_offset: 0 });
     }
 }
 
@@ -288,7 +295,7 @@ fn abort(migrations: &mut Migrations, id: u64) {
     }
     if id > last_id {
         let (slots, phase, at) = (SlotSet::default(), InPhase::Aborted, TransferPosition::default());
-        migrations.incoming = Some(Incoming { id, slots, phase, at, ahead: 0 });
+        migrations.incoming = Some(Incoming { id, slots, phase, at, clock_offset: 0 });
     }
 }
 
@@ -297,30 +304,30 @@ fn abort(migrations: &mut Migrations, id: u64) {
 /// are owned if this group's log contains the last import.
 fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
     let Adopt { group, incarnation, slots, task } = assignment;
-    if !txn.migrations().awaits(*incarnation) || slots.validate().is_err() {
+    if !txn.migrations().awaits_slots(*incarnation) || slots.validate().is_err() {
         return Ok(());
     }
     let mut owned = slots.slots_of(*group);
     let migrations = txn.migrations_mut();
     let is_listed = |id: u64| task.as_ref().is_some_and(|task| task.id == id);
-    if let Some(out) = migrations.outgoing.as_mut().filter(|out| !out.is_over() && !is_listed(out.id)) {
+    if let Some(out) = migrations.outgoing.as_mut().filter(|out| !out.is_finished() && !is_listed(out.id)) {
         out.phase = OutPhase::Cancelled;
     }
     if let Some(task) = task {
         let owns = if task.to == *group {
             migrations.received() == Some(task.id)
         } else {
-            let known = migrations.outgoing.take().filter(|out| out.id == task.id && out.is_over());
+            let known = migrations.outgoing.take().filter(|out| out.id == task.id && out.is_finished());
             let (id, slots, phase) = (task.id, task.slots.clone(), OutPhase::Frozen);
             let frozen = Outgoing { id, slots, to: task.to, phase, first: 0, is_source_promoted: true };
-            migrations.outgoing.insert(known.unwrap_or(frozen)).phase != OutPhase::Given
+            migrations.outgoing.insert(known.unwrap_or(frozen)).phase != OutPhase::Transferred
         };
         owned = if owns { owned.union(&task.slots) } else { owned.difference(&task.slots) };
     }
     abandon_import(migrations);
     (migrations.purge, migrations.purge_cursor) = (SlotSet::all().difference(&owned), Vec::new());
     migrations.adopted = *incarnation;
-    txn.instruct(Instruction::Adopted);
+    txn.push_instruction(Instruction::Adopted);
     let counters = txn.counters_mut();
     counters.version = counters.version.max(incarnation * SKIPPED_VERSIONS) + SKIPPED_VERSIONS;
     update_slots(txn, |table| {

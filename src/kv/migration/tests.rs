@@ -94,7 +94,7 @@ impl Pair {
             _ => Some(format!("{:032x}:{}", self.random.next_u64() % 4, self.count)),
         };
         let slot = slot(&key);
-        if self.source.published().migrations.awaits(promoted_incarnation(self.incarnation)) {
+        if self.source.published().migrations.awaits_slots(promoted_incarnation(self.incarnation)) {
             return;
         }
         let serves: Vec<bool> = [&self.source, &self.target]
@@ -233,11 +233,11 @@ impl Pair {
     fn finish(&mut self) {
         self.run(true, |pair| {
             let migrations = pair.source.published().migrations;
-            pair.task.as_ref().is_none_or(|task| migrations.done() == task.id) && !migrations.has_leftovers()
+            pair.task.as_ref().is_none_or(|task| migrations.done() == task.id) && !migrations.needs_purge()
         });
         self.task = None;
         // The target has no migrator in these tests.
-        while self.target.published().migrations.has_leftovers() {
+        while self.target.published().migrations.needs_purge() {
             self.target.step(Step::Purge);
         }
     }
@@ -266,8 +266,8 @@ impl Pair {
     }
 }
 
-/// Returns the member's promoted incarnation. Each group has a single member, so that member started every
-/// incarnation after the first.
+/// Returns the member's promoted incarnation. Each group has a single member, so every incarnation after the
+/// first was started by promoting that member.
 fn promoted_incarnation(incarnation: u64) -> u64 {
     if incarnation > 1 { incarnation } else { 0 }
 }
@@ -450,7 +450,7 @@ fn a_freeze_times_out() {
         (0..100).for_each(|_| pair.write());
         pair.start_migration(1, half());
         let phase = |pair: &Pair| pair.source.published().migrations.outgoing.as_ref().map(|out| out.phase);
-        pair.run(true, |pair| phase(pair).is_some_and(|phase| phase != OutPhase::Following));
+        pair.run(true, |pair| phase(pair).is_some_and(|phase| phase != OutPhase::Transferring));
         if phase(&pair) != Some(OutPhase::Frozen) || pair.unsent_records().is_empty() {
             continue;
         }
@@ -490,8 +490,8 @@ fn overload(pair: &mut Pair, mut is_done: impl FnMut(&Pair, bool) -> bool) {
     for round in 0..2000 {
         let write = |index: usize| put(&moving[(round * 8 + index) % moving.len()], &[b'v'; 100], None);
         let replies = pair.source.execute_all((0..8).map(write).collect());
-        let is_throttled =
-            replies.contains(&Err(ErrorCode::Migrating)) && !pair.source.published().migrations.freezes_any();
+        let is_throttled = replies.contains(&Err(ErrorCode::Migrating))
+            && !pair.source.published().migrations.has_frozen_slots();
         if is_done(pair, is_throttled) {
             return;
         }
@@ -518,7 +518,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
         id: 1,
         slots: half(),
         to: 1,
-        phase: OutPhase::Following,
+        phase: OutPhase::Transferring,
         first: 0,
         is_source_promoted: false,
     };
@@ -585,8 +585,7 @@ fn golden_migration() {
     let mut text = String::from(
         "# All slots migrate during writes. Each line is a log entry of one group. At most one group serves at a time.\n",
     );
-    while pair.source.published().migrations.done() != 1 || pair.source.published().migrations.has_leftovers()
-    {
+    while pair.source.published().migrations.done() != 1 || pair.source.published().migrations.needs_purge() {
         pair.step_migrator();
         let steps = [("source", pair.source.steps.pop()), ("target", pair.target.steps.pop())];
         for (group, step) in steps.into_iter().filter_map(|(group, step)| Some((group, step?))) {

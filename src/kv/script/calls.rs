@@ -134,9 +134,10 @@ impl<'a, 't> Calls<'a, 't> {
     fn foreign_slot(&self, slot: u16) -> Failure {
         // A script with no declared keys and no database slot runs in the group that owns slot 0, but the route for
         // that slot may be stale.
-        let is_anchored = !self.script.keys.is_empty() || self.script.database_slot().is_some();
-        let has_moved = self.txn.slots().ranges().is_empty() || self.txn.migrations().given_to(0).is_some();
-        if !is_anchored && has_moved && self.txn.slots().owner(0).is_none() {
+        let has_declared_slot = !self.script.keys.is_empty() || self.script.database_slot().is_some();
+        let has_moved =
+            self.txn.slots().ranges().is_empty() || self.txn.migrations().new_owner_of(0).is_some();
+        if !has_declared_slot && has_moved && self.txn.slots().owner(0).is_none() {
             return Failure::NotOwner(0);
         }
         let detail = format!("the script accessed a key in slot {slot}, which belongs to another group");

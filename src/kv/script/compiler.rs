@@ -13,15 +13,15 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_millis(500);
 /// The compiler is recursive. This stack size is ample for its limit of 1,000 nesting levels.
 const STACK_BYTES: usize = 32 << 20;
-/// Limits on the number of abandoned compiler threads that are still running, per token and in total. While either
-/// limit is reached, scripts that need to be compiled are rejected.
+/// Limits on the number of abandoned compiler threads that are still running, per access token and in total. While
+/// either limit is reached, scripts that need to be compiled are rejected.
 const MAX_ABANDONED_PER_TOKEN: usize = 2;
 const MAX_ABANDONED: usize = 16;
 /// An empty statement that is prepended to every script, because comments before the first statement, such as
 /// `--!optimize 2`, can change the compiler's options.
 const FIRST_STATEMENT: &[u8] = b"do end ";
 
-/// The threads that have timed out, with the tokens that started them.
+/// The threads that have timed out, each with the access token ID of the request that started it.
 static ABANDONED: Mutex<Vec<(Option<u64>, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
 /// The reason why a script could not be compiled.
@@ -80,6 +80,7 @@ fn compile_now(source: &[u8]) -> Result<Vec<u8>, CompileError> {
         mlua::Error::SyntaxError { message, .. } => CompileError::Syntax(message),
         error => CompileError::Syntax(format!("1: {error}")),
     })?;
-    bytecode::add_checkpoints(&compiled)
-        .ok_or_else(|| CompileError::Syntax("1: the script has too many strings or too long a block".into()))
+    bytecode::add_checkpoints(&compiled).ok_or_else(|| {
+        CompileError::Syntax("1: the script has too many strings, or one of its blocks is too long".into())
+    })
 }

@@ -36,7 +36,7 @@ fn show(mut bytes: &[u8]) -> String {
     if parts.is_empty() { "(empty)".into() } else { parts.join(" ") }
 }
 
-/// A group whose log entries and row changes are written down.
+/// Records a group's log entries and row changes as text.
 struct Transcript {
     group: Group,
     lines: Vec<String>,
@@ -46,7 +46,7 @@ struct Transcript {
 
 impl Transcript {
     fn new() -> Transcript {
-        // Small limits reach the encodings of large collections with little data.
+        // Use low limits so that a small amount of data exercises the encodings for large collections.
         let group = Group::with_config(Config { max_packed_bytes: 64, step_rows: 2, ..Config::default() });
         let mut transcript =
             Transcript { group, lines: vec![], rows: Rows::new(), seen_kinds: BTreeSet::new() };
@@ -75,7 +75,7 @@ impl Transcript {
         let response = batch.evaluate(request, Effort::Full).unwrap();
         assert!(matches!(response.results[..], [Ok(_)]), "{title}: {response:?}");
         let payload = batch.finish().unwrap().payload;
-        let (_, mut body) = crate::replica::open_payload(&payload, entry::FORMAT).unwrap();
+        let (_, mut body) = crate::replica::parse_payload(&payload, entry::FORMAT).unwrap();
         self.lines.push(format!("\n## {title}"));
         self.lines.push(format!("entry          {}", show(&payload[..payload.len() - body.len()])));
         while !body.is_empty() {
@@ -91,7 +91,7 @@ impl Transcript {
         self.record(title, &pipeline([Transaction::single(command)]));
     }
 
-    /// Runs a Redis command. `LONG` stands for 300 bytes.
+    /// Runs a Redis command. `LONG` is replaced with a 300-byte string.
     fn redis(&mut self, database: u8, line: &str) {
         let args: Vec<Bytes> =
             line.split(' ').map(|arg| arg.replace("LONG", &"X".repeat(300)).into()).collect();
@@ -161,12 +161,12 @@ fn keyspace() -> Vec<String> {
     assert_eq!(
         missing.collect::<Vec<_>>(),
         ["topology", "flush marker"],
-        "add a step that writes the new row"
+        "add a step that writes the new kind of row"
     );
     transcript.lines
 }
 
-/// Encodings that [`keyspace`] does not reach.
+/// Returns samples of the encodings that [`keyspace`] does not exercise.
 fn samples() -> Vec<String> {
     let mut lines = vec!["\n## Instructions".to_owned()];
     for instruction in [
@@ -197,7 +197,7 @@ fn samples() -> Vec<String> {
     lines
 }
 
-/// A deserializer that fails with the names of an enum's variants.
+/// A deserializer that always returns an error listing the names of an enum's variants.
 struct VariantNames;
 
 impl<'de> de::Deserializer<'de> for VariantNames {

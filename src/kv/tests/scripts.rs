@@ -73,7 +73,7 @@ fn checkpoints_preserve_control_flow_and_line_numbers() {
         ),
         ("local function f(...) local t = {n = 1, ...} return #t + t.n, ... end return {f(5, 6)}", "[3 5 6]"),
         (&format!("local x = 0 for i = 1, 2 do {long_block} end return x"), "6000"),
-        (&format!("local x = 0 for i = 1, 2 do {} end", long_block.repeat(4)), "~too long a block"),
+        (&format!("local x = 0 for i = 1, 2 do {} end", long_block.repeat(4)), "~blocks is too long"),
         (&format!("local x = 1{}x = x + {{}}", "\n".repeat(700)), "~on @user_script:701."),
         ("return (", "~-ERR Error compiling script (new function): user_script:1:"),
     ]);

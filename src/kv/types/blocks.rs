@@ -85,7 +85,8 @@ fn charge_reply(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
     if length <= limit {
         return txn.charge_reply(length);
     }
-    let detail = format!("a string that was modified in place can be read {} MiB at a time", limit >> 20);
+    let detail =
+        format!("at most {} MiB can be read at a time from a string that was modified in place", limit >> 20);
     Err(Error::new(ErrorCode::RequestTooLarge, detail)
         .hint("use GETRANGE, or HTTP with a Range header")
         .into())

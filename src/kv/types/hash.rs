@@ -66,7 +66,7 @@ pub enum HashCommand {
         /// The field.
         field: Blob,
     },
-    /// `HMGET`. Replies with an array of bytes or nil.
+    /// `HMGET`. Replies with an array in which each element is a byte string or nil.
     GetMany {
         /// The key.
         key: Key,

@@ -25,7 +25,7 @@ impl InternalCommand {
         match self {
             InternalCommand::Cleanup => cleanup::run(txn)?,
             InternalCommand::Digest { id, members } => {
-                txn.instruct(Instruction::Digest { id: *id, members: members.clone() });
+                txn.push_instruction(Instruction::Digest { id: *id, members: members.clone() });
             }
             InternalCommand::Migration(step) => return migration::execute(step, txn),
         }

@@ -138,12 +138,12 @@ impl KeyspaceCommand {
 
 pub(in crate::kv) fn migrated_to(migrations: &Migrations) -> Option<u32> {
     let outgoing = migrations.outgoing.as_ref()?;
-    migrations.given_to(outgoing.slots.spans().first()?.first)
+    migrations.new_owner_of(outgoing.slots.spans().first()?.first)
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     // The migration target may already be accepting writes to the frozen slots.
-    if txn.migrations().freezes_any() {
+    if txn.migrations().has_frozen_slots() {
         let error = Error::new(ErrorCode::Migrating, "slots of this group are being migrated");
         return Err(error.hint("retry in a moment").into());
     }
@@ -232,16 +232,16 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
         database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
     let can_clear = to_remove == total
         && txn.migrations().active_id().is_none()
-        && txn.counters().requests <= MAX_SESSIONS_FOR_CLEAR
+        && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
         // An upload does not record its database, so clearing the group would also discard uploads to other
         // databases.
         && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty())
-        && sessions::survive_clear(txn)?;
+        && sessions::can_preserve_on_clear(txn)?;
     if can_clear {
         txn.clear();
     }
     // The target of a migration may already accept writes to slots that are frozen here.
-    let is_empty = can_clear || (to_remove == 0 && !txn.migrations().freezes_any());
+    let is_empty = can_clear || (to_remove == 0 && !txn.migrations().has_frozen_slots());
     Ok(Reply::Flushed(if is_empty { txn.slots().assigned_slots() } else { SlotSet::default() }))
 }
 

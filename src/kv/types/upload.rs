@@ -181,8 +181,8 @@ fn put_chunk(
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
     if counters::adjust_quota(txn, Quota::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
-        let detail =
-            "this token has too many unfinished uploads in the group (1024 with a prefix, otherwise 4096)";
+        let detail = "this token has too many unfinished uploads in the group \
+                      (the limit is 1024 for tokens restricted to a prefix, and 4096 otherwise)";
         let hint = "complete or delete some of them; an idle upload expires after an hour";
         return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
     }

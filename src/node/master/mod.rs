@@ -38,9 +38,9 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After collecting heartbeats for this long, a master has received one from every live worker.
 const WARM_UP: Duration = Duration::from_secs(5);
 /// Computing the [`Liveness`] takes time proportional to the number of workers, so a master with more workers than
-/// this does not do it for every heartbeat.
+/// this caches the result instead of recomputing it for every heartbeat.
 const MAX_WORKERS_WITHOUT_REUSE: usize = 32;
-/// How long such a master reuses the result.
+/// How long a cached `Liveness` remains valid.
 const LIVENESS_REUSE: Duration = Duration::from_millis(200);
 
 /// The state that only a master has.
@@ -51,7 +51,7 @@ pub struct Master {
     refreshing: Mutex<()>,
     deltas: Mutex<DeltaSource>,
     heartbeats: Mutex<BTreeMap<u32, LastHeartbeat>>,
-    /// Locked before `topology` and `heartbeats`.
+    /// Lock order: acquire this before `topology` and `heartbeats`.
     liveness: Mutex<Option<Arc<Liveness>>>,
     /// When this master started to collect heartbeats.
     collecting_since: Mutex<Instant>,
@@ -69,11 +69,11 @@ struct LastHeartbeat {
     report: Option<WorkerReport>,
 }
 
-/// What the heartbeats of all workers reveal. Heartbeat replies pass it on.
+/// The group leaders and down workers, derived from the heartbeats of all workers and sent in heartbeat replies.
 struct Liveness {
     leaders: BTreeMap<u32, u32>,
     down: BTreeSet<u32>,
-    /// A hash of `leaders` and `down`, so that masters that agree use the same tag.
+    /// A hash of `leaders` and `down`. Masters with the same information therefore produce the same tag.
     tag: u64,
     computed_at: Instant,
 }
@@ -211,7 +211,7 @@ impl Master {
 
     /// Returns whether a removed worker must keep running. If there are no reports, it must keep running unless it
     /// belongs to an earlier incarnation of its group.
-    fn must_stay(&self, index: u32, group: u32, report: &WorkerReport) -> bool {
+    fn must_keep_running(&self, index: u32, group: u32, report: &WorkerReport) -> bool {
         let incarnation = self.topology().group(group).incarnation;
         self.is_needed(index, group, Some(report)).unwrap_or_else(|| report.belongs_to(group, incarnation))
     }
@@ -244,7 +244,7 @@ impl Master {
         view
     }
 
-    /// Returns the current workers without a recent heartbeat.
+    /// Returns the workers that have not sent a heartbeat recently, excluding removed workers.
     pub fn workers_down(&self) -> BTreeSet<u32> {
         let topology = self.topology();
         let heartbeats = self.heartbeats();
@@ -413,7 +413,7 @@ fn group_statuses(
     let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = non_empty.map(|group| GroupStatus {
         waiting_reason: waiting.get(&group.group).cloned(),
-        migration: topology.migration_of(group.group).map(|order| order.id),
+        migration: topology.migration_of(group.group).map(|task| task.id),
         ..GroupStatus::new(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
     });
     status.collect()

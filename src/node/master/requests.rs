@@ -54,7 +54,7 @@ impl<'a> LeadingMaster<'a> {
                 })
             }
             Leader::Unknown => Err(Error::new(ErrorCode::NoQuorum, "the masters have no leader")
-                .hint("a majority of the masters must be running; check with catstore status")),
+                .hint("a majority of the masters must be running; check with `catstore status`")),
         }
     }
 
@@ -171,7 +171,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
     // The group may not have applied the removal yet, or may have just made the worker a voter.
     let rejection = known
-        .filter(|entry| removed && !master.must_stay(index, entry.group, &request.report))
+        .filter(|entry| removed && !master.must_keep_running(index, entry.group, &request.report))
         .and_then(|entry| entry.removal_reason.clone());
     if !must_register && !removed {
         master.record_heartbeat(index, request.run_id, Some(request.report));
@@ -331,9 +331,8 @@ async fn drain_member(leader: &LeadingMaster<'_>, index: u32, dry_run: bool) -> 
     if has_others && !health.last_entries.keys().any(|member| *member != index) {
         let detail =
             format!("no other live member of group {group} has a replica of the data on worker {index}");
-        return Err(
-            Error::new(ErrorCode::Conflict, detail).hint("run catstore status to see how to restart them")
-        );
+        return Err(Error::new(ErrorCode::Conflict, detail)
+            .hint("run `catstore status` to see which members are down and how to restart them"));
     }
     if !dry_run {
         leader.change(command).await?;
@@ -354,6 +353,6 @@ fn simulate(topology: &Topology, command: &TopologyCommand) -> Result<Topology> 
 fn worker(topology: &Topology, index: u32) -> Result<&NodeEntry> {
     topology.workers.get(&index).ok_or_else(|| {
         Error::new(ErrorCode::NotFound, format!("worker {index} does not exist"))
-            .hint("run catstore status to list the workers")
+            .hint("run `catstore status` to list the workers")
     })
 }

@@ -146,7 +146,7 @@ impl Heartbeat {
         }
         *self.registered.lock() = Some(request.start_count);
         log::info!("registered with the master");
-        worker.promote_if_ordered(node);
+        worker.promote_if_requested(node);
         Ok(())
     }
 }
@@ -209,7 +209,7 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
             return Ok(false);
         }
         Some(reason) => return Err(worker.removal_error(&reason)),
-        None if !reply.must_register => worker.promote_if_ordered(node),
+        None if !reply.must_register => worker.promote_if_requested(node),
         None => {}
     }
     Ok(reply.must_register)

@@ -106,11 +106,11 @@ impl Worker {
     }
 
     /// Starts a new incarnation of the group from this replica if the topology marks this worker as promoted.
-    /// Blocks.
+    /// This method blocks.
     ///
     /// Call this only right after a reply from the master leader: an older topology may name the wrong
     /// replica.
-    pub fn promote_if_ordered(&self, node: &Node) {
+    pub fn promote_if_requested(&self, node: &Node) {
         let (Some(Assignment { index, group, .. }), view) = (self.assignment(), node.view()) else { return };
         let Some(group) = view.group(*group).filter(|group| group.promoted == Some(*index)) else { return };
         let incarnation = group.incarnation;
@@ -137,7 +137,7 @@ impl Worker {
         let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
         let NodeStats { raft: stats, keys, bytes, unreferenced_bytes, version } = node.stats();
         let view = node.view();
-        // The masters already know the outcome of any other migration.
+        // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
         WorkerReport {

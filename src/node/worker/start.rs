@@ -61,7 +61,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     // An interrupted promotion must also be confirmed by a master before the worker starts serving.
     let reply = if identity.index.is_none() || !dir.is_bootstrapped() || identity.pending_promotion.is_some()
     {
-        const HINT: &str = "start a master with catstore master PORT, or specify one with --master ADDR";
+        const HINT: &str = "start a master with `catstore master PORT`, or specify one with --master ADDR";
         Some(register_new(node, Role::Worker, &options.masters, &request, HINT)?)
     } else {
         match register(node, Role::Worker, &options.masters, &view.masters, &request, RESTART_TIMEOUT) {
@@ -113,7 +113,7 @@ fn explain_missing_slots(node: &Node, group: u32, index: u32) {
     let view = node.view();
     let owners = view.groups.iter().filter(|owner| view.slots.count(owner.group) > 0);
     let sizes = owners.map(|owner| owner.members.iter().filter(|member| member.vote_eligible).count());
-    // The number of voters in a group is the largest odd number that its members allow.
+    // The number of voters in a group is the largest odd number that does not exceed its count of eligible members.
     let voters = sizes.max().unwrap_or_default().saturating_sub(1) | 1;
     let missing = view.group(group).map_or(0, |group| voters.saturating_sub(group.members.len()));
     if missing > 0 && view.slots.count(group) == 0 {

@@ -29,7 +29,7 @@ const MAX_DIGEST_ATTEMPTS: usize = 5;
 /// How long a corrupt worker keeps running, so that the client can fetch the result.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Waits until a new replica has caught up, and compares it with the leader. Blocks. Fails with `Corrupt` if
+/// Blocks until a new replica has caught up, then compares it with the leader. Fails with `Corrupt` if
 /// they differ, and with `Closed` if the node stops.
 pub fn await_first_snapshot(node: &Node) -> Result<()> {
     let group = node.group().unwrap_or_default();
@@ -45,7 +45,7 @@ pub fn await_first_snapshot(node: &Node) -> Result<()> {
             reported_at = Instant::now();
             stderr::write(match replica.snapshot_progress() {
                 None => format!(
-                    "waiting for a snapshot of group {group}; check with catstore status that it has a \
+                    "waiting for a snapshot of group {group}; run `catstore status` to check that it has a \
                      leader\n"
                 ),
                 Some(copied) if copied.done => format!("catching up with group {group}\n"),
@@ -121,7 +121,7 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, leader: u32) -> Resul
     let snapshots = replica.stats().snapshots;
     let id = random_u64()?;
     let call = |request| node.peers.call::<endpoints::Digest>(&member.address, &request, CALL_TIMEOUT);
-    call(DigestRequest::Order { id, members })?;
+    call(DigestRequest::Start { id, members })?;
     let deadline = Instant::now() + MIN_DIGEST_TIMEOUT + Duration::from_secs(node.stats().bytes >> 24);
     while Instant::now() < deadline {
         open_replica(node)?;
@@ -144,7 +144,7 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, leader: u32) -> Resul
 pub async fn serve_digest(node: &Node, request: DigestRequest, deadline: Instant) -> Result<Option<Digest>> {
     let replica = node.replica()?;
     match request {
-        DigestRequest::Order { id, members } => {
+        DigestRequest::Start { id, members } => {
             let request = kv::Request::internal(InternalCommand::Digest { id, members });
             replica.submit(request, deadline).await?.into_reply().map(|_| None)
         }
@@ -194,7 +194,7 @@ pub fn status(worker: &Worker, index: u32) -> Result<Verification> {
     let last = worker.verification.lock().clone();
     let not_found = || {
         Error::new(ErrorCode::NotFound, format!("worker {index} has not been verified since it started"))
-            .hint(format!("start a verification with catstore verify {index}"))
+            .hint(format!("start a verification with `catstore verify {index}`"))
     };
     Ok(last.ok_or_else(not_found)?.describe())
 }

@@ -30,14 +30,14 @@ const SIGNIFICANT_BYTES: u64 = 16 << 20;
 const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
 /// With less free space than this, GC does not copy values while the index is being compacted: each task assumes
 /// that all of the free space is available to it.
-const MIN_FREE_FOR_BOTH: u64 = 512 << 20;
+const MIN_FREE_FOR_GC_AND_COMPACTION: u64 = 512 << 20;
 
 /// Unrecoverable values become eligible for another repair attempt at this interval.
 const TICKS_PER_REPAIR_RETRY: u64 = 100;
 
-/// Whether value-log GC and index compaction may both use the `free` space at the same time.
-fn fits_both(free: Option<u64>) -> bool {
-    free.is_none_or(|free| free >= MIN_FREE_FOR_BOTH)
+/// Returns whether there is enough free space to run value-log GC and index compaction concurrently.
+fn has_space_for_gc_and_compaction(free: Option<u64>) -> bool {
+    free.is_none_or(|free| free >= MIN_FREE_FOR_GC_AND_COMPACTION)
 }
 
 /// State of the background work that reclaims disk space.
@@ -107,7 +107,7 @@ impl<T: Send + 'static> Task<T> {
 
     /// Returns whether no pass is running, and the time since the last pass ended is at least `ratio` times its
     /// duration.
-    fn has_paused(&self, ratio: u32) -> bool {
+    fn is_cooled_down(&self, ratio: u32) -> bool {
         self.running.is_none() && self.last.is_none_or(|(ended, took)| ended.elapsed() >= ratio * took)
     }
 }
@@ -217,7 +217,7 @@ where
             self.reclaimer.trimmed = true;
         }
         let is_collecting = self.is_collecting();
-        self.compact_index(fits_both(free) || !is_collecting);
+        self.compact_index(has_space_for_gc_and_compaction(free) || !is_collecting);
         self.collect_values(free, false);
     }
 
@@ -228,27 +228,28 @@ where
         values.running.is_some()
     }
 
-    /// Starts a full pass of value-log GC that writes are waiting for. No other pass may be running.
+    /// Starts a full pass of value-log GC because writes are waiting for space. Must not be called while another
+    /// pass is running.
     pub(super) fn collect_urgently(&mut self, free: Option<u64>) {
         self.collect_values(free, true);
     }
 
-    /// Starts a pass of value-log GC if there may be new garbage, or if it `is_urgent`.
+    /// Starts a pass of value-log GC if there may be new garbage, or if `is_urgent` is set.
     fn collect_values(&mut self, free: Option<u64>, is_urgent: bool) {
         let data_bytes = self.member.machine().size_of_state();
-        let may_copy = fits_both(free) || self.reclaimer.index.running.is_none();
+        let may_copy = has_space_for_gc_and_compaction(free) || self.reclaimer.index.running.is_none();
         let mut relocate = self.relocate();
         let Reclaimer { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaimer;
         *peak_bytes = data_bytes.max(*peak_bytes);
         let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
-        let tight = is_urgent || pressure >= Pressure::Tight;
-        let removes_spares = tight || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
+        let is_space_low = is_urgent || pressure >= Pressure::NearlyFull;
+        let removes_spares = is_space_low || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
         let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
         // The last pass may have exhausted its copy budget, or turned a segment into a spare after the spares were
         // removed.
-        let resumes = is_urgent || (*freed && (tight || monitor.is_quiet()));
-        let has_paused = values.has_paused(if *freed || tight { 0 } else { PAUSE_RATIO });
-        if !has_paused || (*seen == Some(now) && !resumes) {
+        let resumes = is_urgent || (*freed && (is_space_low || monitor.is_quiet()));
+        let is_cooled_down = values.is_cooled_down(if *freed || is_space_low { 0 } else { PAUSE_RATIO });
+        if !is_cooled_down || (*seen == Some(now) && !resumes) {
             return;
         }
         // Scanning all rows is expensive unless there are few, so it is done only when garbage is likely.
@@ -264,7 +265,7 @@ where
         if force_scan {
             *peak_bytes = data_bytes;
         }
-        let allowance = if tight { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
+        let allowance = if is_space_low { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
         let (state, shared) = (self.member.state(), self.inbox.shared.clone());
         let installs = state.value_log().install_count();
         let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
@@ -273,7 +274,7 @@ where
             install_count: installs,
             garbage_allowance: allowance,
             force_scan,
-            low_disk_space: tight,
+            low_disk_space: is_space_low,
             copy_budget,
         };
         values.start("reclaim", move || {
@@ -312,11 +313,11 @@ where
         // That case is urgent too.
         let pressure = monitor.pressure();
         let urgent = !*lacks_space
-            && (pressure == Pressure::Full || pressure == Pressure::Tight && monitor.is_quiet());
+            && (pressure == Pressure::Full || pressure == Pressure::NearlyFull && monitor.is_quiet());
         // Use a short pause on an idle replica: there are few writes to interfere with, and the last pass may have
         // been slow only because of concurrent writes.
         let ratio = if urgent || (monitor.is_quiet() && !*lacks_space) { 1 } else { PAUSE_RATIO };
-        if !may_start || !index.has_paused(ratio) {
+        if !may_start || !index.is_cooled_down(ratio) {
             return;
         }
         let Some(tolerance) = monitor.take_compaction() else { return };

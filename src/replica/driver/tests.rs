@@ -66,16 +66,16 @@ impl PeerTransport for Disconnected {
     }
 }
 
-struct Silent;
+struct NoopHost;
 
-impl Host for Silent {
+impl Host for NoopHost {
     fn publish(&mut self, _status: &Status) {}
     fn send(&mut self, messages: Vec<Message>) {
         assert!(messages.is_empty(), "a sole voter sends no messages");
     }
 }
 
-fn plenty() -> Arc<AtomicU64> {
+fn unlimited_space() -> Arc<AtomicU64> {
     Arc::new(AtomicU64::new(u64::MAX))
 }
 
@@ -94,14 +94,14 @@ fn execute(inbox: &TestInbox, request: Request) -> Result<Reply> {
 #[test]
 fn acknowledged_writes_survive_a_power_loss() {
     let disk = disk();
-    let inbox = start_on(&disk, plenty());
+    let inbox = start_on(&disk, unlimited_space());
     for number in 0..50 {
         assert!(matches!(execute(&inbox, put(&number.to_string())), Ok(Reply::Stored { created: true, .. })));
     }
     disk.crash(3);
     let (log, generations) = disk.open();
     let mut member: Member<TestMachine, _, _> = Member::open(config(8), (), log, generations).unwrap();
-    member.run(0, &mut Silent).unwrap();
+    member.run(0, &mut NoopHost).unwrap();
     assert_eq!(member.machine().publish().keys, 50);
 }
 
@@ -115,8 +115,8 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
         let mut member: Member<TestMachine, _, _> = Member::open(config, (), log, generations).unwrap();
         member.submit(0, 1, put("A"), u64::MAX);
         while !member.is_idle() {
-            member.evaluate(0, wall_clock, &Silent).unwrap();
-            member.run(0, &mut Silent).unwrap();
+            member.evaluate(0, wall_clock, &NoopHost).unwrap();
+            member.run(0, &mut NoopHost).unwrap();
         }
         member.machine().clock()
     };
@@ -130,13 +130,13 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
 fn queued_requests_share_an_entry_and_a_sync() {
     let (log, generations) = disk().open();
     let mut member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
-    member.run(0, &mut Silent).unwrap();
+    member.run(0, &mut NoopHost).unwrap();
     let before = member.core().log().sync_count();
     (0..5000).for_each(|ticket| member.submit(0, ticket, put(&ticket.to_string()), u64::MAX));
     let mut commands = 0;
     for entries in 1..=2 {
-        member.evaluate(0, 1, &Silent).unwrap();
-        let outputs = member.run(0, &mut Silent).unwrap();
+        member.evaluate(0, 1, &NoopHost).unwrap();
+        let outputs = member.run(0, &mut NoopHost).unwrap();
         commands += outputs.commands;
         assert_eq!((outputs.entries, member.core().log().sync_count() - before), (1, entries));
         assert_eq!(outputs.responses.len() as u64, outputs.commands);
@@ -147,7 +147,7 @@ fn queued_requests_share_an_entry_and_a_sync() {
 #[test]
 fn disk_failure_reports_an_unknown_outcome_and_stops_the_node() {
     let disk = disk();
-    let inbox = start_on(&disk, plenty());
+    let inbox = start_on(&disk, unlimited_space());
     execute(&inbox, put("before")).unwrap();
     disk.fail_at(1);
     assert_eq!(execute(&inbox, put("during")).unwrap_err().code(), ErrorCode::UnknownOutcome);
@@ -164,7 +164,7 @@ fn disk_failure_reports_an_unknown_outcome_and_stops_the_node() {
 
 #[test]
 fn snapshot_published_after_a_failure_is_not_served() {
-    let inbox = start_on(&disk(), plenty());
+    let inbox = start_on(&disk(), unlimited_space());
     execute(&inbox, put("before")).unwrap();
     let shared = &inbox.shared;
     let live = shared.snapshot().unwrap();
@@ -188,7 +188,7 @@ fn is_full(reply: &Result<Reply>) -> bool {
 
 #[test]
 fn full_disk_rejects_writes_then_deletes_and_recovers() {
-    let free = plenty();
+    let free = unlimited_space();
     let inbox = start_on(&disk(), free.clone());
     execute(&inbox, put("A")).unwrap();
     execute(&inbox, put("B")).unwrap();
@@ -203,7 +203,7 @@ fn full_disk_rejects_writes_then_deletes_and_recovers() {
 
 #[test]
 fn an_expired_request_is_not_proposed() {
-    let inbox = start_on(&disk(), plenty());
+    let inbox = start_on(&disk(), unlimited_space());
     let late = inbox.submit(put("A"), Instant::now()).unwrap().blocking_recv().unwrap();
     assert_eq!(late.unwrap_err().code(), ErrorCode::DeadlineExceeded);
     assert_eq!(inbox.shared.stats.lock().commands, 0);
@@ -212,7 +212,7 @@ fn an_expired_request_is_not_proposed() {
 #[test]
 fn close_finishes_accepted_requests_and_rejects_new_ones() {
     let disk = disk();
-    let inbox = start_on(&disk, plenty());
+    let inbox = start_on(&disk, unlimited_space());
     let waiting: Vec<_> =
         (0..500).map(|number| inbox.submit(put(&number.to_string()), soon()).unwrap()).collect();
     inbox.shared.closing.store(true, Ordering::Release);
@@ -229,7 +229,7 @@ fn full_disk_cancels_a_snapshot_transfer() {
     let rows = initial_rows();
     let (log, generations) = SimDisk::new(7, ConfState::default(), &rows).open();
     let member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
-    let (transport, free) = (Arc::new(Disconnected::default()), plenty());
+    let (transport, free) = (Arc::new(Disconnected::default()), unlimited_space());
     let inbox = start(member, environment(transport.clone(), free.clone())).unwrap();
     let mut offer = Message { from: 2, to: 1, term: 5, ..Message::default() };
     offer.set_msg_type(MessageType::MsgSnapshot);
@@ -253,7 +253,7 @@ fn full_disk_cancels_a_snapshot_transfer() {
 
 #[test]
 fn corruption_in_a_replaced_generation_is_ignored() {
-    let inbox = start_on(&disk(), plenty());
+    let inbox = start_on(&disk(), unlimited_space());
     execute(&inbox, put("before")).unwrap();
     let shared = &inbox.shared;
     let old = shared.snapshot().unwrap().state.clone();
@@ -301,7 +301,7 @@ fn full_queue_drops_cancelled_requests_and_does_not_block_close() {
     let (log, generations) = SimDisk::new(7, membership, &initial_rows()).open();
     let member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
     let transport = Arc::new(Voter::default());
-    let inbox = start(member, environment(transport.clone(), plenty())).unwrap();
+    let inbox = start(member, environment(transport.clone(), unlimited_space())).unwrap();
     assert!(transport.0.set(inbox.clone()).is_ok());
     let deadline = soon();
     let wait = || {

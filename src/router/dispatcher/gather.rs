@@ -9,7 +9,7 @@ const MAX_GATHERED_BYTES: usize = 64 << 20;
 
 /// The state of a scattered transaction.
 #[derive(Debug)]
-pub(super) struct Gathering {
+pub(super) struct GatherState {
     /// For each original command that was scattered, how to merge its replies and how many there are.
     merges: Vec<Option<(Gather, usize)>>,
     /// One reply for each command after scattering. Unused once there is an error.
@@ -20,10 +20,10 @@ pub(super) struct Gathering {
     error: Option<Error>,
 }
 
-impl Gathering {
+impl GatherState {
     /// Replaces each command that can be scattered with one command per key. Initially, all commands belong to a
     /// single share.
-    pub(super) fn scatter(commands: &mut Vec<Command>) -> Gathering {
+    pub(super) fn scatter(commands: &mut Vec<Command>) -> GatherState {
         let mut merges = Vec::with_capacity(commands.len());
         for command in std::mem::take(commands) {
             match command.scatter() {
@@ -38,11 +38,11 @@ impl Gathering {
             }
         }
         let replies = vec![Reply::Nil; commands.len()];
-        Gathering { merges, replies, bytes: 0, unfinished_shares: 1, has_written: false, error: None }
+        GatherState { merges, replies, bytes: 0, unfinished_shares: 1, has_written: false, error: None }
     }
 
     /// Records that one share was split into `count` shares.
-    pub(super) fn replace_share(&mut self, count: usize) {
+    pub(super) fn split_share(&mut self, count: usize) {
         self.unfinished_shares = self.unfinished_shares + count - 1;
     }
 

@@ -85,8 +85,8 @@ impl Lane {
             self.tried.push(index);
             return Choice::Send { destination, relay };
         }
-        let follows_replica = routes.member_of(self.group).is_some_and(|local| !local.is_stuck);
-        if self.has_reply || follows_replica {
+        let has_usable_local_replica = routes.member_of(self.group).is_some_and(|local| !local.is_stuck);
+        if self.has_reply || has_usable_local_replica {
             self.unreachable_cycles = 0;
         } else if routes.view.group(self.group).is_none() {
             // The group is newer than the view.
@@ -161,8 +161,8 @@ impl Lane {
     pub(super) fn rejected(&mut self, error: Error) {
         self.has_reply = true;
         // An earlier failure explains why the time ran out, so it is the more useful one to report.
-        let is_explained = self.last_error.is_some() || self.backoffs > 0;
-        if error.code() != ErrorCode::DeadlineExceeded || !is_explained {
+        let has_earlier_failure = self.last_error.is_some() || self.backoffs > 0;
+        if error.code() != ErrorCode::DeadlineExceeded || !has_earlier_failure {
             self.last_error = Some(error);
         }
     }
@@ -177,10 +177,10 @@ impl Lane {
         routes: &Routes<'_>,
     ) {
         self.rejected(no_leader(self.group));
-        let follows_replica = routes.member_of(self.group).is_some_and(|local| !local.is_stuck);
+        let has_usable_local_replica = routes.member_of(self.group).is_some_and(|local| !local.is_stuck);
         if let Destination::Remote(index) = member
             && may_relay
-            && !follows_replica
+            && !has_usable_local_replica
             && routes.next_member(self.group, &[], now).is_some_and(|candidate| candidate.relay)
         {
             self.tried.retain(|tried| *tried != index);

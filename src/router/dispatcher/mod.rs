@@ -23,9 +23,9 @@ mod gather;
 mod lane;
 mod wait;
 
-use self::gather::Gathering;
+use self::gather::GatherState;
 use self::lane::{Choice, Lane};
-use self::wait::{OUTAGE_BACKOFF, Waiting};
+use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use super::routes::{Routes, address_of};
 use crate::access::Caller;
@@ -38,7 +38,7 @@ use std::time::Duration;
 /// The time allowed for a reply to reach the sender. The serving node's deadline is this much earlier than the
 /// sender's, and a request with less time left is not forwarded.
 pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
-/// Once more than this many portions' worth of replies are buffered, requests are sent only to the group that has
+/// When more than this many portions' worth of replies are buffered, requests are sent only to the group that has
 /// the oldest unfinished transaction.
 const MAX_BUFFERED_PORTIONS: usize = 4;
 
@@ -153,7 +153,7 @@ struct Part {
     /// The position of the transaction in the pipeline.
     position: usize,
     transaction: Transaction,
-    /// For a share, where each command's reply belongs in the [`Gathering`].
+    /// For a share, where each command's reply belongs in the [`GatherState`].
     reply_indices: Vec<usize>,
     /// Whether this part may have been applied by an attempt that received no reply.
     maybe_applied: bool,
@@ -182,7 +182,7 @@ impl Part {
 #[derive(Debug)]
 enum ResultSlot {
     Pending,
-    Gathering(Box<Gathering>),
+    Gathering(Box<GatherState>),
     Ready { result: Result<Outcome>, bytes: usize },
 }
 
@@ -231,7 +231,7 @@ pub struct Dispatcher {
     lag_ms: Option<u64>,
     needs_route_refresh: bool,
     /// Set for a blocking command.
-    waiting: Option<Waiting>,
+    waiting: Option<WaitState>,
 }
 
 impl Dispatcher {
@@ -342,7 +342,8 @@ impl Dispatcher {
         ready
     }
 
-    /// Starts a round. Returns `None` if it only failed transactions, in which case the caller must plan again.
+    /// Starts a round. Returns `None` if planning ended some transactions without sending anything, in which case
+    /// the caller must plan again.
     fn plan_round(&mut self, now: Duration, routes: &Routes<'_>) -> Option<Action> {
         if self.view_version != routes.view.version() {
             self.view_version = routes.view.version();
@@ -369,7 +370,7 @@ impl Dispatcher {
                     attempts.push(self.start_attempt(attempt, deadline.saturating_sub(now), routes));
                 }
                 Choice::Wait(until) => resume_at = Some(resume_at.map_or(until, |other| other.min(until))),
-                Choice::Fail(_) if self.outlasts_outage(now, deadline) => {
+                Choice::Fail(_) if self.retries_during_outage(now, deadline) => {
                     self.lanes.clear();
                     resume_at = Some(now + OUTAGE_BACKOFF);
                 }
@@ -473,12 +474,12 @@ impl Dispatcher {
         let Part { position, transaction, mut reply_indices, maybe_applied, spans_groups, .. } = part;
         let slot_index = position - self.delivered;
         let mut commands = transaction.commands.into_vec();
-        let mut gathering = match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
-            ResultSlot::Gathering(gathering) => gathering,
+        let mut gather_state = match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
+            ResultSlot::Gathering(gather_state) => gather_state,
             _ => {
-                let gathering = Gathering::scatter(&mut commands);
+                let gather_state = GatherState::scatter(&mut commands);
                 reply_indices = (0..commands.len()).collect();
-                Box::new(gathering)
+                Box::new(gather_state)
             }
         };
         let mut shares = BTreeMap::<Option<u32>, Part>::new();
@@ -489,7 +490,7 @@ impl Dispatcher {
                 (group, owners.all(|owner| owner == group))
             };
             if !is_in_one_group {
-                gathering.reject_spanning(reply_index);
+                gather_state.reject_spanning(reply_index);
                 continue;
             }
             let share = shares.entry(group).or_insert_with(|| {
@@ -499,18 +500,18 @@ impl Dispatcher {
             share.transaction.commands.push(command);
             share.reply_indices.push(reply_index);
         }
-        gathering.replace_share(shares.len());
-        self.store_gathering(slot_index, gathering);
+        gather_state.split_share(shares.len());
+        self.store_gather_state(slot_index, gather_state);
         for (offset, share) in shares.into_values().enumerate() {
             self.parts.insert(index + offset, share);
         }
     }
 
-    fn store_gathering(&mut self, slot_index: usize, gathering: Box<Gathering>) {
-        self.results[slot_index] = if gathering.is_complete() {
-            ResultSlot::Ready { bytes: gathering.bytes(), result: gathering.into_result() }
+    fn store_gather_state(&mut self, slot_index: usize, gather_state: Box<GatherState>) {
+        self.results[slot_index] = if gather_state.is_complete() {
+            ResultSlot::Ready { bytes: gather_state.bytes(), result: gather_state.into_result() }
         } else {
-            ResultSlot::Gathering(gathering)
+            ResultSlot::Gathering(gather_state)
         };
     }
 
@@ -582,11 +583,11 @@ impl Dispatcher {
         let result = result.map_err(|error| if part.maybe_applied { retry_failed(error) } else { error });
         let slot_index = part.position - self.delivered;
         match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
-            ResultSlot::Gathering(mut gathering) => {
-                self.buffered_bytes -= gathering.bytes();
-                gathering.finish_share(&part.reply_indices, part.transaction.is_read_only(), result);
-                self.buffered_bytes += gathering.bytes();
-                self.store_gathering(slot_index, gathering);
+            ResultSlot::Gathering(mut gather_state) => {
+                self.buffered_bytes -= gather_state.bytes();
+                gather_state.finish_share(&part.reply_indices, part.transaction.is_read_only(), result);
+                self.buffered_bytes += gather_state.bytes();
+                self.store_gather_state(slot_index, gather_state);
             }
             _ => {
                 let bytes = result_size(&result);
@@ -640,7 +641,7 @@ impl Dispatcher {
         }
         // This is done last, because it depends on which parts the other groups have executed.
         for (group, portion) in overloaded {
-            let detail = "an earlier command of the pipeline was rejected; nothing was written";
+            let detail = "an earlier command in the pipeline was rejected; nothing was written";
             let error = Error::new(ErrorCode::Overloaded, detail).hint("retry from that command");
             self.fail_group(group, &portion, &error, routes);
         }
@@ -672,7 +673,7 @@ impl Dispatcher {
         }
         let Some(&next) = attempt.portion.get(executed) else { return };
         // The group has just made progress, so the deadline of this round no longer applies to it.
-        let is_new_step = executed > 0;
+        let made_progress = executed > 0;
         match stop {
             Some(Stop::NotOwner { slot, new_owner }) => {
                 self.needs_route_refresh = true;
@@ -702,13 +703,13 @@ impl Dispatcher {
             }
             Some(Stop::Blocked { rank, resolved }) => self.continue_wait(rank, resolved),
             Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),
-            Some(Stop::Yield) | None if is_new_step => {}
+            Some(Stop::Yield) | None if made_progress => {}
             Some(Stop::Yield) | None => {
                 let error = Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress");
                 self.lane(group).back_off(error, now, deadline);
             }
         }
-        if is_new_step {
+        if made_progress {
             self.lane(group).mark_progress();
         }
     }
@@ -818,7 +819,7 @@ fn retry_failed(error: Error) -> Error {
         error.detail()
     );
     Error::new(ErrorCode::UnknownOutcome, detail)
-        .hint("check catstore status, then retry with the same Catstore-Request-Id or read the key")
+        .hint("check `catstore status`, then retry with the same Catstore-Request-Id or read the key")
 }
 
 /// Returns the error for a slot without a known owner.

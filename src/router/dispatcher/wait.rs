@@ -26,7 +26,7 @@ pub(super) const OUTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The progress of a wait.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitState {
     /// The command's timeout, or `None` to wait indefinitely.
     timeout: Option<Duration>,
     /// When the first attempt was prepared.
@@ -35,7 +35,7 @@ pub(super) struct Waiting {
     rank: u64,
 }
 
-impl Waiting {
+impl WaitState {
     fn remaining(&mut self, now: Duration) -> Duration {
         let elapsed = now.saturating_sub(*self.started.get_or_insert(now));
         self.timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(elapsed))
@@ -49,7 +49,7 @@ impl Dispatcher {
     pub fn blocking(caller: Caller, transaction: Transaction, options: DispatchOptions) -> Dispatcher {
         let timeout_ms = transaction.commands.first().and_then(Command::block_timeout_ms);
         let timeout = timeout_ms.filter(|timeout| *timeout != 0).map(Duration::from_millis);
-        let waiting = Some(Waiting { timeout, started: None, rank: 0 });
+        let waiting = Some(WaitState { timeout, started: None, rank: 0 });
         Dispatcher { waiting, ..Dispatcher::new(caller, vec![transaction], options) }
     }
 
@@ -89,7 +89,7 @@ impl Dispatcher {
     }
 
     /// Returns whether to keep retrying a group after an ordinary command would have failed.
-    pub(super) fn outlasts_outage(&self, now: Duration, deadline: Duration) -> bool {
+    pub(super) fn retries_during_outage(&self, now: Duration, deadline: Duration) -> bool {
         self.waiting.is_some() && now + self.options.timeout.max(2 * REPLY_MARGIN) < deadline
     }
 

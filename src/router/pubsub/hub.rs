@@ -26,7 +26,7 @@ const MAX_TOTAL_BACKLOG_BYTES: usize = 128 << 20;
 const MAX_SUBSCRIPTION_BYTES: usize = 64 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
-/// The quota for distinct patterns. A pattern's weight is its length after the literal prefix plus one, so matching
+/// The quota for distinct patterns. A pattern's weight is one plus its length after the literal prefix, so matching
 /// all patterns takes at most about this many steps per byte of the channel name.
 const MAX_PATTERN_WEIGHT: usize = 8192;
 const MAX_PATTERN_LEN: usize = 256;
@@ -52,7 +52,7 @@ pub(super) struct Listing {
 }
 
 /// The subscribers of one channel or pattern.
-struct Audience {
+struct SubscriberSet {
     /// Keyed by subscriber ID. Never empty.
     mailboxes: BTreeMap<u64, Arc<Mailbox>>,
     /// The length of a pattern's literal prefix.
@@ -64,7 +64,7 @@ struct Audience {
 /// Delivers messages to the subscribers on this node.
 pub(super) struct Hub {
     /// Indexed by [`Topic`].
-    topics: RwLock<[BTreeMap<Blob, Audience>; 2]>,
+    topics: RwLock<[BTreeMap<Blob, SubscriberSet>; 2]>,
     mailboxes: Mutex<BTreeMap<u64, Arc<Mailbox>>>,
     next_id: AtomicU64,
     usage: Usage,
@@ -92,14 +92,14 @@ impl Hub {
         let mut matcher = Matcher::new(usize::MAX);
         let publish = |message: &Message| {
             let channel = &message.channel[..];
-            let matching = patterns.iter().filter(|(pattern, audience)| {
-                let (literal, rest) = pattern.split_at(audience.literal_len);
+            let matching = patterns.iter().filter(|(pattern, set)| {
+                let (literal, rest) = pattern.split_at(set.literal_len);
                 channel.strip_prefix(literal).is_some_and(|text| matcher.matches(rest, text).unwrap_or(false))
             });
-            let exact = channels.get(channel).map(|audience| (None, audience));
-            let audiences = exact.into_iter().chain(matching.map(|(name, audience)| (Some(name), audience)));
+            let exact = channels.get(channel).map(|set| (None, set));
+            let sets = exact.into_iter().chain(matching.map(|(name, set)| (Some(name), set)));
             let (mut copy, mut receivers) = (None, 0);
-            for (pattern, audience) in audiences {
+            for (pattern, set) in sets {
                 // The original is a slice of a connection's buffer, and would keep all of it alive.
                 let message = copy.get_or_insert_with(|| Message {
                     channel: channel.to_vec().into(),
@@ -107,7 +107,7 @@ impl Hub {
                 });
                 let delivery = Delivery { pattern: pattern.cloned(), message: message.clone() };
                 let shared = SharedDelivery::new(delivery, &self.usage);
-                let mailboxes = audience.mailboxes.values();
+                let mailboxes = set.mailboxes.values();
                 receivers += mailboxes.filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
             }
             self.limit_backlogs();
@@ -131,7 +131,7 @@ impl Hub {
 
     pub(super) fn count_subscribers(&self, names: &[Blob]) -> Vec<u64> {
         let [channels, _] = &*self.topics.read();
-        let count = |name| channels.get::<Blob>(name).map_or(0, |audience| audience.mailboxes.len() as u64);
+        let count = |name| channels.get::<Blob>(name).map_or(0, |set| set.mailboxes.len() as u64);
         names.iter().map(count).collect()
     }
 
@@ -147,18 +147,18 @@ impl Hub {
             }
             if bytes > MAX_LISTING_BYTES {
                 let error = Error::new(ErrorCode::RequestTooLarge, "there are too many channels to list");
-                return Err(error.hint("pass a pattern that matches fewer"));
+                return Err(error.hint("use a more specific pattern"));
             }
         }
         Ok(names)
     }
 
     fn remove(&self, topic: Topic, name: &[u8], id: u64) {
-        let audiences = &mut self.topics.write()[topic as usize];
-        let Some(audience) = audiences.get_mut(name) else { return };
-        audience.mailboxes.remove(&id);
-        if audience.mailboxes.is_empty() {
-            audiences.remove(name);
+        let sets = &mut self.topics.write()[topic as usize];
+        let Some(set) = sets.get_mut(name) else { return };
+        set.mailboxes.remove(&id);
+        if set.mailboxes.is_empty() {
+            sets.remove(name);
         }
     }
 }
@@ -236,12 +236,12 @@ impl Subscriber {
         };
         let memory = take(&self.hub.subscription_bytes, SUBSCRIPTION_OVERHEAD + name.len(), "subscriptions")?;
         let (name, literal_len) = (Blob::from(name.to_vec()), fixed_prefix(name).len());
-        let audiences = &mut self.hub.topics.write()[topic as usize];
-        let weight = (topic == Topic::Pattern && !audiences.contains_key(&name))
+        let sets = &mut self.hub.topics.write()[topic as usize];
+        let weight = (topic == Topic::Pattern && !sets.contains_key(&name))
             .then(|| take(&self.hub.pattern_weight, 1 + name.len() - literal_len, "pattern subscriptions"))
             .transpose()?;
-        let empty = Audience { mailboxes: BTreeMap::new(), literal_len, _weight: weight };
-        audiences.entry(name.clone()).or_insert(empty).mailboxes.insert(self.id, Arc::clone(&self.mailbox));
+        let empty = SubscriberSet { mailboxes: BTreeMap::new(), literal_len, _weight: weight };
+        sets.entry(name.clone()).or_insert(empty).mailboxes.insert(self.id, Arc::clone(&self.mailbox));
         self.subscriptions[topic as usize].insert(name, memory);
         Ok(())
     }

@@ -151,7 +151,7 @@ impl Router {
     /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with
     /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent.
     pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
-        // Each connection gets its own copy.
+        // Reserve memory for one copy of the messages per peer connection.
         let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
         let mut reservation = None;
         if bytes > UNCHARGED_BYTES {
@@ -174,7 +174,7 @@ impl Router {
     /// Returns the same errors as [`check_channel`].
     pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
-        Ok(self.count_everywhere(channels.len(), Operation::CountSubscribers(channels)).await)
+        Ok(self.broadcast_and_sum(channels.len(), Operation::CountSubscribers(channels)).await)
     }
 
     /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
@@ -236,7 +236,7 @@ impl Router {
             };
             let rest = std::iter::from_fn(|| messages.next_if(&mut fits));
             let batch: Vec<Message> = std::iter::once(first).chain(rest).take(MAX_BATCH_MESSAGES).collect();
-            counts.extend(self.count_everywhere(batch.len(), Operation::Publish(batch)).await);
+            counts.extend(self.broadcast_and_sum(batch.len(), Operation::Publish(batch)).await);
             if messages.peek().is_some() {
                 tokio::task::yield_now().await;
             }
@@ -245,7 +245,7 @@ impl Router {
     }
 
     /// Adds up the `length` counts that each node returns for `operation`.
-    async fn count_everywhere(&self, length: usize, operation: Operation) -> Vec<u64> {
+    async fn broadcast_and_sum(&self, length: usize, operation: Operation) -> Vec<u64> {
         let mut totals = vec![0; length];
         for answer in self.broadcast(operation).await.into_iter().flatten() {
             totals.iter_mut().zip(answer.counts).for_each(|(total, count)| *total += count);

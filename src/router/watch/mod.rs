@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of watchers on a node with plenty of memory.
 const MAX_WATCHERS: usize = 20_000;
-/// Maximum weight of the events that clients have not received yet, on a node with plenty of memory.
+/// Maximum memory usage of the events that clients have not received yet, on a node with plenty of memory.
 const MAX_UNSENT_BYTES: usize = 32 << 20;
 /// Maximum number of concurrent log reads on the blocking pool, on a node with plenty of memory.
 const MAX_LOG_READS: usize = 4;
@@ -54,7 +54,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 pub struct WatchOptions {
     /// The keys to watch. A prefix filter is narrowed to the keys that the caller may read.
     pub filter: Filter,
-    /// Resumes after the event with this cursor, which is in its text form, instead of starting now.
+    /// A cursor in text form. If set, the watch resumes after the event with this cursor instead of starting now.
     pub since: Option<String>,
     /// Whether to begin with the existing keys. Ignored when resuming.
     pub initial: bool,
@@ -99,9 +99,9 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a garbled or forged
-    /// cursor, `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many
-    /// watchers, or any error that [`Router::list`] can return.
+    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a corrupt or forged cursor,
+    /// `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many watchers, or any
+    /// error that [`Router::list`] can return.
     pub async fn watch(
         self: &Arc<Self>,
         caller: &Caller,
@@ -188,10 +188,10 @@ impl Router {
                 return Err(if is_current {
                     let detail =
                         format!("the cursor does not match the state of group {group} in this cluster");
-                    Error::new(ErrorCode::BadRequest, detail).hint("pass the ID of an event unchanged")
+                    Error::new(ErrorCode::BadRequest, detail).hint("pass an unmodified event ID")
                 } else {
                     let detail =
-                        format!("this node cannot reach a master to look up group {group} of the cursor");
+                        format!("this node cannot reach a master to look up the cursor's group {group}");
                     Error::new(ErrorCode::NotReady, detail).hint("retry in a moment, or use another node")
                 });
             }
@@ -218,7 +218,7 @@ impl Router {
             && (incarnation, from.index) > (head.incarnation, head.index + 1)
         {
             let detail = format!("the cursor is ahead of the log of group {group}");
-            return Err(Error::new(ErrorCode::BadRequest, detail).hint("pass the ID of an event unchanged"));
+            return Err(Error::new(ErrorCode::BadRequest, detail).hint("pass an unmodified event ID"));
         }
         let query = Query { incarnation, from, filter: Some(filter.clone()), max_value: 0 };
         let request = ChangesRequest { group, query, wait: false, tenant: caller.tenant() };

@@ -54,7 +54,7 @@ impl Index {
     /// Removes the subscribers of `key` and of its prefixes, and passes them to `visit`.
     fn take(&mut self, key: &[u8], mut visit: impl FnMut(u64)) {
         self.keys.remove(key).into_iter().flatten().for_each(&mut visit);
-        // Every prefix of the key is also a prefix of the closest entry before it.
+        // Every indexed prefix of the key is also a prefix of the closest entry at or before the key.
         let mut rest = key;
         while let Some((closest, _)) =
             self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(rest))).next_back()

@@ -30,7 +30,7 @@ const MAX_CURSORS_WEIGHT: usize = 512 << 10;
 const MAX_VALUE_ATTEMPTS: u32 = 20;
 
 /// A group that the watcher follows.
-struct Followed {
+struct WatchedGroup {
     group: u32,
     subscription: Subscription,
     /// The watcher does not send a request to the group before this time.
@@ -68,7 +68,7 @@ pub struct Watcher {
     cursor_key: CursorKey,
     /// The initial listing. `None` once it is complete, or if none was requested.
     listing: Option<Box<Listing>>,
-    followed: Vec<Followed>,
+    watched: Vec<WatchedGroup>,
     /// Rotates the order of the groups, so that a busy one cannot starve the others.
     turn: usize,
     wake: Arc<Notify>,
@@ -99,7 +99,7 @@ impl Watcher {
             merge,
             cursor_key,
             listing,
-            followed: Vec::new(),
+            watched: Vec::new(),
             turn: 0,
             wake: Arc::default(),
             progress_due,
@@ -109,7 +109,7 @@ impl Watcher {
         }
     }
 
-    /// The key with which to encode the cursors of the events.
+    /// Returns the key used to authenticate the cursors of this watcher's events.
     pub fn cursor_key(&self) -> CursorKey {
         self.cursor_key
     }
@@ -210,7 +210,7 @@ impl Watcher {
         needs.rotate_left(first);
         let mut next = Next::Wait;
         for (group, need) in needs {
-            let at = self.follow(group);
+            let at = self.watch_group(group);
             next = next.max(match self.read_ring(at, need, self.values) {
                 Read::Batch(batch) => self.deliver_batch(group, batch, events),
                 Read::Idle => Next::Wait,
@@ -220,16 +220,16 @@ impl Watcher {
                 break;
             }
         }
-        self.followed.retain(|followed| !self.merge.has_dropped(followed.group));
+        self.watched.retain(|watched| !self.merge.is_group_removed(watched.group));
         next
     }
 
-    /// Returns the position of `group` in `followed`, and subscribes to its feed if necessary.
-    fn follow(&mut self, group: u32) -> usize {
-        self.followed.binary_search_by_key(&group, |followed| followed.group).unwrap_or_else(|at| {
+    /// Returns the position of `group` in `watched`, and subscribes to its feed if necessary.
+    fn watch_group(&mut self, group: u32) -> usize {
+        self.watched.binary_search_by_key(&group, |watched| watched.group).unwrap_or_else(|at| {
             let subscription = self.router.subscribe(group, self.id, self.filter.clone(), self.wake.clone());
-            let followed = Followed { group, subscription, backoff_until: Instant::now(), catch_up: None };
-            self.followed.insert(at, followed);
+            let watched = WatchedGroup { group, subscription, backoff_until: Instant::now(), catch_up: None };
+            self.watched.insert(at, watched);
             at
         })
     }
@@ -237,17 +237,17 @@ impl Watcher {
     /// Reads from the feed, and cancels the watcher's own request if it is no longer needed.
     fn read_ring(&mut self, at: usize, need: Need, values: bool) -> Read {
         let Need::Changes { incarnation, from } = need else { return Read::Missing };
-        let followed = &mut self.followed[at];
-        let mut ring = followed.subscription.feed.ring.lock();
+        let watched = &mut self.watched[at];
+        let mut ring = watched.subscription.feed.ring.lock();
         let read = ring.read(self.id, incarnation, from, values);
         if matches!(read, Read::Idle)
-            && let Some(index) = self.merge.awaited_index(followed.group)
+            && let Some(index) = self.merge.awaited_index(watched.group)
         {
             ring.wake_after(self.id, index);
         }
         drop(ring);
         if !matches!(read, Read::Missing) {
-            followed.catch_up = None;
+            watched.catch_up = None;
         }
         read
     }
@@ -255,10 +255,10 @@ impl Watcher {
     /// Sends a direct request to the group for data that the feed does not have, or handles the outcome of such a
     /// request.
     fn catch_up(&mut self, at: usize, need: Need, events: &mut Vec<Event>) -> Next {
-        let followed = &self.followed[at];
-        let group = followed.group;
-        let Some(catch_up) = &followed.catch_up else {
-            if Instant::now() < followed.backoff_until {
+        let watched = &self.watched[at];
+        let group = watched.group;
+        let Some(catch_up) = &watched.catch_up else {
+            if Instant::now() < watched.backoff_until {
                 return Next::BackOff;
             }
             let request = match need {
@@ -267,13 +267,13 @@ impl Watcher {
                     Request::Changes(self.request(group, incarnation, from))
                 }
             };
-            let (router, feed) = (Arc::clone(&self.router), Arc::clone(&followed.subscription.feed));
+            let (router, feed) = (Arc::clone(&self.router), Arc::clone(&watched.subscription.feed));
             let catch_up = CatchUp::start(router, self.caller.clone(), feed, request, Arc::clone(&self.wake));
-            self.followed[at].catch_up = Some(catch_up);
+            self.watched[at].catch_up = Some(catch_up);
             return Next::Wait;
         };
         let Some(outcome) = catch_up.take_outcome() else { return Next::Wait };
-        self.followed[at].catch_up = None;
+        self.watched[at].catch_up = None;
         let is_gone =
             matches!(outcome, Outcome::Fetched(Fetched::Lost(ResetReason::TooOld) | Fetched::Removed));
         if is_gone && let Read::Batch(mut batch) = self.read_ring(at, need, false) {
@@ -293,7 +293,7 @@ impl Watcher {
             Outcome::Fetched(Fetched::Batch(_)) | Outcome::Failed => next = Next::BackOff,
         }
         if next == Next::BackOff {
-            self.followed[at].backoff_until = Instant::now() + RETRY_BACKOFF;
+            self.watched[at].backoff_until = Instant::now() + RETRY_BACKOFF;
         }
         next
     }

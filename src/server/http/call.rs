@@ -83,9 +83,8 @@ impl<'a> Call<'a> {
     pub fn write_headers(&self) -> Result<(Condition, Option<String>)> {
         if self.header(CONTENT_RANGE).is_some() {
             // `curl -C` sends this. Ignoring it would replace the value with the fragment (RFC 9110, section 14.5).
-            return Err(bad_request("partial updates of a value are not supported").hint(
-                "send the whole value; `catstore put-file KEY FILE --resume` resumes an interrupted upload",
-            ));
+            return Err(bad_request("partial updates of a value are not supported")
+                .hint("send the whole value; `catstore put-file KEY FILE` resumes an interrupted upload"));
         }
         let condition = write_condition(self.header(IF_MATCH), self.header(IF_NONE_MATCH))?;
         let Some(id) = self.header(REQUEST_ID) else { return Ok((condition, None)) };

@@ -27,7 +27,10 @@ pub async fn read(call: &Call<'_>, query: PageQuery, stale: bool) -> Result<(Htt
             Ok((response, lag))
         }
         [Reply::Nil, _] => Err(Error::new(ErrorCode::NotFound, "the key was deleted")),
-        [_, Reply::Nil] => Err(Error::new(ErrorCode::Overloaded, "the key changed its type").hint("retry")),
+        [_, Reply::Nil] => {
+            let detail = "the type of the key changed during the read";
+            Err(Error::new(ErrorCode::Overloaded, detail).hint("retry"))
+        }
         _ => Err(replies.last().unwrap_or(&Reply::Nil).unexpected()),
     }
 }

@@ -20,8 +20,8 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
             .hint("use DELETE /kv?prefix=PREFIX, or `catstore clear --all` to delete all keys"));
     };
     if call.unconditional_request_id("delete the keys one by one instead")?.is_some() {
-        return Err(bad_request("Catstore-Request-Id is not supported for a deletion by prefix")
-            .hint("omit the header; a repeated request also deletes the keys that were written in between"));
+        return Err(bad_request("Catstore-Request-Id is not supported when deleting by prefix")
+            .hint("omit the header; a repeated request also deletes any keys written in the meantime"));
     }
     let prefix: Blob = call.caller.narrow(&prefix)?.to_vec().into();
     let after: Option<Blob> = call.query.bytes("after").map(Into::into);

@@ -304,7 +304,7 @@ const fn unstable(
 ///
 /// # Errors
 ///
-/// [`ErrorCode::NotFound`] if no method supports the path.
+/// [`ErrorCode::NotFound`] if no endpoint matches the path.
 pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a str)> {
     let mut is_known = false;
     for endpoint in ENDPOINTS {

@@ -29,7 +29,8 @@ const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
 
 /// After a request that takes longer than this, the task yields to the other connections on its thread.
 const YIELD_AFTER: Duration = Duration::from_micros(100);
-/// A connection without a slot is closed after one response. This limits the requests pipelined behind it.
+/// Maximum number of requests on a connection that has no client slot. Such a connection is closed after its first
+/// response, but the client may already have pipelined more requests.
 const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
 /// Paths that monitoring and `catstore status` need. They are answered even if all client slots are taken.
 const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
@@ -158,9 +159,10 @@ impl Handler {
             return Ok(());
         }
         let expected = printable(expected.as_bytes());
-        let detail = format!("this node belongs to cluster {own}, not {expected}; nothing was done");
+        let detail =
+            format!("this node belongs to cluster {own}, not {expected}; the request was not executed");
         Err(Error::new(ErrorCode::WrongCluster, detail)
-            .hint("refresh your routes from a node of your cluster, for example with catstore status"))
+            .hint("refresh your routes from a node of your cluster, for example with `catstore status`"))
     }
 
     /// Calls the endpoint's function. The returned future is as large as the largest match arm, so all futures

@@ -41,7 +41,8 @@ const UNCHARGED_BYTES: u64 = 64 << 10;
 /// Larger bodies are passed to actix in pieces of this size. Each connection buffers copies of up to two pieces.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Adds the headers that every response carries. They keep a stored value from acting as a page of this origin.
+/// Adds the headers that every response carries. They prevent a browser from treating a stored value as a
+/// same-origin page.
 pub fn add_security_headers(response: &mut HttpResponse, cacheable: bool) {
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

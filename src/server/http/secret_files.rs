@@ -29,11 +29,11 @@ pub fn reason_to_reject(
     token_files: &[PathBuf],
 ) -> io::Result<Option<&'static str>> {
     let metadata = file.metadata()?;
-    let is_at = |path: &Path| {
+    let is_same_file = |path: &Path| {
         fs::metadata(path).is_ok_and(|other| (other.dev(), other.ino()) == (metadata.dev(), metadata.ino()))
     };
     // A link in /proc can lead to a deleted file or into another mount namespace, where `path` is meaningless.
-    if rustix::fs::fstatfs(file)?.f_type == rustix::fs::PROC_SUPER_MAGIC || !is_at(path) {
+    if rustix::fs::fstatfs(file)?.f_type == rustix::fs::PROC_SUPER_MAGIC || !is_same_file(path) {
         return Ok(Some("it is in /proc, or is no longer at its path"));
     }
     if metadata.nlink() > 1 {
@@ -48,7 +48,9 @@ pub fn reason_to_reject(
     if is_private_key(path, &start) {
         return Ok(Some("it contains a private key"));
     }
-    if token_files.iter().any(|own| is_at(own)) || str::from_utf8(&start).is_ok_and(looks_like_token_file) {
+    if token_files.iter().any(|own| is_same_file(own))
+        || str::from_utf8(&start).is_ok_and(looks_like_token_file)
+    {
         return Ok(Some("it looks like a token file"));
     }
     Ok(None)

@@ -1,7 +1,7 @@
-//! The original data paths, which work with a plain `GET`: `/get`, `/put`, `/put_file`, `/delete` and `/clear`.
+//! The shorthand endpoints, which work with a plain `GET`: `/get`, `/put`, `/put_file`, `/delete` and `/clear`.
 //!
-//! They take their arguments from the path and respond with a line of text, but otherwise behave like `/kv`. A key is
-//! a single path segment here.
+//! They take their arguments from the path and respond with a line of text, but otherwise behave like `/kv`. A key
+//! is a single path segment here.
 
 use super::body::BodyReader;
 use super::call::Call;
@@ -36,7 +36,7 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
     let ((key, path), node) = (key_and_argument(&call, "/put_file/KEY/PATH")?, call.node);
     if !node.is_worker() {
         return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
-            .hint("send the request to a worker; catstore status lists them"));
+            .hint("send the request to a worker; `catstore status` lists them"));
     }
     // The data directory is not known until the store is open.
     node.check_open()?;
@@ -105,10 +105,10 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
             let detail =
                 format!("worker {index} is a replica in group {group}, and there is no group {index}");
             Error::new(ErrorCode::Conflict, detail)
-                .hint(format!("to clear all replicas of that group, run catstore clear {group}"))
+                .hint(format!("to clear all replicas of that group, run `catstore clear {group}`"))
         }
         None => Error::new(ErrorCode::NotFound, format!("group {index} does not exist"))
-            .hint("run catstore status to list the groups"),
+            .hint("run `catstore status` to list the groups"),
     })
 }
 

@@ -254,7 +254,7 @@ fn upload_id(call: &mut Call<'_>, key: &Key) -> Result<Option<UploadId>> {
     }
 }
 
-/// Collects the condition, the request id and the TTL of a request that stores a value.
+/// Collects the condition, the request ID and the TTL of a request that stores a value.
 pub fn put_arguments(call: &mut Call<'_>, key: Key, content_type: String) -> Result<Put> {
     let (condition, id) = call.write_headers()?;
     let ttl_ms = call.query.text("ttl")?.as_deref().map(parse_ttl).transpose()?;

@@ -16,7 +16,7 @@ pub(super) fn from_error(error: &Error) -> CommandError {
         ErrorCode::Overloaded => "TRYAGAIN",
         ErrorCode::UnknownOutcome => "ERR outcome unknown:",
         code if matches!(code.retry_advice(), RetryAdvice::Later | RetryAdvice::OtherNode) => {
-            "LOADING nothing was done:"
+            "LOADING command not executed:"
         }
         _ => "ERR",
     };

@@ -150,8 +150,9 @@ impl Parser {
 }
 
 /// Rejects a line from another protocol, which a web page may have sent. After DNS rebinding a page can choose any
-/// method and path, so `del /key HTTP/1.1` would be a valid command. WebRTC's binary messages contain NUL bytes.
-/// The error closes the connection, so whatever follows the line is not executed either.
+/// method and path, so `del /key HTTP/1.1` would be a valid command. A page can also send binary WebRTC messages,
+/// which are recognized by their NUL bytes. The error closes the connection, so whatever follows the line is not
+/// executed either.
 fn check_protocol(line: &[u8]) -> Result<(), String> {
     let last_argument = line.trim_ascii_end().rsplit(u8::is_ascii_whitespace).next().unwrap_or_default();
     let is_http = last_argument.split_at_checked(5).is_some_and(|(name, version)| {
@@ -254,7 +255,7 @@ mod tests {
                     .iter()
                     .map(|arguments| arguments.iter().map(|argument| argument.as_bytes().to_vec()).collect())
                     .collect();
-                assert_eq!((got, message.as_deref()), (expected, error), "{bytes:?} by {piece}");
+                assert_eq!((got, message.as_deref()), (expected, error), "{bytes:?} in {piece}-byte pieces");
             }
         }
         let endless = vec![b'a'; MAX_LINE_BYTES + 1];

@@ -72,7 +72,7 @@ pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<(
     let (last, needed) = (log.last_index(), index.max(log.hard_state().commit));
     if last < needed {
         return corrupt(format!(
-            "the log is shorter than the state or its own commit index: last entry {last}, expected {needed}"
+            "the log ends before the applied or committed index: last entry {last}, expected {needed}"
         ));
     }
     if log.term(index)? != Some(term) {

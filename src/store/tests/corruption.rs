@@ -199,7 +199,7 @@ fn log_shorter_than_the_state_is_reported_as_corrupt() {
     for _ in 0..2 {
         let error = verify(dir.path()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Corrupt);
-        assert!(error.detail().contains("the log is shorter than the state"), "{error}");
+        assert!(error.detail().contains("the log ends before"), "{error}");
         assert!(error.detail().contains("/log"), "{error}");
     }
 }

@@ -13,7 +13,7 @@ const REQUESTS_PER_CONNECTION: u64 = 200;
 /// A completed request.
 #[derive(Clone, Copy)]
 pub struct Timing {
-    /// Includes the retries after rejections.
+    /// Includes the time spent retrying rejected attempts.
     pub latency: Duration,
     pub is_unknown: bool,
     pub overlaps_failover: bool,
@@ -41,7 +41,8 @@ impl<'a> Client<'a> {
         Client { rng: Rng::new(seed), load, connection: None, next_step: Instant::now() }
     }
 
-    /// Waits for the next of `per_second` steps. Returns `false` once the load has stopped.
+    /// Sleeps until the next step is due, at a rate of `per_second` steps per second. Returns `false` once the load
+    /// has stopped.
     pub fn pace(&mut self, per_second: f64) -> bool {
         self.next_step = (self.next_step + Duration::from_secs_f64(1.0 / per_second)).max(Instant::now());
         std::thread::sleep(self.next_step.saturating_duration_since(Instant::now()));
@@ -58,13 +59,14 @@ impl<'a> Client<'a> {
         reply
     }
 
-    /// Repeats an idempotent command until it has a reply.
+    /// Retries an idempotent command until a reply is received.
     pub fn call_until_known(&mut self, command: &[&str]) -> Value {
         let reply = (0..20).find_map(|_| self.call(command));
         reply.unwrap_or_else(|| panic!("no reply to {command:?}"))
     }
 
-    /// Like [`Client::call`], for a blocking command, whose latency depends on other clients.
+    /// Like [`Client::call`], but does not record the latency. Use this for blocking commands, whose latency
+    /// depends on other clients.
     pub fn call_untimed(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
         let (start, request) = (Instant::now(), encode_command(command));
         loop {

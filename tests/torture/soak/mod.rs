@@ -30,12 +30,13 @@ use workloads::{Queue, QueueKind, expire_keys, overwrite_values, run_scripts};
 
 /// The index of the worker and of the master that are never killed.
 const SURVIVOR: usize = 1;
-/// Shorter runs kill more often, so that they include every kind of victim.
+/// The time between kills. Short runs use a shorter interval so that each kind of node is killed at least once.
 const KILL_INTERVAL: Duration = Duration::from_secs(180);
 const DOWNTIME_MS: u64 = 5000;
 const SAMPLE_INTERVAL_MS: u64 = 3000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
-/// In a shorter run, the caches and the watch history are still filling up in the middle.
+/// Resource growth is checked only in runs at least this long. In a shorter run, the caches and the watch history
+/// are still filling up at the halfway point.
 const MIN_DURATION_TO_LEVEL_OFF: Duration = Duration::from_secs(30 * 60);
 const WATCHED: &str = "watched/";
 
@@ -46,7 +47,7 @@ fn nothing_is_lost_and_resources_level_off() {
     let csv =
         std::env::var_os("SOAK_CSV").unwrap_or(concat!(env!("CARGO_TARGET_TMPDIR"), "/soak.csv").into());
     let csv = PathBuf::from(csv);
-    // The default cache would take longer than the test to fill up.
+    // A cache of the default size would not fill up before the test ends.
     let worker_args = &["--cache", "8MiB"];
     let mut fleet = Fleet::start(FleetConfig { masters: 3, workers: 3, proxied: false, worker_args });
     let load = Load { ports: fleet.ports(), ..Load::default() };
@@ -100,7 +101,7 @@ fn run_load(
     watchers: &[Watcher],
     duration: Duration,
 ) -> u32 {
-    // The rates below count steps, most of which take two or more requests.
+    // The rates below are in steps per second. Most steps send two or more requests.
     let scale = setting("SOAK_RATE", 400.0) / 400.0;
     let seeds = Mutex::new(Rng::from_env());
     let client = || Client::new(load, seeds.lock().next_u64());
@@ -166,7 +167,7 @@ fn run_load(
     })
 }
 
-/// Kills the victim whose `turn` it is, restarts it, and waits until it has caught up.
+/// Kills the node selected by `turn`, restarts it, and waits until it has caught up.
 fn kill_and_recover(fleet: &mut Fleet, turn: u32) {
     let (name, nodes, status_path, kills_leader) = match turn % 3 {
         0 => ("the leader, worker", &mut fleet.workers, "/worker", true),
@@ -177,19 +178,22 @@ fn kill_and_recover(fleet: &mut Fleet, turn: u32) {
         try_get(node.port, status_path)
             .is_some_and(|reply| reply.status == 200 && reply.json()["role"] == "leader")
     };
-    // The survivor has to lose an election before a leader can be killed.
-    let must_yield = kills_leader && is_leader(&nodes[SURVIVOR]);
-    if must_yield {
+    // The survivor must never be killed, so if it is the leader, pause it until another node is elected.
+    let must_pause_survivor = kills_leader && is_leader(&nodes[SURVIVOR]);
+    if must_pause_survivor {
         nodes[SURVIVOR].signal(Signal::STOP);
     }
-    let victim = wait_until("a node has the victim's role", || {
+    let victim = wait_until("a node has the role selected for killing", || {
         (0..nodes.len()).find(|index| *index != SURVIVOR && is_leader(&nodes[*index]) == kills_leader)
     });
-    if must_yield {
+    if must_pause_survivor {
         nodes[SURVIVOR].signal(Signal::CONT);
         sleep_ms(DOWNTIME_MS);
     }
-    println!("killing {name} {victim}{}", if must_yield { ", after pausing its predecessor" } else { "" });
+    println!(
+        "killing {name} {victim}{}",
+        if must_pause_survivor { ", after pausing its predecessor" } else { "" }
+    );
     nodes[victim].kill();
     sleep_ms(DOWNTIME_MS);
     nodes[victim].restart();
@@ -197,7 +201,7 @@ fn kill_and_recover(fleet: &mut Fleet, turn: u32) {
     fleet.wait_for_writes(&fleet.ports());
 }
 
-/// The CPU time of the test and of all nodes, including those that were killed, in seconds.
+/// Returns the CPU time used by the test and all nodes, including those that were killed, in seconds.
 fn total_cpu(fleet: &mut Fleet) -> f64 {
     fleet.nodes().map(|node| node.pid()).chain([std::process::id()]).map(cpu_seconds).sum()
 }

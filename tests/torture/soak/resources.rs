@@ -12,18 +12,20 @@ use std::time::{Duration, Instant};
 const MIDDLE: Range<f64> = 0.35..0.6;
 const END: Range<f64> = 0.75..1.0;
 
-/// A quantity that must level off. It may grow by `factor` plus `slack` between the middle and the end.
+/// A quantity that must level off. Its value at the end of the run must not exceed `factor` times its value in the
+/// middle, plus `slack`.
 struct Resource {
     name: &'static str,
     /// The percentile of the samples that is compared.
     percentile: usize,
     factor: f64,
     slack: f64,
-    /// Whether a restart hides a leak, so that only nodes that were never killed are compared.
+    /// Whether a restart would hide a leak. If so, only nodes that are never killed are checked.
     resets_on_restart: bool,
 }
 
-/// Memory excludes mapped files. Disk use is a sawtooth, whose peaks differ by a log segment of 64 MiB.
+/// Memory usage excludes mapped files. Disk usage follows a sawtooth pattern, and its peaks can differ by one log
+/// segment (64 MiB).
 const RESOURCES: [Resource; 3] = [
     Resource { name: "memory_mib", percentile: 50, factor: 1.1, slack: 8.0, resets_on_restart: true },
     Resource { name: "descriptors", percentile: 50, factor: 1.1, slack: 10.0, resets_on_restart: true },
@@ -88,7 +90,8 @@ impl Monitor {
         survivors.filter_map(describe).collect::<Vec<_>>().join("; ")
     }
 
-    /// Prints the middle and the end of a run of this `duration`, and returns what has not leveled off.
+    /// Prints the resource usage in the middle and at the end of a run that lasted `duration`. Returns the names of
+    /// the resources that have not leveled off.
     pub fn compare(&self, duration: Duration) -> Vec<String> {
         let mut growing = Vec::new();
         for node in &self.nodes {

@@ -1,4 +1,4 @@
-//! The clients of the soak test. Each knows what the store must contain, and panics if it does not.
+//! The clients of the soak test. Each one tracks the expected contents of the store and panics on a mismatch.
 //!
 //! A write with an unknown outcome may take effect at any later time, but at most once.
 
@@ -83,7 +83,7 @@ pub fn overwrite_values(
     format!("{prefix}: {writes} writes to {} keys", current.len())
 }
 
-/// Creates keys with a TTL, and checks that each exists shortly before it expires, and not shortly after.
+/// Creates keys with a TTL, and checks that each exists shortly before it expires, and is gone shortly after.
 pub fn expire_keys(mut client: Client, rate: f64, prefix: &str) -> String {
     let (mut live, mut expiring, mut expired) = (VecDeque::new(), VecDeque::new(), 0);
     let mut names = (0..).map(|number: u64| format!("{prefix}{number}"));
@@ -182,7 +182,7 @@ impl Queue {
         format!("{:?} queue: {pushed} jobs pushed", self.kind)
     }
 
-    /// Finishes jobs until the producer has stopped and the queue is empty.
+    /// Processes jobs until the producer has stopped and the queue is empty.
     pub fn consume(&self, mut client: Client) -> String {
         for round in 0.. {
             let was_closed = self.is_closed.load(SeqCst);
@@ -237,7 +237,7 @@ impl Queue {
     fn finish(&self, client: &mut Client, (handle, payload): (String, String)) {
         let number: usize = payload.parse().expect("a job is a number");
         let before = std::mem::replace(&mut self.jobs.lock()[number], Job::Finished);
-        assert_ne!(before, Job::Finished, "job {number} of the {:?} queue came back", self.kind);
+        assert_ne!(before, Job::Finished, "job {number} of the {:?} queue was redelivered", self.kind);
         let commands: &[&[&str]] = match self.kind {
             QueueKind::List => &[&["LREM", "running", "1", &handle]],
             QueueKind::Stream => &[&["XACK", "stream", "workers", &handle], &["XDEL", "stream", &handle]],

@@ -91,7 +91,7 @@ fn group_is_drained_and_dissolved() {
     let mut topology = three_groups();
     let drain = |group, undo| TopologyCommand::DrainGroup { group, undo };
     let drain_member = |index| TopologyCommand::DrainMember { index };
-    assert_rejected(run_done(&mut topology, drain_member(0)), "catstore drain --group 0 to migrate");
+    assert_rejected(run_done(&mut topology, drain_member(0)), "`catstore drain --group 0` to migrate");
     start(&mut topology, 0, 1, set(0, 9)).unwrap();
     run_done(&mut topology, drain(1, false)).unwrap();
     assert!(topology.migrations[&1].cancelled, "a draining group receives no slots");

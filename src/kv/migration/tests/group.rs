@@ -223,8 +223,8 @@ impl Group {
         let rows_like = |example: &[u8]| rows.keys().filter(|row| row[0] == example[0]).count() as u64;
         assert_eq!(rows_like(&keys::outbox(0)), 0);
         assert_eq!(rows_like(&keys::expiry(0, b"")), expiring);
-        assert_eq!(rows_like(&keys::session(&[0; 16])), counters.requests);
-        assert_eq!(rows_like(&keys::session_age(0, &[0; 16])), counters.requests);
+        assert_eq!(rows_like(&keys::session(&[0; 16])), counters.sessions);
+        assert_eq!(rows_like(&keys::session_age(0, &[0; 16])), counters.sessions);
         assert_eq!(rows_like(keys::UPLOADS.0) + rows_like(keys::GARBAGE_ROWS.0), counters.unreferenced);
     }
 }

@@ -70,7 +70,7 @@ fn a_purge_of_long_keys_is_split_into_steps_that_fit_an_entry() {
     for step in [Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }, Step::Freeze(1), Step::Finish(1)] {
         pair.source.step(step);
     }
-    while pair.source.published().migrations.has_leftovers() {
+    while pair.source.published().migrations.needs_purge() {
         pair.source.step(Step::Purge);
     }
     assert!(pair.source.records().is_empty());

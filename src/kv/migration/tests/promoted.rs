@@ -79,8 +79,8 @@ impl World {
         self.groups[group].published().migrations
     }
 
-    fn awaits(&self, group: usize) -> bool {
-        self.migrations(group).awaits(promoted_incarnation(self.incarnations[group]))
+    fn awaits_slots(&self, group: usize) -> bool {
+        self.migrations(group).awaits_slots(promoted_incarnation(self.incarnations[group]))
     }
 
     /// The records of all groups.
@@ -97,7 +97,7 @@ impl World {
 
     fn served(&self, group: usize) -> SlotSet {
         let published = self.groups[group].published();
-        if self.awaits(group) {
+        if self.awaits_slots(group) {
             return SlotSet::default();
         }
         let frozen = published.migrations.outgoing.as_ref().filter(|out| out.phase == OutPhase::Frozen);
@@ -125,7 +125,7 @@ impl World {
         let view = self.views[group].clone();
         let published = self.groups[group].published();
         let number = group as u32;
-        let knows = view.group(number).incarnation >= self.incarnations[group];
+        let is_view_current = view.group(number).incarnation >= self.incarnations[group];
         self.now += 1 + self.random.next_u64() % 100;
         let inputs = Inputs {
             now: self.now,
@@ -138,7 +138,7 @@ impl World {
             outgoing_task: view.migrations.values().find(|task| task.from == number),
             incoming_task: view.migrations.values().find(|task| task.to == number),
             next_migration_id: view.next_migration_id.max(1),
-            slots: knows.then_some(&view.slots),
+            slots: is_view_current.then_some(&view.slots),
             rate: None,
         };
         let action = self.migrators[group].next(&inputs);
@@ -161,9 +161,9 @@ impl World {
             }
         };
         // A request is rejected if either side's view of the other's incarnation is outdated.
-        let to_knows = self.views[to as usize].group(number).incarnation;
+        let known_to_target = self.views[to as usize].group(number).incarnation;
         let fits = view.group(to).incarnation == self.incarnations[to as usize]
-            && self.incarnations[group] >= to_knows;
+            && self.incarnations[group] >= known_to_target;
         if fits && !self.lost() {
             let reply = self.groups[to as usize].step(step);
             let Reply::Migration(state) = reply else { panic!("{reply:?}") };
@@ -187,7 +187,7 @@ impl World {
                 migration: self.migrators[group].progress(migrations, 0),
                 last_outgoing_migration: migrations.done(),
                 last_incoming_migration: migrations.received(),
-                awaiting_slots: self.awaits(group),
+                awaiting_slots: self.awaits_slots(group),
                 ..WorkerReport::default()
             };
             (group as u32, GroupReports { latest_config: Some(leader.clone()), leader: Some(leader) })
@@ -205,7 +205,7 @@ impl World {
 
     /// Tries to start a migration. Like the masters, it refuses if either group is waiting for its slot assignment.
     fn start_migration(&mut self, from: usize, to: usize, slots: SlotSet) -> bool {
-        if self.awaits(from) || self.awaits(to) {
+        if self.awaits_slots(from) || self.awaits_slots(to) {
             return false;
         }
         let command = TopologyCommand::StartMigration { from: from as u32, to: to as u32, slots };
@@ -300,7 +300,7 @@ impl World {
         self.topology.migrations.is_empty()
             && (0..GROUPS as usize).all(|group| {
                 let migrations = self.migrations(group);
-                migrations.active_id().is_none() && !migrations.has_leftovers() && !self.awaits(group)
+                migrations.active_id().is_none() && !migrations.needs_purge() && !self.awaits_slots(group)
             })
     }
 
@@ -316,7 +316,7 @@ impl World {
             self.check_served();
         }
         let all: Vec<_> =
-            (0..GROUPS as usize).map(|group| (self.migrations(group), self.awaits(group))).collect();
+            (0..GROUPS as usize).map(|group| (self.migrations(group), self.awaits_slots(group))).collect();
         panic!("did not finish: {:#?} {all:#?}", self.topology.migrations);
     }
 
@@ -378,7 +378,7 @@ fn a_promoted_target_serves_the_rows_that_the_source_has_purged() {
     let records = world.records();
     assert!(world.start_migration(0, 1, span(0, 2999)));
     let mut copy = None;
-    while world.migrations(0).done() == 0 || world.migrations(0).has_leftovers() {
+    while world.migrations(0).done() == 0 || world.migrations(0).needs_purge() {
         if world.has_received(1) {
             copy = Some(world.groups[1].rows.0.lock().clone());
         }

@@ -149,7 +149,8 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         |lua, context, ()| Ok(lua.used_memory() > context.low_memory_mark.get()),
     )?;
     host.define("pattern_too_expensive", |_, context, ()| {
-        let limit = "the lengths of a string and of a pattern with a set may multiply to at most 2^26";
+        let limit =
+            "if a pattern contains a character set, its length times the string's length must not exceed 2^26";
         Err::<(), _>(context.meter.stop(Stopped::Size(limit)))
     })?;
     host.define("check_arguments", |_, context, arguments: Variadic<Value>| {

@@ -113,7 +113,7 @@ pub enum SortedSetCommand {
         /// The member.
         member: Blob,
     },
-    /// `ZMSCORE`. Replies with an array of doubles or nil.
+    /// `ZMSCORE`. Replies with an array in which each element is a double or nil.
     Scores {
         /// The key.
         key: Key,

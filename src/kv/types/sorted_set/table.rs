@@ -95,7 +95,7 @@ impl SortedSet<'_> {
         self.remove(txn, Space::Index, &index_subkey(position), 0)
     }
 
-    /// Tightens the bounds and stores the header. Use this instead of [`Collection::save`].
+    /// Tightens the bounds of the runs and stores the header. Use this instead of [`Collection::save`].
     pub(super) fn commit(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         let mut runs = std::mem::take(&mut self.state);
         runs.tighten(|run, last| {

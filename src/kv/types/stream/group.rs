@@ -321,7 +321,7 @@ impl Group {
                 if previous.delivery.consumer == delivery.consumer {
                     return Ok(());
                 }
-                self.disown(txn, stream, previous)?;
+                self.remove_from_consumer(txn, stream, previous)?;
             }
         }
         let consumer = self.consumer_mut(txn, stream, &delivery.consumer)?;
@@ -336,10 +336,10 @@ impl Group {
         pending: &Pending,
     ) -> Result<(), Failure> {
         self.table().remove(txn, stream, &mut self.state.pending, pending.id, pending.row.size())?;
-        self.disown(txn, stream, pending)
+        self.remove_from_consumer(txn, stream, pending)
     }
 
-    fn disown(
+    fn remove_from_consumer(
         &mut self,
         txn: &mut Txn<'_>,
         stream: &mut Stream<'_>,

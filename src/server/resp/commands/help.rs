@@ -33,7 +33,7 @@ SETINFO <option> <value>
 SETNAME <name>
     Set the name of this connection.
 UNBLOCK <clientid> [TIMEOUT|ERROR]
-    End the blocking command of a client of this node.",
+    Unblock a blocked client that is connected to this node.",
     ),
     (
         "cluster",

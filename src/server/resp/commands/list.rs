@@ -94,7 +94,7 @@ fn end(args: &Args<'_>, index: usize) -> Result<End, CommandError> {
 }
 
 /// Returns the end of the list to start from, given the sign of a count or rank.
-fn end_of_sign(number: i64) -> End {
+fn end_from_sign(number: i64) -> End {
     if number < 0 { End::Right } else { End::Left }
 }
 
@@ -143,7 +143,7 @@ fn insert(args: &Args<'_>) -> ParseResult {
 /// `LREM key count element`
 fn remove(args: &Args<'_>) -> ParseResult {
     let count = args.integer(2)?;
-    let (from, max_matches) = (end_of_sign(count), unlimited_if_zero(count.unsigned_abs()));
+    let (from, max_matches) = (end_from_sign(count), unlimited_if_zero(count.unsigned_abs()));
     let search = Search { from, max_matches, ..Search::first(args.blob(3)) };
     Ok(ListCommand::Remove { key: args.key(1)?, search }.into())
 }
@@ -162,7 +162,7 @@ fn position(args: &Args<'_>) -> ParseResult {
             "RANK" => {
                 let rank = args.integer(index + 1)?;
                 search.skip = rank.unsigned_abs().checked_sub(1).ok_or(ZERO_RANK)?;
-                search.from = end_of_sign(rank);
+                search.from = end_from_sign(rank);
             }
             "COUNT" => (search.max_matches, as_array) = (limit("ERR COUNT can't be negative")?, true),
             "MAXLEN" => search.max_compared = limit("ERR MAXLEN can't be negative")?,

@@ -44,7 +44,7 @@ fn id_part(text: &[u8]) -> Result<u64, CommandError> {
 }
 
 /// Parses `<ms>[-<sequence>]`.
-fn id_or(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
+fn id_with_default(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
     const MAX_LEN: usize = 127;
     if text.len() > MAX_LEN {
         return Err(INVALID_ID);
@@ -57,7 +57,7 @@ fn id_or(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
 }
 
 fn id(text: &[u8]) -> Result<StreamId, CommandError> {
-    id_or(text, 0)
+    id_with_default(text, 0)
 }
 
 fn ids(args: &Args<'_>, first: usize) -> Result<Vec<StreamId>, CommandError> {
@@ -69,7 +69,7 @@ fn bound(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
     match text {
         b"-" => Ok(StreamId::MIN),
         b"+" => Ok(StreamId::MAX),
-        _ => id_or(text, default_sequence),
+        _ => id_with_default(text, default_sequence),
     }
 }
 
@@ -80,7 +80,9 @@ fn interval_start(text: &[u8]) -> Result<StreamId, CommandError> {
 
 fn interval_end(text: &[u8]) -> Result<StreamId, CommandError> {
     let Some(text) = text.strip_prefix(b"(") else { return bound(text, u64::MAX) };
-    id_or(text, u64::MAX)?.previous().ok_or(CommandError::new("ERR invalid end ID for the interval"))
+    id_with_default(text, u64::MAX)?
+        .previous()
+        .ok_or(CommandError::new("ERR invalid end ID for the interval"))
 }
 
 /// Parses an integer, clamping negative values to 0.
