@@ -65,8 +65,10 @@ help:
 setup:
 	@scripts/setup
 
-# Optimization is off to keep the first build short.
+# Optimization, debug information and debug assertions are off to keep the first build short.
 demo: export CARGO_PROFILE_DEV_OPT_LEVEL = 0
+demo: export CARGO_PROFILE_DEV_DEBUG = false
+demo: export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS = false
 demo: export CARGO_INCREMENTAL = 0
 demo: setup
 	@echo 'Building catstore. The first build takes a few minutes.'
