@@ -96,7 +96,7 @@ impl SlotSet {
 }
 
 /// An unfinished migration scheduled by the masters. A group takes part in at most one at a time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MigrationTask {
     /// The migration ID. IDs increase monotonically.
     pub id: u64,

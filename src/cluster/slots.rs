@@ -65,7 +65,7 @@ fn tag(key: &[u8]) -> &[u8] {
 }
 
 /// An inclusive range of slots with a single owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SlotRange {
     /// The first slot.
     pub first: u16,

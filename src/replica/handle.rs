@@ -179,6 +179,18 @@ impl<M: StateMachine> Replica<M> {
         write_result(block_until(self.inbox.submit(request, deadline)?, deadline))
     }
 
+    /// Submits all requests before waiting for any of them, so that they can share a log entry. Returns the result
+    /// of each request, in order. The possible errors are those of [`Replica::submit`].
+    pub fn submit_all_blocking(
+        &self,
+        requests: impl IntoIterator<Item = M::Request>,
+        deadline: Instant,
+    ) -> Vec<Result<M::Response>> {
+        let pending: Vec<_> =
+            requests.into_iter().map(|request| self.inbox.submit(request, deadline)).collect();
+        pending.into_iter().map(|receiver| write_result(block_until(receiver?, deadline))).collect()
+    }
+
     /// Returns a snapshot for a linearizable read under the lease, or `None` if the caller must use
     /// [`Replica::confirmed_snapshot`].
     pub fn leased_snapshot(&self) -> Result<Option<Arc<Snapshot<M>>>> {

@@ -165,12 +165,13 @@ impl ControlLoop {
         if master.check_warmed_up().is_err() {
             return Ok(());
         }
-        for command in planning::next_commands(&master.topology(), &master.group_reports()) {
-            match self.submit(master, replica, command.clone())? {
+        let commands = planning::next_commands(&master.topology(), &master.group_reports());
+        for (command, reply) in commands.iter().zip(self.submit_all(master, replica, &commands)) {
+            match reply? {
                 TopologyReply::Rejected { detail, .. } => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                _ => log::info!("{}", describe(&command)),
+                _ => log::info!("{}", describe(command)),
             }
         }
         Ok(())
@@ -211,11 +212,22 @@ impl ControlLoop {
         });
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
-        for command in workers.chain(masters) {
-            log::warn!("{}", describe(&command));
-            self.submit(master, replica, command)?;
-        }
-        Ok(())
+        let commands: Vec<_> = workers.chain(masters).collect();
+        commands.iter().for_each(|command| log::warn!("{}", describe(command)));
+        self.submit_all(master, replica, &commands).into_iter().try_for_each(|reply| reply.map(drop))
+    }
+
+    /// Submits `commands` together. Each log entry contains the whole topology, so one entry per command would be
+    /// too slow in a large cluster.
+    fn submit_all(
+        &self,
+        master: &Master,
+        replica: &Replica<TopologyMachine>,
+        commands: &[TopologyCommand],
+    ) -> Vec<Result<TopologyReply>> {
+        let replies = replica.submit_all_blocking(commands.iter().cloned(), Instant::now() + COMMAND_TIMEOUT);
+        master.refresh(&self.node);
+        replies.into_iter().map(|reply| reply?).collect()
     }
 
     fn submit(
