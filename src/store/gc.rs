@@ -1,7 +1,7 @@
 //! Garbage collection and repair of the value log.
 //!
-//! The collector scans the index to count the live bytes in each file and deletes files that have none. If
-//! about half of all bytes are still garbage, it *relocates* the live values of the sparsest files to new
+//! The collector scans the index to count the live bytes in each file and deletes files that have none. If the
+//! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to new
 //! files, so that the sparse files can be deleted too.
 //!
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until the
@@ -27,8 +27,12 @@ const ROW_OVERHEAD: usize = 96;
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Number of values to prefetch ahead of the one being read.
 const PREFETCH_DEPTH: usize = 8;
-/// Number of bytes to relocate before scanning the index again.
-const BYTES_PER_ROUND: u64 = 128 << 20;
+/// A round relocates this fraction of the live bytes and then scans the index again. Rounds grow with the data
+/// because scans do.
+const ROUNDS_PER_DATA_SET: u64 = 32;
+/// The minimum and maximum number of bytes that a round relocates.
+const MIN_ROUND_BYTES: u64 = 128 << 20;
+const MAX_ROUND_BYTES: u64 = 1 << 30;
 /// `COPY` makes rows share a value. A shared value of at least this size is counted and relocated once instead of
 /// once per row.
 const MIN_SHARED_SIZE: usize = 4 << 10;
@@ -136,7 +140,7 @@ pub fn collect(
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
     let allowed_garbage =
-        |live: u64| garbage_allowance + if low_disk_space { live / 5 } else { live / 10 * 9 };
+        |live: u64| garbage_allowance + if low_disk_space { live / 5 } else { live / 10 * 7 };
     let mut reclaimed = false;
     loop {
         let values = state.value_log();
@@ -179,9 +183,12 @@ pub fn collect(
         let mut sparsest: Vec<(u64, u32)> =
             files.iter().map(|(file, length)| (live_in(file) * 1000 / length.max(&1), *file)).collect();
         sparsest.sort_unstable();
+        // Space is freed only at the end of a round, so a large round must not take much of the remaining space.
+        let round_bytes =
+            (live / ROUNDS_PER_DATA_SET).min(copy_budget / 4).clamp(MIN_ROUND_BYTES, MAX_ROUND_BYTES);
         let (mut bytes, mut chosen) = (0, BTreeSet::new());
         for (live_per_mille, file) in sparsest {
-            if live_per_mille >= 1000 || bytes >= BYTES_PER_ROUND || bytes + live_in(&file) > copy_budget {
+            if live_per_mille >= 1000 || bytes >= round_bytes || bytes + live_in(&file) > copy_budget {
                 break;
             }
             bytes += live_in(&file);
@@ -224,7 +231,7 @@ fn relocate_files(
     // A corrupt value is skipped, which keeps its file alive until the value is repaired.
     let (values, mut copied) = (state.value_log(), false);
     let (mut writer, mut from) = (values.writer(), Vec::new());
-    // Maps old pointers to new ones. Its size is bounded because `files` hold only about `BYTES_PER_ROUND` of
+    // Maps old pointers to new ones. Its size is bounded because `files` hold at most about `MAX_ROUND_BYTES` of
     // live data.
     let mut relocated = BTreeMap::new();
     loop {

@@ -50,7 +50,7 @@ pub struct ValuePointer {
 pub struct ValueLog {
     disk: Arc<dyn Disk>,
     max_inline_size: usize,
-    files: Mutex<Files>,
+    files: Arc<Mutex<Files>>,
     epoch: RwLock<Arc<Epoch>>,
     /// Maps each row with a corrupt value to `None` while its repair is pending, or to the failure reason.
     rows_to_repair: Mutex<BTreeMap<Vec<u8>, Option<String>>>,
@@ -63,6 +63,8 @@ struct Files {
     next: u32,
     /// Files that a [`ValueLogWriter`] has not committed yet. GC must not delete them.
     uncommitted: BTreeSet<u32>,
+    /// Files that will be deleted when the remaining pins are released.
+    retired: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
     /// The first segment created since startup. `referenced` is complete only for this and later segments.
@@ -73,11 +75,21 @@ struct Files {
     last_gc_scan: (u64, u64),
 }
 
+impl Files {
+    /// Removes all records of a deleted file, and returns its cached handle.
+    fn forget(&mut self, number: u32) -> Option<Arc<dyn DiskFile>> {
+        self.retired.remove(&number);
+        self.referenced.remove(&number);
+        self.open.remove(&number)
+    }
+}
+
 /// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch are
 /// deleted when it is dropped. Each epoch keeps its successor alive, so a pin also protects files retired
 /// later.
 struct Epoch {
     disk: Arc<dyn Disk>,
+    files: Arc<Mutex<Files>>,
     /// Minimum size in bytes of a file that is worth recycling as a segment.
     min_recycle_size: u64,
     dead: Mutex<Vec<u32>>,
@@ -102,15 +114,25 @@ fn parse_file_name(name: &str) -> Option<u32> {
     number(".values").map(|number| number + VALUE_FILE_BASE).or_else(|| number(".log"))
 }
 
+impl Epoch {
+    fn new(disk: Arc<dyn Disk>, files: Arc<Mutex<Files>>, min_recycle_size: u64) -> Arc<Epoch> {
+        Arc::new(Epoch { disk, files, min_recycle_size, dead: Mutex::default(), next: OnceLock::new() })
+    }
+}
+
 impl Drop for Epoch {
     fn drop(&mut self) {
         for number in std::mem::take(&mut *self.dead.lock()) {
             if let Err(error) =
                 super::log::recycle_or_remove(&*self.disk, &file_name(number), self.min_recycle_size)
             {
-                // GC finds the file again after the next startup.
+                // The next GC pass finds the file again.
                 log::warn!("cannot remove {}: {error}", self.disk.path(&file_name(number)).display());
             }
+            // A pinned reader may have reopened the file, and a cached handle would keep its space allocated.
+            let handle = self.files.lock().forget(number);
+            // Closing a deleted file can be slow, so the lock must be released first.
+            drop(handle);
         }
     }
 }
@@ -124,15 +146,13 @@ impl ValueLog {
         let next = numbers().max().unwrap_or_default().max(VALUE_FILE_BASE) + 1;
         let first_new_segment =
             numbers().filter(|number| *number < VALUE_FILE_BASE).max().unwrap_or_default() + 1;
-        let files = Files { next, first_new_segment, ..Files::default() };
-        let min_recycle_size = u64::from(segment_size / 4 * 3);
-        let epoch =
-            Epoch { disk: disk.clone(), min_recycle_size, dead: Mutex::default(), next: OnceLock::new() };
+        let files = Arc::new(Mutex::new(Files { next, first_new_segment, ..Files::default() }));
+        let epoch = Epoch::new(disk.clone(), files.clone(), u64::from(segment_size / 4 * 3));
         Ok(ValueLog {
             disk,
             max_inline_size,
-            files: Mutex::new(files),
-            epoch: RwLock::new(Arc::new(epoch)),
+            files,
+            epoch: RwLock::new(epoch),
             rows_to_repair: Mutex::default(),
         })
     }
@@ -329,15 +349,16 @@ impl ValueLog {
         self.files.lock().installs
     }
 
-    /// Returns the files that GC may delete, with their sizes. This excludes uncommitted files and segments
-    /// numbered `first_segment` or higher.
+    /// Returns the files that GC may delete, with their sizes. This excludes uncommitted files, retired files, and
+    /// segments numbered `first_segment` or higher.
     ///
     /// The result is empty if the install count is no longer `installs`, because the caller's index does not
     /// reference the new generation's files and would treat them as garbage.
     pub(super) fn gc_candidates(&self, first_segment: u32, installs: u64) -> Result<BTreeMap<u32, u64>> {
         let read_error = |cause| disk_error(&*self.disk, "read", "", cause);
-        // The order matters: a file is marked uncommitted before it is created, and an install is counted
-        // before its files are committed.
+        // The order matters: a file stays marked as retired until it is deleted, a file is marked uncommitted
+        // before it is created, and an install is counted before its files are committed.
+        let retired = self.files.lock().retired.clone();
         let names = self.disk.list().map_err(read_error)?;
         let uncommitted = self.files.lock().uncommitted.clone();
         let mut candidates = BTreeMap::new();
@@ -345,7 +366,8 @@ impl ValueLog {
             return Ok(candidates);
         }
         for number in names.iter().filter_map(|name| parse_file_name(name)) {
-            if (number < first_segment || number >= VALUE_FILE_BASE) && !uncommitted.contains(&number) {
+            let is_released = number < first_segment || number >= VALUE_FILE_BASE;
+            if is_released && !uncommitted.contains(&number) && !retired.contains(&number) {
                 let length = self.open(number).and_then(|file| file.size()).map_err(read_error)?;
                 candidates.insert(number, length);
             }
@@ -356,21 +378,20 @@ impl ValueLog {
     /// Deletes the files in `dead` once all existing pins are released. These files must not be referenced by any
     /// row, either in memory or on disk.
     pub(super) fn retire(&self, dead: Vec<u32>) {
-        let mut files = self.files.lock();
-        for number in &dead {
-            files.open.remove(number);
-            files.referenced.remove(number);
-        }
-        drop(files);
+        self.files.lock().retired.extend(&dead);
         let mut epoch = self.epoch.write();
-        let (disk, min_recycle_size) = (self.disk.clone(), epoch.min_recycle_size);
-        let next = Arc::new(Epoch { disk, min_recycle_size, dead: Mutex::default(), next: OnceLock::new() });
+        let next = Epoch::new(self.disk.clone(), self.files.clone(), epoch.min_recycle_size);
         *epoch.dead.lock() = dead;
         // This cannot fail because `next` is set only here, under the write lock.
         let _ = epoch.next.set(next.clone());
         let before = std::mem::replace(&mut *epoch, next);
         drop(epoch);
         drop(before);
+    }
+
+    /// Whether any retired file is still waiting for a pin to be released.
+    pub fn has_retired_files(&self) -> bool {
+        !self.files.lock().retired.is_empty()
     }
 
     /// Deletes the files kept for reuse as segments.
@@ -745,6 +766,24 @@ mod tests {
         let values = Arc::new(ValueLog::new(disk.clone(), 4096, 0).unwrap());
         *disk.1.lock() = Some(values.writer());
         assert_eq!(values.gc_candidates(0, 0).unwrap(), Model::new());
+    }
+
+    #[test]
+    fn pinned_file_is_retired_once_and_closed_when_it_is_deleted() {
+        let (_, generations) = SimDisk::new(2, ConfState::default(), &Batch::default()).open();
+        let (values, row) = (generations.live().value_log().clone(), keys::record(b"A"));
+        let mut writer = values.writer();
+        let indirect = writer.separate(&row, &record(&[7; 3000])).unwrap().into_owned();
+        writer.sync().unwrap();
+        writer.commit();
+
+        let pin = values.pin();
+        values.retire(vec![writer.number]);
+        assert_eq!(values.gc_candidates(0, 0).unwrap(), Model::new());
+        assert_eq!(values.resolve(&row, &indirect).unwrap(), record(&[7; 3000]));
+        drop(pin);
+        assert!(!values.disk.list().unwrap().contains(&file_name(writer.number)));
+        assert!(values.files.lock().open.is_empty(), "an open handle keeps the disk space allocated");
     }
 
     #[test]

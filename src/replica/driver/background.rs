@@ -14,7 +14,7 @@ use crate::replica::machine::StateMachine;
 use crate::replica::member::{DigestTask, FlushTask};
 use crate::replica::snapshot::Fetch;
 use crate::store::gc::{self, Relocation};
-use crate::store::log::RaftLog;
+use crate::store::log::{RaftLog, SEGMENT_SIZE};
 use crate::store::state::Generations;
 use crate::system::{lower_thread_priority, spawn};
 use std::sync::Arc;
@@ -24,6 +24,9 @@ use std::time::{Duration, Instant};
 
 /// Unless disk space is low, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;
+/// Value-log GC is considered behind once the log has released this fraction of the data size since the last pass
+/// began. It then runs without a pause and at normal priority, so that it keeps up with heavy writes.
+const BACKLOG_DIVISOR: u64 = 16;
 /// Deleting this much data triggers a scan for garbage.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
 /// A mostly idle replica with less data than this does not keep spare log segments.
@@ -248,7 +251,11 @@ where
         // The last pass may have exhausted its copy budget, or turned a segment into a spare after the spares were
         // removed.
         let resumes = is_urgent || (*freed && (is_space_low || monitor.is_quiet()));
-        let is_cooled_down = values.is_cooled_down(if *freed || is_space_low { 0 } else { PAUSE_RATIO });
+        let released_segments = seen.map_or(0, |before| first_segment.saturating_sub(before.first_segment));
+        let released_bytes = u64::from(released_segments) * u64::from(SEGMENT_SIZE);
+        let is_behind = released_bytes > gc::GARBAGE_ALLOWANCE.max(data_bytes / BACKLOG_DIVISOR);
+        let skips_pause = *freed || is_space_low || is_behind;
+        let is_cooled_down = values.is_cooled_down(if skips_pause { 0 } else { PAUSE_RATIO });
         if !is_cooled_down || (*seen == Some(now) && !resumes) {
             return;
         }
@@ -278,7 +285,7 @@ where
             copy_budget,
         };
         values.start("reclaim", move || {
-            if !is_urgent {
+            if !is_urgent && !is_behind {
                 lower_thread_priority();
             }
             let stopped = || !shared.is_serving(&state);
@@ -289,10 +296,12 @@ where
                 }
                 false
             });
+            // A pinned file may become a spare after this pass, so another pass is needed to remove it.
+            let awaits_pin = removes_spares && state.value_log().has_retired_files();
             if removes_spares {
                 state.value_log().remove_recycled();
             }
-            freed
+            freed || awaits_pin
         });
     }
 
