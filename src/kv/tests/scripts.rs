@@ -86,6 +86,10 @@ fn libraries_match_redis() {
             "return cjson.encode({1, 0.1, 'a/\\1', {}, {k = cjson.null}})",
             r#"[1,0.1,"a\/\u0001",{},{"k":null}]"#,
         ),
+        (
+            "local t = setmetatable({}, {__tostring = function() return 'x' end}) return `{nil}{t}{1}`",
+            "nilx1",
+        ),
         ("return cjson.encode({1e15, 1/3, -0.00001})", "[1e+15,0.33333333333333,-1e-05]"),
         (r#"return cjson.decode(' {"a": [1, "\\ud83d\\ude00\\n", true]} ').a"#, "[1 \u{1f600}\n 1]"),
         (
@@ -280,6 +284,25 @@ fn every_slow_script_is_stopped() {
             "while true do loadstring(('local x = 1 do end '):rep(150) .. ('x = x + 1 '):rep(2e4)) end",
         ],
     );
+}
+
+/// A C function has no checkpoints, so no library function may call one in a loop, whether as a metamethod or as a
+/// callback.
+#[test]
+fn slow_metamethods_and_callbacks_are_stopped() {
+    let setup = "local slow = table.maxn \
+        local t = setmetatable({}, {__tostring = slow, __index = slow, __concat = slow, __lt = slow}) \
+        for i = 1, 2^19 do t[i] = 1 end \
+        local many = {} for i = 1, 7900 do many[i] = t end";
+    let attacks = [
+        "string.format(('%*'):rep(7900), unpack(many))",
+        "string.gsub(('a'):rep(7900), '.', t)",
+        "table.sort(many)",
+        "table.sort(many, function(a) slow(a) end)",
+        "table.foreach(many, function(_, a) tostring(a) end)",
+    ];
+    let attacks = attacks.map(|attack| format!("{setup} {attack}"));
+    assert_aborted(group_with(true, 300_000), "nothing was written", &attacks.each_ref().map(String::as_str));
 }
 
 #[test]

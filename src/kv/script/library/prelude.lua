@@ -108,9 +108,26 @@ end
 
 local strings = pick(string, "len lower rep reverse sub upper")
 globals.string = strings
-strings.char, strings.format = variadic(string.char), variadic(string.format)
+strings.char = variadic(string.char)
 strings.gmatch, strings.gsub, strings.match = matcher(gmatch), matcher(gsub), matcher(match)
 strings.gfind = strings.gmatch
+
+local format = variadic(string.format)
+
+-- Luau's `%*`, which string interpolation also uses, calls the `__tostring` metamethod of its argument. Convert the
+-- tables here instead, so that each of these calls reaches a checkpoint.
+function strings.format(template, ...)
+    if type(template) ~= "string" or not find(template, "%*", 1, true) then
+        return format(template, ...)
+    end
+    local count, arguments = select("#", ...), { ... }
+    for index = 1, count do
+        if type(arguments[index]) == "table" then
+            arguments[index] = tostring(arguments[index])
+        end
+    end
+    return format(template, unpack(arguments, 1, count))
+end
 
 function strings.byte(text, first, last)
     if last and len(text) >= MAX_RESULTS then
