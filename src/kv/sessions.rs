@@ -325,29 +325,21 @@ fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
     Some((session.to_be_bytes(), number.parse().ok()?))
 }
 
-/// Computes a checksum that distinguishes a retry from a different transaction with the same request ID.
+/// Computes a hash that distinguishes a retry from a different transaction with the same request ID. A CRC would not
+/// work, because all values of the same length that end in their own CRC would collide.
 fn fingerprint(transaction: &Transaction) -> Result<u32> {
-    struct Crc(crc32fast::Hasher);
-    impl std::io::Write for Crc {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.update(bytes);
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
-    let crc = Crc(crc32fast::Hasher::new());
-    let crc = match &transaction.commands[..] {
+    let mut hasher = blake3::Hasher::new();
+    match &transaction.commands[..] {
         // A retry streams the same body into a new upload, so ignore the upload ID and rely on the body's checksum.
         [Command::Upload(UploadCommand::Finish(finish @ FinishUpload { checksum: Some(_), .. }))] => {
-            postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, crc)
+            postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, &mut hasher)
         }
-        commands => postcard::to_io(&(&transaction.preconditions, commands), crc),
-    };
-    Ok(crc.map_err(encoding_error)?.0.finalize())
+        commands => postcard::to_io(&(&transaction.preconditions, commands), &mut hasher),
+    }
+    .map_err(encoding_error)?;
+    let mut fingerprint = [0; 4];
+    hasher.finalize_xof().fill(&mut fingerprint);
+    Ok(u32::from_le_bytes(fingerprint))
 }
 
 #[cfg(test)]

@@ -515,6 +515,22 @@ fn upload_either_stores_a_value_or_leaves_no_rows() {
 }
 
 #[test]
+fn values_with_the_same_checksum_are_not_mistaken_for_retries() {
+    // All values of the same length that end in their own CRC-32 have the same CRC-32.
+    let [first, second] =
+        [b"AAAA", b"BBBB"].map(|data| Blob::from([&data[..], &checksum(data).to_le_bytes()].concat()));
+    assert_eq!(checksum(&first), checksum(&second));
+    let chunk = |value: &Blob| UploadCommand::put_chunk(key("A"), UploadId::default(), 0, value.clone());
+    let by_request_id = |value: &Blob| with_id("id", [set("A", value.clone())]);
+
+    let mut group = Group::new();
+    group.transact(by_request_id(&first)).unwrap();
+    assert_eq!(group.transact(by_request_id(&second)).unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!([group.run(chunk(&first)), group.run(chunk(&first))], [Reply::Ok, Reply::Ok]);
+    assert_eq!(group.multi([chunk(&second).into()]).unwrap_err().code(), ErrorCode::Conflict);
+}
+
+#[test]
 fn listing_pages_through_database_zero() {
     let mut group = Group::new();
     let other = Set::new(Key::new(3, "a".into()).unwrap(), "1".into());

@@ -11,7 +11,6 @@ use crate::kv::chunks::{Garbage, MAX_CHUNKS_AHEAD, ReceivedChunk, Upload};
 use crate::kv::counters::{self, Quota};
 use crate::kv::{CHUNK_SIZE, ChunkLayout, Condition, Failure, Key, Keys, Meta, Reply, Ttl, Txn, checksum};
 use crate::store::keys;
-use crate::store::record;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 
@@ -163,10 +162,9 @@ fn put_chunk(
     };
     let row = keys::chunk(slot, upload.number, chunk.number);
     if upload.has(chunk.number) {
-        let stored = txn.get(&row)?.map(|row| record::decode_meta(&row)).transpose()?;
-        let same =
-            stored.is_some_and(|(meta, _)| (meta.checksum, meta.size) == (chunk.checksum, chunk.size.into()));
-        return if same { Ok(()) } else { Err(unexpected_chunk(upload.next)) };
+        // Compare the bytes, because different chunks can have the same checksum.
+        let is_same = txn.load_row_value(&row)?[..] == value[..];
+        return if is_same { Ok(()) } else { Err(unexpected_chunk(upload.next)) };
     }
     if chunk.number >= upload.next.saturating_add(MAX_CHUNKS_AHEAD) {
         return Err(unexpected_chunk(upload.next));
