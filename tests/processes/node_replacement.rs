@@ -94,6 +94,9 @@ fn lost_master_can_be_replaced() {
         let masters = status["masters"].as_array().cloned().unwrap_or_default();
         masters.iter().filter_map(|master| master["index"].as_u64()).collect()
     };
+    // The leader counts as alive, although it receives no replies from itself.
+    let spec = cluster.env.node_spec("master", common::free_port(), &["--join", &first, "--replace", "0"]);
+    wait_for_rejection(&spec, "master 0 is alive");
     third.kill();
     std::fs::remove_dir_all(&third.data).unwrap();
     let replacement = wait_until("the other masters detect that the lost master is down", || {

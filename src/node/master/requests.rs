@@ -80,6 +80,11 @@ impl<'a> LeadingMaster<'a> {
         }
     }
 
+    /// Returns this master and the masters that have responded to it recently.
+    fn live_masters(&self) -> Vec<u32> {
+        self.replica.stats().active.into_iter().chain(self.master.index.get().copied()).collect()
+    }
+
     fn plan(&self, rebalance: Option<RebalanceOptions>) -> Plan {
         planning::plan(&self.master.topology(), &self.master.group_reports(), rebalance)
     }
@@ -101,7 +106,7 @@ pub async fn register(
     let nodes = if is_master { &topology.master_nodes } else { &topology.workers };
     let known = nodes.iter().find(|(_, entry)| entry.uuid == request.uuid);
     let last = known.map(|(index, entry)| (*index, entry.address.clone()));
-    let mut alive = if is_master { leader.replica.stats().active } else { master.live_workers() };
+    let mut alive = if is_master { leader.live_masters() } else { master.live_workers() };
     // A node that restarts at a new address may still have a recent heartbeat. It counts as alive only if its
     // data directory is still served at the previous address.
     if let Some((index, last)) =
