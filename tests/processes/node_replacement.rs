@@ -85,6 +85,19 @@ fn worker_with_an_empty_disk_is_rejected_until_replaced() {
 }
 
 #[test]
+fn member_cannot_be_drained_without_a_quorum() {
+    let (cluster, mut second, mut third) = cluster_with_three_voters();
+    second.kill();
+    third.kill();
+    wait_until("the master detects the lost quorum", || {
+        cluster.run(&["drain", "1", "--dry-run"]).stderr.contains("has no quorum").then_some(())
+    });
+    let stderr = cluster.run(&["drain", "1"]).assert_exit(4).stderr;
+    assert!(stderr.contains("has no quorum"), "{stderr}");
+    cluster.run(&["drain", "--group", "9"]).assert_exit(1);
+}
+
+#[test]
 fn lost_master_can_be_replaced() {
     let cluster = Cluster::start();
     let first = cluster.master.port.to_string();

@@ -106,7 +106,7 @@ impl Topology {
 
     /// Returns whether a majority of the voters is available, not counting `excluded`. If the voters are
     /// unknown, every unavailable member is assumed to be a voter.
-    pub(super) fn has_majority(&self, group: u32, health: &GroupHealth, excluded: Option<u32>) -> bool {
+    pub fn has_majority(&self, group: u32, health: &GroupHealth, excluded: Option<u32>) -> bool {
         let is_available = |index: &u32| health.available.contains(index) && Some(*index) != excluded;
         if health.voters.is_empty() {
             let members: Vec<u32> = self.members(group).collect();

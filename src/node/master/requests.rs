@@ -296,6 +296,10 @@ pub async fn drain(node: &Node, request: DrainRequest, deadline: Instant) -> Res
 
 async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainRequest) -> Result<DrainReply> {
     let topology = leader.master.topology();
+    if !topology.group_ids().contains(&group) {
+        return Err(Error::new(ErrorCode::NotFound, format!("group {group} does not exist"))
+            .hint("run `catstore status` to list the groups"));
+    }
     let entry = topology.group(group);
     if entry.dissolved {
         return match request.undo {
@@ -336,6 +340,12 @@ async fn drain_member(leader: &LeadingMaster<'_>, index: u32, dry_run: bool) -> 
     if has_others && !health.last_entries.keys().any(|member| *member != index) {
         let detail =
             format!("no other live member of group {group} has a replica of the data on worker {index}");
+        return Err(Error::new(ErrorCode::Conflict, detail)
+            .hint("run `catstore status` to see which members are down and how to restart them"));
+    }
+    // The worker would be shown as removed while its data may still be needed to restore the quorum.
+    if has_others && !topology.has_majority(group, &health, None) {
+        let detail = format!("group {group} has no quorum, so worker {index} cannot leave it");
         return Err(Error::new(ErrorCode::Conflict, detail)
             .hint("run `catstore status` to see which members are down and how to restart them"));
     }
