@@ -156,25 +156,27 @@ impl ControlLoop {
         }
         self.apply_settings(master, &replica)?;
         self.update_liveness(master, &replica)?;
-        self.migrate_slots(master, &replica)
+        self.migrate_slots(master, &replica);
+        Ok(())
     }
 
     /// Starts migrations, records their progress, and removes the members of drained groups.
-    fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+    fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
         // A worker that has not reported yet is not necessarily down.
         if master.check_warmed_up().is_err() {
-            return Ok(());
+            return;
         }
         let commands = planning::next_commands(&master.topology(), &master.group_reports());
         for (command, reply) in commands.iter().zip(self.submit_all(master, replica, &commands)) {
-            match reply? {
-                TopologyReply::Rejected { detail, .. } => {
+            match reply {
+                Ok(TopologyReply::Rejected { detail, .. }) => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                _ => log::info!("{}", describe(command)),
+                Ok(_) => log::info!("{}", describe(command)),
+                // The next round plans the command again if it is still needed.
+                Err(error) => log::debug!("cannot apply {command:?}: {error}"),
             }
         }
-        Ok(())
     }
 
     /// Writes the command-line settings to the topology, once per process.
