@@ -252,8 +252,8 @@ pub struct HeartbeatRequest {
 /// A master's reply to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// Identifies the contents of `leaders` and `down`. If it equals the tag in the request, both fields are left
-    /// empty.
+    /// Identifies the contents of `leaders`, `voters` and `down`. If it equals the tag in the request, these fields
+    /// are left empty.
     #[serde(default)]
     pub liveness_tag: Option<u64>,
     /// Set if the master does not recognize the run ID. The worker must register again.
@@ -265,6 +265,9 @@ pub struct HeartbeatReply {
     pub topology_delta: Option<TopologyDelta>,
     /// The known leaders, by group ID.
     pub leaders: BTreeMap<u32, u32>,
+    /// The workers that are known to be voters in their groups.
+    #[serde(default)]
+    pub voters: BTreeSet<u32>,
     /// The workers that have not sent this master a heartbeat recently.
     #[serde(default)]
     pub down: BTreeSet<u32>,

@@ -288,6 +288,8 @@ pub struct Node {
     draining_connections: AtomicU64,
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
+    /// The voters of all groups, as last reported to this worker by a master.
+    reported_voters: Mutex<BTreeSet<u32>>,
     /// The workers without a recent heartbeat, as last reported to this worker by a master.
     reported_down: Mutex<BTreeSet<u32>>,
     events: Sender<Event>,
@@ -339,6 +341,7 @@ impl Node {
             peers,
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
+            reported_voters: Mutex::default(),
             reported_down: Mutex::default(),
             events,
         })
@@ -397,6 +400,12 @@ impl Node {
     pub fn current_view(&self) -> ClusterView {
         let reported = self.master().ok().map(Master::view).filter(|view| !view.cluster.is_empty());
         let mut view = reported.unwrap_or_else(|| ClusterView::clone(&self.view()));
+        if self.is_worker() {
+            let voters = self.reported_voters.lock();
+            for member in view.groups.iter_mut().flat_map(|group| &mut group.members) {
+                member.voter = voters.contains(&member.index);
+            }
+        }
         if let Ok(replica) = self.replica()
             && let Some(group) = view.groups.iter_mut().find(|group| self.group() == Some(group.group))
         {

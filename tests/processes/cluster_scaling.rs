@@ -18,6 +18,10 @@ fn rebalance_and_drain_move_slots_between_groups() {
     assert_eq!(slots(), [Some(16384), Some(0)], "a dry run moved slots");
     run(&["rebalance"]).assert_exit(0);
     assert_eq!(slots(), [Some(8192), Some(8192)]);
+    // `WAIT` depends on this.
+    wait_until("a worker knows the voters of the other group", || {
+        (first.get("/cluster").json()["groups"][1]["members"][0]["voter"] == true).then_some(())
+    });
     let output = run(&["drain", "1"]).assert_exit(4).stderr;
     assert!(output.contains("the last member of group 1") && output.contains("drain --group 1"), "{output}");
     run(&["drain", "--group", "0", "--no-wait"]).assert_exit(0);

@@ -69,11 +69,12 @@ struct LastHeartbeat {
     report: Option<WorkerReport>,
 }
 
-/// The group leaders and down workers, derived from the heartbeats of all workers and sent in heartbeat replies.
+/// The leaders, voters and down workers, derived from the heartbeats of all workers and sent in heartbeat replies.
 struct Liveness {
     leaders: BTreeMap<u32, u32>,
+    voters: BTreeSet<u32>,
     down: BTreeSet<u32>,
-    /// A hash of `leaders` and `down`. Masters with the same information therefore produce the same tag.
+    /// A hash of the fields above. Masters with the same information therefore produce the same tag.
     tag: u64,
     computed_at: Instant,
 }
@@ -255,7 +256,7 @@ impl Master {
             .collect()
     }
 
-    /// Returns the leaders and the workers that are down, and updates the leaders in this node's routes.
+    /// Returns the current [`Liveness`], and updates the leaders in this node's routes.
     fn liveness(&self, node: &Node) -> Arc<Liveness> {
         let mut cached = self.liveness.lock();
         let may_reuse = self.topology().workers.len() > MAX_WORKERS_WITHOUT_REUSE;
@@ -264,10 +265,14 @@ impl Master {
         {
             return Arc::clone(recent);
         }
-        let (leaders, down, mut hasher) = (self.view().leaders(), self.workers_down(), DefaultHasher::new());
+        let (view, down, mut hasher) = (self.view(), self.workers_down(), DefaultHasher::new());
+        let members = view.groups.iter().flat_map(|group| &group.members);
+        let voters: BTreeSet<u32> =
+            members.filter(|member| member.voter).map(|member| member.index).collect();
+        let leaders = view.leaders();
         node.update_leaders(&leaders);
-        (&leaders, &down).hash(&mut hasher);
-        let liveness = Liveness { leaders, down, tag: hasher.finish(), computed_at: Instant::now() };
+        (&leaders, &voters, &down).hash(&mut hasher);
+        let liveness = Liveness { leaders, voters, down, tag: hasher.finish(), computed_at: Instant::now() };
         Arc::clone(cached.insert(Arc::new(liveness)))
     }
 

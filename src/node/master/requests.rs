@@ -183,9 +183,9 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     }
     let is_leader = master.is_leader();
     let liveness = master.liveness(node);
-    let (leaders, down) = match request.liveness_tag == Some(liveness.tag) {
+    let (leaders, voters, down) = match request.liveness_tag == Some(liveness.tag) {
         true => Default::default(),
-        false => (liveness.leaders.clone(), liveness.down.clone()),
+        false => (liveness.leaders.clone(), liveness.voters.clone(), liveness.down.clone()),
     };
     let is_behind = request.topology_version < topology.version();
     let topology_delta = match is_behind && request.accepts_delta {
@@ -198,6 +198,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         topology: (is_behind && topology_delta.is_none()).then(|| Topology::clone(&topology)),
         topology_delta,
         leaders,
+        voters,
         down,
         rejection,
         is_leader,

@@ -36,11 +36,12 @@ pub struct Heartbeat {
     liveness: Mutex<Arc<ReceivedLiveness>>,
 }
 
-/// The leaders and down workers from the last reply that included them.
+/// The leaders, voters and down workers from the last reply that included them.
 #[derive(Default)]
 struct ReceivedLiveness {
     tag: Option<u64>,
     leaders: BTreeMap<u32, u32>,
+    voters: BTreeSet<u32>,
     down: BTreeSet<u32>,
 }
 
@@ -184,12 +185,15 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
                 }
                 let liveness = match reply.liveness_tag {
                     Some(tag) if known.tag == Some(tag) => Arc::clone(&known),
-                    tag => {
-                        let (leaders, down) = (reply.leaders.clone(), reply.down.clone());
-                        Arc::new(ReceivedLiveness { tag, leaders, down })
-                    }
+                    tag => Arc::new(ReceivedLiveness {
+                        tag,
+                        leaders: reply.leaders.clone(),
+                        voters: reply.voters.clone(),
+                        down: reply.down.clone(),
+                    }),
                 };
                 node.update_leaders(&liveness.leaders);
+                node.reported_voters.lock().clone_from(&liveness.voters);
                 node.reported_down.lock().clone_from(&liveness.down);
                 *worker.heartbeat.liveness.lock() = liveness;
                 outcome = Ok(false);
