@@ -103,10 +103,11 @@ pub fn register(
             }
             Err(error) => error,
         };
-        if (last_error.code().is_misdirected() || last_error.code() == ErrorCode::NotFound)
+        if (last_error.code().is_misdirected()
+            || matches!(last_error.code(), ErrorCode::NotFound | ErrorCode::Closed))
             && let Ok(Identification { view, .. }) = node.peers.identify(&master, timeout)
         {
-            // The node is a follower or a worker, and may know a leader that this node does not.
+            // The node is a follower, a closed master or a worker, and may know a leader that this node does not.
             masters = union(&masters, &view.masters);
         }
     }
