@@ -60,7 +60,7 @@ pub enum ErrorCode {
     Starting,
     /// The node is running but cannot serve requests yet. `/readyz` reports every failure with this code.
     NotReady,
-    /// The node's disk is not completing writes.
+    /// The node's disk is not completing writes, or its replica thread is stuck.
     Stalled,
     /// A request that takes several steps, such as an upload or a listing, was cut short and had no effect.
     Interrupted,

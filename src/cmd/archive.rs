@@ -250,8 +250,13 @@ pub fn read_entries(
     let mut found = ArchiveIndex::default();
     // While a collection is incomplete, this holds its key and the next expected part number.
     let mut unfinished: Option<(Vec<u8>, u64)> = None;
-    for entry in archive.entries().map_err(tar_error)? {
-        let mut entry = entry.map_err(tar_error)?;
+    for (position, entry) in archive.entries().map_err(tar_error)?.enumerate() {
+        let mut entry = entry.map_err(|error| match position {
+            // The cause would quote the unreadable header.
+            0 => corrupt_archive("it is truncated or not a tar file")
+                .hint("if it is compressed, decompress it first: zcat FILE | catstore restore"),
+            _ => tar_error(error),
+        })?;
         let (path, size) = (entry.path_bytes().into_owned(), entry.size());
         let name = text::escape(&path[..path.len().min(MAX_FILE_NAME_LEN)]);
         // A sparse entry could expand to an arbitrary size before its checksum is verified.

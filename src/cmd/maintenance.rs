@@ -1,7 +1,7 @@
 //! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
-use super::options::{AuthArgs, ClientArgs, connect, masters_or_default};
+use super::options::{AuthArgs, ClientArgs, connect};
 use super::{output, progress, text};
 use crate::client::{Client, parse_address};
 use crate::cluster::view::{ClusterView, Problem, PromoteReply};
@@ -107,7 +107,7 @@ impl CloseArgs {
             Some(index) if should_close => (client.close_worker(index), index.to_string()),
             Some(index) => (client.open_worker(index), index.to_string()),
             None => {
-                let master = select_master(&masters_or_default(&addresses), &client.cached_view().masters)?;
+                let master = select_master(&addresses, &client.cached_view().masters)?;
                 let result =
                     if should_close { client.close_master(&master) } else { client.open_master(&master) };
                 (result, format!("--master {master}"))
@@ -195,10 +195,7 @@ impl PromoteArgs {
         if self.json {
             return output::write_json(&done);
         }
-        let (group, incarnation) = (done.group, incarnation.unwrap_or_default());
-        let line = format!(
-            "group {group} is available again: incarnation {incarnation}, from worker {index}'s replica\n"
-        );
+        let line = format!("group {} is available again, with the data of worker {index}\n", done.group);
         output::write(line.as_bytes())
     }
 }

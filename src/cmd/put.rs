@@ -149,6 +149,12 @@ impl FileArgs {
         let (mut file, metadata) = opened.map_err(|error| {
             Error::new(ErrorCode::Usage, format!("cannot read {}", self.path.display())).cause(error)
         })?;
+        if metadata.is_dir() {
+            let detail = format!("{} is a directory", self.path.display());
+            return Err(
+                Error::new(ErrorCode::Usage, detail).hint("upload one file at a time, or archive it first")
+            );
+        }
         // Files in `/proc` report a size of zero.
         if !metadata.is_file() || metadata.len() == 0 {
             return destination.put_stream(&mut file, &self.path);

@@ -123,7 +123,9 @@ fn supervise(node: &Node, listener: &dyn Listener, events: &Receiver<Event>) -> 
         }
         let stalled = node.store().state() == "stalled";
         match (std::mem::replace(&mut was_stalled, stalled), stalled) {
-            (false, true) => log::warn!("the store is stalled: its disk is not completing writes"),
+            (false, true) => log::warn!(
+                "the store is stalled: its disk is not completing writes, or its replica thread is stuck"
+            ),
             (true, false) => log::info!("the store is no longer stalled"),
             _ => {}
         }

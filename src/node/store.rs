@@ -183,9 +183,12 @@ impl<M: StateMachine> Lifecycle for Store<M> {
         match replica.failure() {
             Some(failure) => Err(failure),
             None if replica.is_stalled() => {
-                let detail = format!("this {} is stalled: its disk is not completing writes", self.role);
+                let detail = format!(
+                    "this {} is stalled: its disk is not completing writes, or its replica thread is stuck",
+                    self.role
+                );
                 Err(Error::new(ErrorCode::Stalled, detail)
-                    .hint("use another node, and check this node's disk"))
+                    .hint("use another node, and check this node's disk and CPU load"))
             }
             None if replica.leader() == Leader::Unknown => {
                 let detail = format!("this {} knows of no leader for its group", self.role);

@@ -44,7 +44,7 @@ fn promoted_learner_serves_requests_and_old_voter_is_fenced() {
     cluster.run(&["put", "A", "alone"]).assert_exit(0);
     let stderr = cluster.worker.spec.expect_failure().assert_exit(4).stderr;
     assert!(
-        stderr.contains("fenced by the promotion of worker 1") && stderr.contains("--clone 1"),
+        stderr.contains("excluded by the promotion of worker 1") && stderr.contains("--clone 1"),
         "{stderr}"
     );
     // A master restored from a copy taken before the promotion would readmit the old voter, so it must not start.

@@ -181,7 +181,7 @@ impl Topology {
         let removed: Vec<u32> = self.members(group).filter(|member| *member != index).collect();
         if self.group(group).promoted != Some(index) || !removed.is_empty() {
             self.check_promotion(index, group, &self.discard_stale_health(group, health))?;
-            let reason = format!("fenced by the promotion of worker {index}");
+            let reason = format!("excluded by the promotion of worker {index}");
             self.start_incarnation(group, index, true, &reason);
         }
         Ok(TopologyReply::Promoted { group, incarnation: self.group(group).incarnation, removed })
@@ -198,7 +198,7 @@ impl Topology {
         if self.has_majority(group, health, None) {
             let advice = match health.closed.first() {
                 Some(closed) => format!("run `catstore open {closed}`"),
-                None => "the group will recover on its own".into(),
+                None => "if it has no leader, it will elect one".into(),
             };
             let available = format_ids(health.available.iter().copied());
             return reject(format!(

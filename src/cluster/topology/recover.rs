@@ -135,7 +135,9 @@ fn recovery_notes(
         notes.push(format!("group {group} owns {} slots {status}", topology.slots.count(group)));
     }
     notes.push("the previous masters are removed; their data directories will be rejected".into());
-    notes.push(format!("the next new worker will receive index {}", topology.next_worker_index));
+    let next = topology.next_worker_index;
+    notes
+        .push(format!("the next new worker will receive index {next}, to avoid reusing an unreported index"));
     notes
 }
 

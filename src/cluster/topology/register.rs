@@ -49,19 +49,25 @@ impl Topology {
             let in_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
             if let Some(other) = named.filter(|other| !in_group(*other)) {
                 return reject(format!(
-                    "worker {index} is in group {group} but worker {other} is not; use a different --data \
-                     to start a new worker"
+                    "this is worker {index}, which is in group {group}, but worker {other} is not; restart \
+                     it without --clone or --replace, or use a different --data to start a new worker (to \
+                     remove group {group}, restart this worker and run `catstore drain --group {group}`)"
                 ));
             }
             self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));
-            return Ok(self.registration_reply(index, group, None));
+            let note = (request.replace == Some(index))
+                .then(|| format!("ignoring --replace, because this is the data directory of worker {index}"));
+            return Ok(self.registration_reply(index, group, note));
         }
         let occupant =
             node_at_address(&self.workers, request).filter(|(index, _)| request.replace != Some(*index));
         if let Some((index, data)) = occupant {
+            let advice = match *data == request.data {
+                true => format!("its data is no longer there, so restore it or use --replace {index}"),
+                false => format!("use --data {data}, or --replace {index} if its data is lost"),
+            };
             return reject(format!(
-                "worker {index} is registered at this address with data directory {data}; use --data {data}, \
-                 or --replace {index} if its data is lost"
+                "worker {index} is registered at this address with data directory {data}; {advice}"
             ));
         }
         let assignment = match (request.replace, request.clone) {

@@ -328,10 +328,10 @@ fn promotion_restarts_a_group_from_one_replica() {
         |removed: &[u32]| TopologyReply::Promoted { group: 0, incarnation: 2, removed: removed.to_vec() };
     assert_eq!(promote(&mut topology, 1, &survivor), Ok(promoted(&[0, 2])));
     assert_eq!(promote(&mut topology, 1, &survivor), Ok(promoted(&[])), "the command is idempotent");
-    assert_rejected(promote(&mut topology, 0, &survivor), "fenced by the promotion of worker 1");
+    assert_rejected(promote(&mut topology, 0, &survivor), "excluded by the promotion of worker 1");
     assert_rejected(
         register(&mut topology, request("a", 3001, 2), &[]),
-        "worker 0 was removed: fenced by the promotion of worker 1: rejoin group 0 with a new --data \
+        "worker 0 was removed: excluded by the promotion of worker 1: rejoin group 0 with a new --data \
          and --clone 1 (/data/a cannot be reused",
     );
     let view = topology.view();
@@ -544,7 +544,7 @@ fn topology_serialization_is_stable() {
         .unwrap();
     let stored = concat!(
         r#"{"cluster":"c","incarnation":0,"epoch":1012,"masters":["127.0.0.1:3000","127.0.0.1:3010"],"workers":{"#,
-        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":"fenced by the promotion of worker 1","dead":false},"#,
+        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":"excluded by the promotion of worker 1","dead":false},"#,
         r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false},"#,
         r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true},"#,
         r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false}},"#,

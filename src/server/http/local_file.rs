@@ -80,6 +80,10 @@ fn check_components(path: &[u8]) -> Result<()> {
     if path.is_empty() || path.contains(&0) {
         return Err(Error::new(ErrorCode::BadRequest, "the file path is empty or contains a NUL byte"));
     }
+    if path.starts_with(b"/") {
+        let detail = format!("{} is an absolute path", printable(path));
+        return Err(Error::new(ErrorCode::Forbidden, detail).hint("use a plain path relative to --files"));
+    }
     for component in path.split(|byte| *byte == b'/') {
         if component.is_empty() || component.starts_with(b".") {
             return Err(Error::new(

@@ -294,7 +294,7 @@ fn empty_success(_version: u64, created: bool) -> HttpResponse {
 /// Builds a 412 response. It includes the current version, so that the client can retry without reading the key.
 fn condition_failed(key: &Key, current: Option<u64>) -> HttpResponse {
     let detail = match current {
-        Some(version) => format!("{} has version {version}", printable(key)),
+        Some(version) => format!("key {} exists with version {version}", printable(key)),
         None => format!("key {} not found", printable(key)),
     };
     let error = Error::new(ErrorCode::ConditionFailed, detail);
