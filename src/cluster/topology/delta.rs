@@ -196,10 +196,14 @@ mod tests {
 
     #[test]
     fn delta_contains_only_the_slot_ranges_and_migrations_that_changed() {
-        let member = |group| (group, NodeEntry { group, ..NodeEntry::default() });
+        let member = |group: u32| {
+            let name = format!("worker-{group}");
+            (group, NodeEntry { uuid: name.clone(), address: name, group, ..NodeEntry::default() })
+        };
         let mut latest = Topology {
             epoch: 1,
             workers: (0..3).map(member).collect(),
+            next_worker_index: 3,
             slots: SlotTable::with_single_owner(0),
             ..Topology::default()
         };
