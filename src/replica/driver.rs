@@ -410,7 +410,9 @@ where
         let mut space = DiskAdmission::new(free, self.environment.reserve);
         let is_disk_exhausted = space.admit(0, false).is_err();
         let free = free.map(|free| free.bytes);
-        let awaits_history = self.release_history(free, space.is_short(true), is_disk_exhausted)?;
+        let is_deleting = self.delete_unpinned_files();
+        let awaits_history =
+            self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
         self.member.set_disk_admission(space.awaiting_history(awaits_history));
         if is_disk_exhausted {
             // The remaining space is reserved for the log.

@@ -150,6 +150,7 @@ pub fn collect(
             files.retain(|file, _| !unreferenced.contains(file));
             values.retire(unreferenced);
         }
+        values.delete_unpinned(stopped);
         // Small values are stored inline, so even recently written files may contain nothing live.
         let (total, (last_total, last_live)) = (files.values().sum::<u64>(), values.last_gc_scan());
         // Assume that everything written since the last scan is garbage, but require some growth so that a scan
@@ -171,6 +172,7 @@ pub fn collect(
             state.flush()?;
             files.retain(|file, _| used.contains_key(file));
             values.retire(dead);
+            values.delete_unpinned(stopped);
             reclaimed = true;
         }
         // Shared values may have been counted more than once.

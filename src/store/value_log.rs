@@ -50,6 +50,8 @@ pub struct ValuePointer {
 pub struct ValueLog {
     disk: Arc<dyn Disk>,
     max_inline_size: usize,
+    /// Minimum size in bytes of a file that is worth recycling as a segment.
+    min_recycle_size: u64,
     files: Arc<Mutex<Files>>,
     epoch: RwLock<Arc<Epoch>>,
     /// Maps each row with a corrupt value to `None` while its repair is pending, or to the failure reason.
@@ -63,8 +65,10 @@ struct Files {
     next: u32,
     /// Files that a [`ValueLogWriter`] has not committed yet. GC must not delete them.
     uncommitted: BTreeSet<u32>,
-    /// Files that will be deleted when the remaining pins are released.
+    /// Files that no row references and that have not been deleted yet.
     retired: BTreeSet<u32>,
+    /// The retired files that no reader can access anymore.
+    unpinned: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
     /// The first segment created since startup. `referenced` is complete only for this and later segments.
@@ -75,23 +79,11 @@ struct Files {
     last_gc_scan: (u64, u64),
 }
 
-impl Files {
-    /// Removes all records of a deleted file, and returns its cached handle.
-    fn forget(&mut self, number: u32) -> Option<Arc<dyn DiskFile>> {
-        self.retired.remove(&number);
-        self.referenced.remove(&number);
-        self.open.remove(&number)
-    }
-}
-
-/// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch are
-/// deleted when it is dropped. Each epoch keeps its successor alive, so a pin also protects files retired
+/// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch can be
+/// deleted once it is dropped. Each epoch keeps its successor alive, so a pin also protects files retired
 /// later.
 struct Epoch {
-    disk: Arc<dyn Disk>,
     files: Arc<Mutex<Files>>,
-    /// Minimum size in bytes of a file that is worth recycling as a segment.
-    min_recycle_size: u64,
     dead: Mutex<Vec<u32>>,
     next: OnceLock<Arc<Epoch>>,
 }
@@ -115,25 +107,15 @@ fn parse_file_name(name: &str) -> Option<u32> {
 }
 
 impl Epoch {
-    fn new(disk: Arc<dyn Disk>, files: Arc<Mutex<Files>>, min_recycle_size: u64) -> Arc<Epoch> {
-        Arc::new(Epoch { disk, files, min_recycle_size, dead: Mutex::default(), next: OnceLock::new() })
+    fn new(files: Arc<Mutex<Files>>) -> Arc<Epoch> {
+        Arc::new(Epoch { files, dead: Mutex::default(), next: OnceLock::new() })
     }
 }
 
 impl Drop for Epoch {
+    /// Performs no I/O, because the last pin is usually released by the replica thread or a network thread.
     fn drop(&mut self) {
-        for number in std::mem::take(&mut *self.dead.lock()) {
-            if let Err(error) =
-                super::log::recycle_or_remove(&*self.disk, &file_name(number), self.min_recycle_size)
-            {
-                // The next GC pass finds the file again.
-                log::warn!("cannot remove {}: {error}", self.disk.path(&file_name(number)).display());
-            }
-            // A pinned reader may have reopened the file, and a cached handle would keep its space allocated.
-            let handle = self.files.lock().forget(number);
-            // Closing a deleted file can be slow, so the lock must be released first.
-            drop(handle);
-        }
+        self.files.lock().unpinned.extend(self.dead.get_mut().drain(..));
     }
 }
 
@@ -147,10 +129,11 @@ impl ValueLog {
         let first_new_segment =
             numbers().filter(|number| *number < VALUE_FILE_BASE).max().unwrap_or_default() + 1;
         let files = Arc::new(Mutex::new(Files { next, first_new_segment, ..Files::default() }));
-        let epoch = Epoch::new(disk.clone(), files.clone(), u64::from(segment_size / 4 * 3));
+        let epoch = Epoch::new(files.clone());
         Ok(ValueLog {
             disk,
             max_inline_size,
+            min_recycle_size: u64::from(segment_size / 4 * 3),
             files,
             epoch: RwLock::new(epoch),
             rows_to_repair: Mutex::default(),
@@ -375,12 +358,12 @@ impl ValueLog {
         Ok(candidates)
     }
 
-    /// Deletes the files in `dead` once all existing pins are released. These files must not be referenced by any
-    /// row, either in memory or on disk.
+    /// Schedules the files in `dead` for [deletion](ValueLog::delete_unpinned) once all existing pins are released.
+    /// These files must not be referenced by any row, either in memory or on disk.
     pub(super) fn retire(&self, dead: Vec<u32>) {
         self.files.lock().retired.extend(&dead);
         let mut epoch = self.epoch.write();
-        let next = Epoch::new(self.disk.clone(), self.files.clone(), epoch.min_recycle_size);
+        let next = Epoch::new(self.files.clone());
         *epoch.dead.lock() = dead;
         // This cannot fail because `next` is set only here, under the write lock.
         let _ = epoch.next.set(next.clone());
@@ -389,7 +372,31 @@ impl ValueLog {
         drop(before);
     }
 
-    /// Whether any retired file is still waiting for a pin to be released.
+    /// Whether [`ValueLog::delete_unpinned`] has any work to do.
+    pub fn has_unpinned_files(&self) -> bool {
+        !self.files.lock().unpinned.is_empty()
+    }
+
+    /// Deletes or recycles the retired files that are no longer pinned, until `stopped` returns `true`. This can take
+    /// seconds. Any files that remain when the store is closed are found by GC after the next startup.
+    pub fn delete_unpinned(&self, stopped: &dyn Fn() -> bool) {
+        while !stopped() {
+            let Some(number) = self.files.lock().unpinned.pop_first() else { return };
+            let name = file_name(number);
+            // A cached handle would keep the space allocated. Close it without holding the lock.
+            let handle = self.files.lock().open.remove(&number);
+            drop(handle);
+            if let Err(error) = super::log::recycle_or_remove(&*self.disk, &name, self.min_recycle_size) {
+                // The next GC pass finds the file again.
+                log::warn!("cannot remove {}: {error}", self.disk.path(&name).display());
+            }
+            let mut files = self.files.lock();
+            files.retired.remove(&number);
+            files.referenced.remove(&number);
+        }
+    }
+
+    /// Whether any retired file has not been deleted yet.
     pub fn has_retired_files(&self) -> bool {
         !self.files.lock().retired.is_empty()
     }
@@ -781,7 +788,13 @@ mod tests {
         values.retire(vec![writer.number]);
         assert_eq!(values.gc_candidates(0, 0).unwrap(), Model::new());
         assert_eq!(values.resolve(&row, &indirect).unwrap(), record(&[7; 3000]));
+        values.delete_unpinned(&|| false);
         drop(pin);
+        assert!(
+            values.disk.list().unwrap().contains(&file_name(writer.number)),
+            "releasing a pin performed I/O"
+        );
+        values.delete_unpinned(&|| false);
         assert!(!values.disk.list().unwrap().contains(&file_name(writer.number)));
         assert!(values.files.lock().open.is_empty(), "an open handle keeps the disk space allocated");
     }

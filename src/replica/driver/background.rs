@@ -57,6 +57,8 @@ pub(super) struct Reclaimer {
     trimmed: bool,
     /// Whether the last pass of GC freed space.
     freed: bool,
+    /// Deletion of the files that were still pinned when GC retired them.
+    deletion: Task<()>,
     /// Index compaction.
     index: Task<(Tolerance, Outcome)>,
     /// Whether the last compaction was abandoned for lack of disk space.
@@ -222,6 +224,19 @@ where
         let is_collecting = self.is_collecting();
         self.compact_index(has_space_for_gc_and_compaction(free) || !is_collecting);
         self.collect_values(free, false);
+    }
+
+    /// Starts deleting the retired files whose pins have been released. Returns whether a deletion is in progress.
+    /// Called once per tick.
+    pub(super) fn delete_unpinned_files(&mut self) -> bool {
+        let (deletion, state) = (&mut self.reclaimer.deletion, self.member.state());
+        deletion.poll();
+        if deletion.running.is_none() && state.value_log().has_unpinned_files() {
+            let shared = self.inbox.shared.clone();
+            deletion
+                .start("delete", move || state.value_log().delete_unpinned(&|| !shared.is_serving(&state)));
+        }
+        deletion.running.is_some()
     }
 
     /// Whether a pass of value-log GC is still running.

@@ -37,8 +37,8 @@ enum Stage {
     Trimming,
     /// Value-log GC is retiring the segments.
     Collecting,
-    /// The retired segments are deleted or recycled once the published snapshot is replaced, which happens on every
-    /// tick.
+    /// The retired segments are being deleted or recycled. This starts once the published snapshot is replaced,
+    /// which happens on every tick.
     Deleting,
 }
 
@@ -65,6 +65,7 @@ where
         free: Option<u64>,
         is_short: bool,
         is_disk_exhausted: bool,
+        is_deleting: bool,
     ) -> Result<bool> {
         let is_collecting = self.is_collecting();
         if self.member.may_hold_history() {
@@ -94,11 +95,11 @@ where
                 Stage::Collecting
             }
             Stage::Collecting if !is_collecting => Stage::Deleting,
-            Stage::Deleting => {
+            Stage::Deleting if !is_deleting => {
                 self.member.state().value_log().remove_recycled();
                 Stage::Released
             }
-            stage @ (Stage::Trimming | Stage::Collecting) => stage,
+            stage @ (Stage::Trimming | Stage::Collecting | Stage::Deleting) => stage,
         };
         Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
     }

@@ -139,12 +139,13 @@ fn only_open_views_pin_the_value_log() {
         copy_budget: 0,
     };
     assert!(collect(&*memtable, options, &mut |_| Ok(()), &|| false).unwrap());
-    assert_eq!(values.gc_candidates(0, 0).unwrap().len(), 1);
+    assert!(values.has_retired_files() && !values.has_unpinned_files());
     assert_eq!(view.record_at(&row).unwrap().unwrap().value(), value);
 
     let _renewed = memtable.view().unwrap();
     drop(view);
-    assert!(values.gc_candidates(0, 0).unwrap().is_empty());
+    values.delete_unpinned(&|| false);
+    assert!(!values.has_retired_files() && values.gc_candidates(0, 0).unwrap().is_empty());
 }
 
 #[test]
