@@ -10,7 +10,7 @@ use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
-use crate::system::{lower_thread_priority, scale_to_memory, spawn};
+use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
 use ::leveldb::batch::{Batch as _, Writebatch};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
@@ -42,10 +42,11 @@ const WRITE_BUFFER_SIZE: usize = 16 << 20;
 /// Every cache miss reads and checksums one block, so small blocks make reads faster. The cost is a larger
 /// index, which is held in memory for each open table.
 pub(super) const BLOCK_SIZE: usize = 2 << 10;
-/// Maximum number of open tables.
-const MAX_OPEN_FILES: usize = 1000;
-/// The smallest `max_open_files` that LevelDB supports.
+/// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
+const MAX_OPEN_FILES: usize = 50_000;
+/// One table may be kept open per this many bytes of memory. The index of an open table takes about 32 KiB.
+const MEMORY_PER_OPEN_TABLE: usize = 512 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
 
@@ -778,11 +779,11 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
     retry
 }
 
-/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index.
+/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index. A read
+/// from a table that is not open has to load that index first, which makes it several times slower.
 fn max_open_tables() -> i32 {
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-    let tables = scale_to_memory(4 * MAX_OPEN_FILES).min(MAX_OPEN_FILES).min(files / 4).max(MIN_OPEN_FILES);
-    tables as i32
+    (memory_limit() / MEMORY_PER_OPEN_TABLE).min(files / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32
 }
 
 /// Returns a key that sorts after all rows, used to form an empty range.
