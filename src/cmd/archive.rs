@@ -229,6 +229,21 @@ impl<W: Write> ArchiveWriter<W> {
     }
 }
 
+/// The number of leading bytes that identify a compression format.
+const MAGIC_LEN: u64 = 4;
+
+/// Rejects an archive whose first bytes, `magic`, show that it is compressed.
+fn check_uncompressed(magic: &[u8]) -> Result<()> {
+    let program = match magic {
+        [0x1f, 0x8b, ..] => "gzip",
+        b"\x28\xb5\x2f\xfd" => "zstd",
+        b"\xfd7zX" => "xz",
+        _ => return Ok(()),
+    };
+    Err(Error::new(ErrorCode::Usage, format!("the archive is compressed with {program}"))
+        .hint(format!("decompress it first: {program} -dc FILE | catstore restore")))
+}
+
 /// Calls `visit` for each entry of an archive and returns the verified index.
 ///
 /// `visit` must read the value to the end and call [`EntryReader::verify`] before using it. `length` is the
@@ -236,27 +251,26 @@ impl<W: Write> ArchiveWriter<W> {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Corrupt`] if the archive is truncated, modified, or not a catstore backup, and any error from
-/// `visit`.
+/// [`ErrorCode::Corrupt`] if the archive is truncated, modified, or not a catstore backup, [`ErrorCode::Usage`] if
+/// it is compressed, and any error from `visit`.
 pub fn read_entries(
-    reader: impl Read,
+    mut reader: impl Read,
     length: Option<u64>,
     mut visit: impl FnMut(&ArchiveEntry, &mut EntryReader<'_>) -> Result<()>,
 ) -> Result<ArchiveIndex> {
     let tar_error =
         |error: io::Error| corrupt_archive(&format!("it is truncated or not a tar file: {error}"));
+    let mut magic = Vec::new();
+    reader.by_ref().take(MAGIC_LEN).read_to_end(&mut magic).map_err(tar_error)?;
+    check_uncompressed(&magic)?;
+    let reader = magic.as_slice().chain(reader);
     let (crc, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
     let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
     let mut found = ArchiveIndex::default();
     // While a collection is incomplete, this holds its key and the next expected part number.
     let mut unfinished: Option<(Vec<u8>, u64)> = None;
-    for (position, entry) in archive.entries().map_err(tar_error)?.enumerate() {
-        let mut entry = entry.map_err(|error| match position {
-            // The cause would quote the unreadable header.
-            0 => corrupt_archive("it is truncated or not a tar file")
-                .hint("if it is compressed, decompress it first: zcat FILE | catstore restore"),
-            _ => tar_error(error),
-        })?;
+    for entry in archive.entries().map_err(tar_error)? {
+        let mut entry = entry.map_err(tar_error)?;
         let (path, size) = (entry.path_bytes().into_owned(), entry.size());
         let name = text::escape(&path[..path.len().min(MAX_FILE_NAME_LEN)]);
         // A sparse entry could expand to an arbitrary size before its checksum is verified.
