@@ -27,8 +27,8 @@ const ROW_OVERHEAD: usize = 96;
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Number of values to prefetch ahead of the one being read.
 const PREFETCH_DEPTH: usize = 8;
-/// A round relocates this fraction of the live bytes and then scans the index again. Rounds grow with the data
-/// because scans do.
+/// Each round relocates 1/N of the live bytes and then rescans the index. A scan takes longer on a larger data set,
+/// so rounds must be larger to amortize its cost.
 const ROUNDS_PER_DATA_SET: u64 = 32;
 /// The minimum and maximum number of bytes that a round relocates.
 const MIN_ROUND_BYTES: u64 = 128 << 20;

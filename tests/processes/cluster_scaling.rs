@@ -18,7 +18,7 @@ fn rebalance_and_drain_move_slots_between_groups() {
     assert_eq!(slots(), [Some(16384), Some(0)], "a dry run moved slots");
     run(&["rebalance"]).assert_exit(0);
     assert_eq!(slots(), [Some(8192), Some(8192)]);
-    // `WAIT` depends on this.
+    // The Redis `WAIT` command needs to know the voters of every group.
     wait_until("a worker knows the voters of the other group", || {
         (first.get("/cluster").json()["groups"][1]["members"][0]["voter"] == true).then_some(())
     });

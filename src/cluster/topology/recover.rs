@@ -136,8 +136,10 @@ fn recovery_notes(
     }
     notes.push("the previous masters are removed; their data directories will be rejected".into());
     let next = topology.next_worker_index;
-    notes
-        .push(format!("the next new worker will receive index {next}, to avoid reusing an unreported index"));
+    notes.push(format!(
+        "the next new worker will receive index {next}; some indices are skipped in case the previous \
+         masters had already assigned them"
+    ));
     notes
 }
 

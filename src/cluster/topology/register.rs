@@ -49,9 +49,10 @@ impl Topology {
             let in_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
             if let Some(other) = named.filter(|other| !in_group(*other)) {
                 return reject(format!(
-                    "this is worker {index}, which is in group {group}, but worker {other} is not; restart \
-                     it without --clone or --replace, or use a different --data to start a new worker (to \
-                     remove group {group}, restart this worker and run `catstore drain --group {group}`)"
+                    "this node (worker {index}) is in group {group} but worker {other} is not; restart this \
+                     node without --clone or --replace, or use a different --data to start a new worker. If \
+                     group {group} was created by mistake, restart this node and run `catstore drain --group \
+                     {group}`"
                 ));
             }
             self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));

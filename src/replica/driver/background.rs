@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 
 /// Unless disk space is low, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;
-/// Value-log GC is considered behind once the log has released this fraction of the data size since the last pass
-/// began. It then runs without a pause and at normal priority, so that it keeps up with heavy writes.
+/// Value-log GC is considered to be behind once the segments that the Raft log has released since the last pass began
+/// exceed 1/N of the data size. It then runs without a pause and at normal priority, to keep up with heavy writes.
 const BACKLOG_DIVISOR: u64 = 16;
 /// Deleting this much data triggers a scan for garbage.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
