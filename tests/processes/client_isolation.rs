@@ -200,6 +200,12 @@ fn a_changed_token_applies_to_clients_that_are_blocked_or_not_reading() {
         .unwrap();
     blocked.send(&encode_command(&["BLPOP", "b/list", "0"])).unwrap();
     stalled.read().unwrap();
+    // If the token changed before the node read the command, the reply would be an ordinary `NOPERM`.
+    let mut admin = log_in(worker, ADMIN).unwrap();
+    wait_until("the client is blocked", || {
+        let Value::Bulk(info) = admin.call(&["INFO", "clients"]) else { panic!("INFO failed") };
+        String::from_utf8_lossy(&info).contains("blocked_clients:1").then_some(())
+    });
     let tokens = format!("admin {}\nread {} b/\n", ADMIN.secret, BYSTANDER.secret);
     std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
     wait_until("the token is read-only", || {

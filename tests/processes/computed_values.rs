@@ -2,7 +2,7 @@
 
 use crate::common::redis_client::{Redis, Value};
 use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::{Cluster, Rng, TestEnv, free_port, list_files};
+use crate::common::{Cluster, Rng, TestEnv, free_port, list_files, wait_until};
 use std::path::Path;
 
 const MIB: usize = 1 << 20;
@@ -50,7 +50,11 @@ fn computed_values_count_against_the_disk_reserve() {
     worker.put("incompressible", (0..MIB).map(|_| rng.below(256) as u8).collect::<Vec<_>>());
     let commands: Vec<String> = (0..400).map(|key| format!("BITOP NOT k{key} incompressible")).collect();
     let replies = Redis::connect(worker.port).unwrap().pipeline(&commands);
-    replies[399].assert_error("of disk space is free");
-    assert!(free_bytes(&disk.path) > 110 * MIB);
+    // Writes resume whenever log space is reclaimed, so the rejections are not necessarily the last replies.
+    let rejected: Vec<&Value> = replies.iter().filter(|reply| matches!(reply, Value::Error(_))).collect();
+    assert!(replies.len() - rejected.len() <= 64, "more values were stored than fit above the reserve");
+    rejected[0].assert_error("of disk space is free");
+    // A compaction uses part of the reserve temporarily.
+    wait_until("most of the reserve is free", || (free_bytes(&disk.path) > 110 * MIB).then_some(()));
     worker.assert_value("first", "1");
 }

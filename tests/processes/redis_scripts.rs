@@ -61,7 +61,12 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
     let recursion = "local t = {} t[1] = t \
         local function f() pcall(cjson.encode, t) return (('x'):gsub('.', f)) end return f()";
     redis.call(&["EVAL", recursion, "0"]).assert_error("ERR");
-    redis.call(&["EVAL_RO", recursion, "0"]).assert_error("stack overflow");
+    // On a busy machine, the script can run out of time before it runs out of stack.
+    wait_until("the recursion reaches the depth limit", || match redis.call(&["EVAL_RO", recursion, "0"]) {
+        Value::Error(error) if error.contains("must finish within") => None,
+        reply => Some(reply),
+    })
+    .assert_error("stack overflow");
     assert_eq!(redis.query("SET other 1").unwrap(), Value::ok());
 }
 
