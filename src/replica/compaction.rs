@@ -48,8 +48,14 @@ impl Tolerance {
 /// The result of [`run`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The index is within the tolerance, or has been compacted.
-    Done {
+    /// The index is within the tolerance.
+    Unneeded {
+        /// The estimated size of its live rows.
+        live_bytes: u64,
+    },
+    /// The index has been compacted. If another thread was scanning it, the replaced tables stay on disk until the
+    /// first flush after that scan.
+    Compacted {
         /// The estimated size of its live rows.
         live_bytes: u64,
     },
@@ -68,7 +74,7 @@ pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() 
     let usable = || state.disk_usage().filter(|usage| usage.pinned <= MAX_PINNED_BYTES && !cancelled());
     let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
     if usage.bytes <= tolerance.limit(0) {
-        return Ok(Outcome::Done { live_bytes: 0 });
+        return Ok(Outcome::Unneeded { live_bytes: 0 });
     }
     let (mut live_bytes, mut next) = (0, Some(Vec::new()));
     while let Some(from) = next {
@@ -79,7 +85,7 @@ pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() 
         (live_bytes, next) = (live_bytes + slice.bytes, slice.end);
     }
     if usage.bytes <= tolerance.limit(live_bytes) {
-        return Ok(Outcome::Done { live_bytes });
+        return Ok(Outcome::Unneeded { live_bytes });
     }
     let mut next = Some(Vec::new());
     while let Some(from) = next {
@@ -95,7 +101,7 @@ pub(super) fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() 
         }
         state.compact(&from, next.as_deref().unwrap_or(keys::END));
     }
-    Ok(Outcome::Done { live_bytes })
+    Ok(Outcome::Compacted { live_bytes })
 }
 
 /// Returns the size of the largest slice that can be compacted in the free space, or `None` if none can. A

@@ -63,6 +63,8 @@ pub(super) struct Reclaimer {
     index: Task<(Tolerance, Outcome)>,
     /// Whether the last compaction was abandoned for lack of disk space.
     lacks_space: bool,
+    /// Whether the tables that a compaction replaced may still be on disk.
+    may_have_obsolete_tables: bool,
 }
 
 /// Value-log GC runs when one of these changes.
@@ -223,7 +225,21 @@ where
         }
         let is_collecting = self.is_collecting();
         self.compact_index(has_space_for_gc_and_compaction(free) || !is_collecting);
+        if !is_collecting && !is_disk_exhausted {
+            self.remove_obsolete_tables();
+        }
         self.collect_values(free, false);
+    }
+
+    /// Makes LevelDB delete the tables that value-log GC was still scanning when a compaction replaced them. LevelDB
+    /// does so only after a flush, which might never happen on an idle replica.
+    fn remove_obsolete_tables(&mut self) {
+        let Reclaimer { monitor, may_have_obsolete_tables, .. } = &mut self.reclaimer;
+        if monitor.is_quiet() && std::mem::take(may_have_obsolete_tables) {
+            let state = self.member.state();
+            // A storage failure is latched, and the next write reports it.
+            spawn("flush", move || drop(state.flush()));
+        }
     }
 
     /// Starts deleting the retired files whose pins have been released. Returns whether a deletion is in progress.
@@ -322,16 +338,19 @@ where
 
     /// Starts a compaction of the index if one is due.
     fn compact_index(&mut self, may_start: bool) {
-        let Reclaimer { monitor, index, lacks_space, .. } = &mut self.reclaimer;
+        let Reclaimer { monitor, index, lacks_space, may_have_obsolete_tables, .. } = &mut self.reclaimer;
         if let Some((tolerance, outcome)) = index.poll() {
             match outcome {
-                Outcome::Done { live_bytes } => monitor.set_index_bytes(live_bytes),
+                Outcome::Unneeded { live_bytes } | Outcome::Compacted { live_bytes } => {
+                    monitor.set_index_bytes(live_bytes)
+                }
                 Outcome::Postponed | Outcome::NoSpace => monitor.request_compaction(tolerance),
             }
             if outcome == Outcome::NoSpace && !*lacks_space {
                 log::warn!("the disk is too full to compact the index; free about 100 MiB on it");
             }
             *lacks_space = outcome == Outcome::NoSpace;
+            *may_have_obsolete_tables |= matches!(outcome, Outcome::Compacted { .. });
         }
         // After the disk has filled up and clients have backed off, the free space stays just above the reserve.
         // That case is urgent too.
