@@ -88,12 +88,34 @@ struct Level {
 /// Searches for a serial order of `history` that explains every outcome. Keys may expire early only after
 /// `ttls_valid_until`.
 pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejection> {
-    // A wrong guess about expiry may not be contradicted until hundreds of operations later, which is too far to
-    // backtrack. The opposite guess then finds the order directly.
-    match search(history, ttls_valid_until, false) {
-        Err(Rejection::Inconclusive(_)) => search(history, ttls_valid_until, true),
-        verdict => verdict,
+    // A wrong guess may not be contradicted until hundreds of operations later, which is too far to backtrack. The
+    // remaining searches avoid the two common causes: operations that never returned, and expiry.
+    let verdict = search(history, ttls_valid_until, false);
+    if !matches!(verdict, Err(Rejection::Inconclusive(_))) {
+        return verdict;
     }
+    let constrained = with_estimated_returns(history);
+    if [false, true]
+        .into_iter()
+        .any(|prefers_expiry| search(&constrained, ttls_valid_until, prefers_expiry).is_ok())
+    {
+        return Ok(());
+    }
+    search(history, ttls_valid_until, true)
+}
+
+/// Gives each operation that never returned the earliest return time of the writes that executed after it. This
+/// only adds constraints, so an order that is valid for the result is also valid for `history`.
+fn with_estimated_returns(history: &[Operation]) -> Vec<Operation> {
+    // The hint of a read can come from a duplicate request that executed after the client had received the reply.
+    let is_write = |other: &&Operation| !other.transaction.is_read_only() && other.hint != u64::MAX;
+    let mut constrained = history.to_vec();
+    for operation in constrained.iter_mut().filter(|operation| operation.returned == u64::MAX) {
+        let later = history.iter().filter(is_write).filter(|other| other.hint > operation.hint);
+        let earliest = later.map(|other| other.returned).min();
+        operation.returned = earliest.unwrap_or(u64::MAX).max(operation.invoked);
+    }
+    constrained
 }
 
 fn search(history: &[Operation], ttls_valid_until: u64, prefers_expiry: bool) -> Result<(), Rejection> {
