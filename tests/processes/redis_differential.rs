@@ -26,7 +26,7 @@ const COMMANDS: &[&str] = &[
     "GETEX $key ?EX+$ttl|EXAT+$time|PERSIST",
     "GETRANGE|SUBSTR $key $index $index",
     "GETSET|SETNX $key $value",
-    // Redis rounds to a `long double`, whose precision depends on the CPU, so `float` never holds a large number.
+    // Keep the value of the key `float` small: Redis rounds to a `long double`, whose precision depends on the CPU.
     "INCRBYFLOAT float $float",
     "SET float 0|7|1.5|1e2|007|cat ?EX+$ttl",
     "MSET|MSETNX $key $value ?$key+$value ?$key+$value",

@@ -40,7 +40,10 @@ struct KeyState {
 
 /// The state of all keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Model([KeyState; KEY_COUNT], pub Collections);
+pub struct Model {
+    strings: [KeyState; KEY_COUNT],
+    pub collections: Collections,
+}
 
 /// The result of a check: `None` if a reply is impossible in the current state.
 pub type Check<T = ()> = Option<T>;
@@ -160,15 +163,15 @@ impl Model {
             let key = keys::key(number);
             transaction.keys().next().is_none() || transaction.keys().any(|accessed| *accessed == key)
         };
-        let is_due = |number: usize| self.0[number].expires().is_some_and(|expires| expires <= time);
-        let collections = self.1.expirable_keys(transaction, time).map(|number| KEY_COUNT + number);
+        let is_due = |number: usize| self.strings[number].expires().is_some_and(|expires| expires <= time);
+        let collections = self.collections.expirable_keys(transaction, time).map(|number| KEY_COUNT + number);
         (0..KEY_COUNT).filter(|number| is_due(*number) && is_accessed(*number)).chain(collections).collect()
     }
 
     pub fn expire(&mut self, number: usize) {
         match number.checked_sub(KEY_COUNT) {
-            Some(collection) => self.1.remove(collection),
-            None => drop(self.0[number].delete()),
+            Some(collection) => self.collections.remove(collection),
+            None => drop(self.strings[number].delete()),
         }
     }
 
@@ -188,8 +191,8 @@ impl Model {
     /// Describes the keys that `transaction` accesses.
     pub fn describe(&self, transaction: &Transaction) -> String {
         let state = |key: &Key| match keys::number(key) {
-            Some(number) => format!("{key:?} = {:?}", self.0[number]),
-            None => format!("{key:?} = {:?}", self.1.get(key)),
+            Some(number) => format!("{key:?} = {:?}", self.strings[number]),
+            None => format!("{key:?} = {:?}", self.collections.get(key)),
         };
         transaction.keys().map(state).collect::<Vec<_>>().join(", ")
     }
@@ -201,7 +204,7 @@ impl Model {
     }
 
     fn key(&mut self, key: &Key) -> &mut KeyState {
-        &mut self.0[keys::number(key).expect("clients use only known keys")]
+        &mut self.strings[keys::number(key).expect("clients use only known keys")]
     }
 
     fn check_transaction(&mut self, transaction: &Transaction, outcome: &Outcome, invoked: u64) -> Check {
@@ -221,7 +224,7 @@ impl Model {
         transaction.commands.iter().zip(replies).try_for_each(|(command, reply)| match (command, reply) {
             (Command::Script(_), _) => scripts::check(self, command, reply),
             _ if command.keys().first().is_some_and(|key| keys::collection_number(key).is_some()) => {
-                self.1.check(command, reply, invoked)
+                self.collections.check(command, reply, invoked)
             }
             (Command::String(command), _) => self.check_string_command(command, reply, invoked),
             (Command::Key(command), _) => self.check_key_command(command, reply, invoked),
@@ -233,7 +236,7 @@ impl Model {
                 flushed.for_each(|number| self.expire(number));
                 let flushed = (0..keys::COLLECTION_COUNT)
                     .filter(|number| slots.contains(keys::collection_slot(*number)));
-                flushed.for_each(|number| self.1.remove(number));
+                flushed.for_each(|number| self.collections.remove(number));
                 Some(())
             }
             _ => None,
@@ -364,7 +367,7 @@ impl Model {
     fn check_page(&mut self, query: &ListQuery, page: &Page) -> Check {
         ensure(page.entries.is_sorted_by(|first, second| first.key < second.key))?;
         (0..KEY_COUNT).try_for_each(|number| {
-            let (key, state) = (keys::key(number).into_blob(), &mut self.0[number]);
+            let (key, state) = (keys::key(number).into_blob(), &mut self.strings[number]);
             let entry = page.entries.iter().find(|entry| entry.key == key);
             let is_covered = page.slots.contains(keys::slot(number))
                 && query.after.as_ref().is_none_or(|after| key > *after)

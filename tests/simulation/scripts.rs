@@ -59,12 +59,13 @@ pub fn check(model: &mut Model, command: &Command, reply: &Reply) -> Check {
         model.set_string(&keys[1], values[0].clone());
         return ensure(returned == values.map(to_reply));
     }
-    let (queued, fields) = (model.1.get(&keys[0]).list.len(), model.1.get(&keys[1]).members.len());
+    let (queued, fields) =
+        (model.collections.get(&keys[0]).list.len(), model.collections.get(&keys[1]).members.len());
     let string = to_reply(model.string(&keys[2]));
     ensure(returned == [Reply::Integer(queued as i64), Reply::Integer(fields as i64), string])?;
     if let Program::Enqueue = program {
-        model.1.edit(&keys[0], |queue| queue.list.push_back(argument.clone()));
-        model.1.edit(&keys[1], |hash| hash.members.insert("last".into(), argument.clone()));
+        model.collections.edit(&keys[0], |queue| queue.list.push_back(argument.clone()));
+        model.collections.edit(&keys[1], |hash| hash.members.insert("last".into(), argument.clone()));
         model.set_string(&keys[2], Some(argument.clone()));
     }
     Some(())

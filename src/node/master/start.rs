@@ -148,7 +148,7 @@ fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -
         if Instant::now() > deadline && !is_alone {
             let timeout = Error::new(
                 ErrorCode::Unreachable,
-                "timed out waiting for the topology from the leading master",
+                "timed out waiting for the topology from the leader of the masters",
             )
             .hint("restart this master with the same options");
             return if is_joining { Err(timeout) } else { Ok(()) };
