@@ -107,7 +107,7 @@ def _key_table(results):
         + [_value(sizes, keys, "memory_per_key"), _with_spread(restart, keys, "seconds")]
         for keys in load.columns
     ]
-    header = ["Keys", "Loading, keys/s", "GET/s", "SET/s", "p99, ms", "Memory, MiB", "Memory per key, B"]
+    header = ["Keys", "Loading, keys/s", "GET/s", "SET/s", "p99 GET / SET, ms", "Memory, MiB", "Memory per key, B"]
     return _table([*header, "Restart, s"], rows, "bench-scale")
 
 
