@@ -66,7 +66,7 @@ def _cost_table(results):
     servers = ["catstore", "Redis", "Kvrocks", "etcd"]
     cases = results.headlines()
     rows = [[case.title, _pair(case, servers, "cpu_us"), _pair(case, servers, "p99_ms")] for case in cases]
-    return _table([" / ".join(servers), "Server CPU per request, µs", "p99 latency, ms"], rows)
+    return _table([" / ".join(servers), "Server CPU per request (µs)", "p99 latency (ms)"], rows)
 
 
 def _disk_table(results):
@@ -76,7 +76,7 @@ def _disk_table(results):
         + [_pair(case, servers, "p99_ms"), _pair(case, servers, "read_bytes", KIB)]
         for case in results.cases("disk")
     ]
-    return _table(["Requests/s", *servers, "Ratio", "p99, ms", "Disk reads per request, KiB"], rows)
+    return _table(["Requests/s", *servers, "Ratio", "p99 (ms)", "Disk reads per request (KiB)"], rows)
 
 
 def _file_table(results):
@@ -94,7 +94,7 @@ def _footprint_table(results):
         + [_with_spread(restart, server, "seconds")]
         for server in sizes.columns
     ]
-    return _table(["Server", "Memory when empty, MiB", "Memory per key, B", "Restart, s"], rows)
+    return _table(["Server", "Memory when empty (MiB)", "Memory per key (bytes)", "Restart time (s)"], rows)
 
 
 def _key_table(results):
@@ -107,8 +107,8 @@ def _key_table(results):
         + [_value(sizes, keys, "memory_per_key"), _with_spread(restart, keys, "seconds")]
         for keys in load.columns
     ]
-    header = ["Keys", "Loading, keys/s", "GET/s", "SET/s", "p99 GET / SET, ms", "Memory, MiB", "Memory per key, B"]
-    return _table([*header, "Restart, s"], rows, "bench-scale")
+    header = ["Keys", "Load rate (keys/s)", "GET/s", "SET/s", "p99 GET / SET (ms)", "Memory (MiB)"]
+    return _table([*header, "Memory per key (bytes)", "Restart time (s)"], rows, "bench-scale")
 
 
 def _group_table(results):

@@ -23,7 +23,7 @@ fn multi_key_reads_never_see_part_of_a_write() {
                 if round % 2 == 0 {
                     writer.query(&format!("DEL {}", keys.join(" "))).unwrap();
                 }
-                // A scan moves rows from the memtable to LevelDB while they are being read.
+                // Interleave scans, which take a different read path.
                 if round % 5 == 0 {
                     writer.query("SCAN 0").unwrap();
                 }

@@ -84,7 +84,7 @@ impl Pipeline {
                 _ => (u64::MAX, self.committed_parts(transaction, executions)),
             };
             let first = history.len();
-            for (part, outcome, hint) in parts {
+            for (part, outcome, sequence) in parts {
                 let shares_slot = |earlier: &Transaction| {
                     earlier.keys().any(|key| part.keys().any(|other| key.slot() == other.slot()))
                 };
@@ -98,7 +98,7 @@ impl Pipeline {
                     invoked: self.invoked,
                     returned,
                     predecessors,
-                    hint,
+                    sequence,
                 });
             }
             // A write with an unknown outcome may still be in flight while the pipeline continues.
@@ -112,7 +112,8 @@ impl Pipeline {
         !self.transactions.contains(&execution.transaction)
     }
 
-    /// Returns the parts of a completed transaction that must each be atomic, with their outcomes and hints.
+    /// Returns the parts of a completed transaction that must each be atomic, with their outcomes and sequence
+    /// numbers.
     fn atomic_parts(
         &self,
         transaction: &Transaction,
@@ -120,7 +121,7 @@ impl Pipeline {
         executions: &[Execution],
     ) -> Vec<(Transaction, Outcome, u64)> {
         let is_read = transaction.is_read_only();
-        let hint = |matches: &dyn Fn(&Execution) -> bool| {
+        let sequence_of = |matches: &dyn Fn(&Execution) -> bool| {
             let mut matching = executions.iter().filter(|execution| matches(execution));
             // The reply to a read comes from its last attempt, whereas a retried write takes effect on its
             // first execution.
@@ -131,7 +132,8 @@ impl Pipeline {
             };
             found.map(|execution| execution.sequence)
         };
-        let whole = hint(&|execution| execution.transaction == *transaction && execution.outcome == *outcome);
+        let whole =
+            sequence_of(&|execution| execution.transaction == *transaction && execution.outcome == *outcome);
         let may_be_split =
             self.was_split && transaction.atomicity == Atomicity::PerGroup && transaction.id.is_none();
         let (Outcome::Executed(replies), true, None) = (outcome, may_be_split, whole) else {
@@ -146,8 +148,8 @@ impl Pipeline {
             replies.push(reply);
         }
         let to_part = |(commands, replies): (Vec<Command>, Vec<Reply>)| {
-            let hint = hint(&|execution| execution.transaction.commands.contains(&commands[0]));
-            (Transaction::atomic(commands), Outcome::Executed(replies.into()), hint.unwrap_or(u64::MAX))
+            let sequence = sequence_of(&|execution| execution.transaction.commands.contains(&commands[0]));
+            (Transaction::atomic(commands), Outcome::Executed(replies.into()), sequence.unwrap_or(u64::MAX))
         };
         by_slot.into_values().map(to_part).collect()
     }

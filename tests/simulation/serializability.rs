@@ -26,8 +26,9 @@ pub struct Operation {
     pub returned: u64,
     /// The positions in the history of the operations that must come first because of pipeline order.
     pub predecessors: Vec<usize>,
-    /// Operations with a lower value are tried first.
-    pub hint: u64,
+    /// The order in which the simulator saw the operation execute, or `u64::MAX` if unknown. The search tries lower
+    /// values first.
+    pub sequence: u64,
 }
 
 /// Why a history was not accepted. Each variant describes where the longest valid prefix cannot be extended.
@@ -59,8 +60,8 @@ struct Search<'a> {
     history: &'a [Operation],
     /// Positions in the history, by invocation time.
     by_invocation: Vec<usize>,
-    /// The lowest hint in each suffix of `by_invocation`, including the empty one.
-    lowest_hints: Vec<u64>,
+    /// The lowest sequence number in each suffix of `by_invocation`, including the empty one.
+    lowest_sequences: Vec<u64>,
     is_done: Vec<bool>,
     /// From this time on, any key with a TTL may have expired.
     ttls_valid_until: u64,
@@ -76,7 +77,8 @@ struct Level {
     chosen: Option<usize>,
     /// The XOR of the hashes of all chosen operations.
     done_hash: u64,
-    /// The operations that may come next, sorted by hint. Each was invoked before any remaining operation returned.
+    /// The operations that may come next, sorted by sequence number. Each was invoked before any remaining
+    /// operation returned.
     candidates: Vec<usize>,
     /// The number of leading entries of [`Search::by_invocation`] that have been added to the candidates.
     admitted: usize,
@@ -107,11 +109,11 @@ pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejecti
 /// Gives each operation that never returned the earliest return time of the writes that executed after it. This
 /// only adds constraints, so an order that is valid for the result is also valid for `history`.
 fn with_estimated_returns(history: &[Operation]) -> Vec<Operation> {
-    // The hint of a read can come from a duplicate request that executed after the client had received the reply.
-    let is_write = |other: &&Operation| !other.transaction.is_read_only() && other.hint != u64::MAX;
+    // The sequence number of a read can come from a duplicate that executed after the client had received the reply.
+    let is_write = |other: &&Operation| !other.transaction.is_read_only() && other.sequence != u64::MAX;
     let mut constrained = history.to_vec();
     for operation in constrained.iter_mut().filter(|operation| operation.returned == u64::MAX) {
-        let later = history.iter().filter(is_write).filter(|other| other.hint > operation.hint);
+        let later = history.iter().filter(is_write).filter(|other| other.sequence > operation.sequence);
         let earliest = later.map(|other| other.returned).min();
         operation.returned = earliest.unwrap_or(u64::MAX).max(operation.invoked);
     }
@@ -121,14 +123,14 @@ fn with_estimated_returns(history: &[Operation]) -> Vec<Operation> {
 fn search(history: &[Operation], ttls_valid_until: u64, prefers_expiry: bool) -> Result<(), Rejection> {
     let mut by_invocation: Vec<usize> = (0..history.len()).collect();
     by_invocation.sort_by_key(|position| history[*position].invoked);
-    let mut lowest_hints = vec![u64::MAX; history.len() + 1];
+    let mut lowest_sequences = vec![u64::MAX; history.len() + 1];
     for (rank, position) in by_invocation.iter().enumerate().rev() {
-        lowest_hints[rank] = lowest_hints[rank + 1].min(history[*position].hint);
+        lowest_sequences[rank] = lowest_sequences[rank + 1].min(history[*position].sequence);
     }
     let mut search = Search {
         history,
         by_invocation,
-        lowest_hints,
+        lowest_sequences,
         is_done: vec![false; history.len()],
         ttls_valid_until,
         prefers_expiry,
@@ -182,11 +184,11 @@ impl Search<'_> {
             candidates.push(position);
             admitted += 1;
         }
-        // An operation that never returned can wait for those that were executed before it but are not candidates
-        // yet. If they never returned either, choosing it too early would not be noticed until the end of the history.
+        // Try an unanswered operation last if an operation that executed before it is not a candidate yet. If that
+        // one is also unanswered, the search would not detect the wrong order until the end of the history.
         candidates.sort_by_key(|position| {
-            let Operation { returned, hint, .. } = self.history[*position];
-            (returned == u64::MAX && hint > self.lowest_hints[admitted], hint)
+            let Operation { returned, sequence, .. } = self.history[*position];
+            (returned == u64::MAX && sequence > self.lowest_sequences[admitted], sequence)
         });
         let mut level =
             Level { state, chosen, done_hash, candidates, admitted, expanded: 0, moves: Vec::new() };
@@ -260,7 +262,7 @@ mod tests {
             invoked: times.0,
             returned: times.1,
             predecessors: Vec::new(),
-            hint: 0,
+            sequence: 0,
         }
     }
 
