@@ -58,7 +58,7 @@
 //!
 //! **The state** is written without fsync. LevelDB's own write-ahead logs cannot be used to recover it:
 //! LevelDB switches to a new log without syncing the old one, so a power loss can keep newer writes and lose
-//! older ones. Two rules apply, however the previous run ended:
+//! older ones. Two rules apply, regardless of how the previous run ended:
 //!
 //! 1. LevelDB's write-ahead logs are deleted before it is opened. The remaining tables hold a prefix of the
 //!    history, and the rest is replayed from the Raft log. A clean shutdown flushes first.

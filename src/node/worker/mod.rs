@@ -96,8 +96,8 @@ impl Worker {
         let removed = group.removed.iter().filter(|index| known().all(|member| member.index != **index));
         let removed = removed.map(|index| raft_id(*index)).collect();
         node.peers.set_members(addresses.collect(), removed);
-        // A promoted group adds no members until it has adopted its slots, because only the promoted replica
-        // knows that an adoption is pending.
+        // After a promotion, add no members until the group has applied the masters' slot assignment. Only the
+        // promoted replica knows that this step is pending.
         if let Ok(replica) = self.store.replica()
             && awaits_slots(&replica).is_ok_and(|awaits| !awaits)
         {
@@ -186,8 +186,8 @@ impl Worker {
     pub fn removal_error(&self, reason: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
         Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {reason}")).hint(format!(
-            "keep its data directory in case data is missing; to replace it, start a new worker with a \
-                 new --data: catstore worker PORT --master {masters} --clone IDX"
+            "keep its data directory, which may contain writes that the group lost; to replace the worker, \
+             start a new one with a new --data: catstore worker PORT --master {masters} --clone IDX"
         ))
     }
 }
