@@ -24,7 +24,8 @@ pub const SNIFF_LEN: usize = 4096;
 /// Credentials, used by clients and nodes alike.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct AuthArgs {
-    /// File of access tokens. A node accepts all of them; outgoing requests use the most privileged one
+    /// File of access tokens. Requests are sent with the most privileged one. When starting a node, these are also
+    /// the tokens that it accepts
     #[arg(long, value_name = "FILE", env = "CATSTORE_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
     /// Use TLS and trust the CA certificates in this PEM file

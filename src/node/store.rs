@@ -43,8 +43,8 @@ pub trait Lifecycle {
     fn open(&self) -> Result<bool>;
     /// Closes the store after finishing the accepted requests. Blocks.
     fn close(&self) -> Result<()>;
-    /// Tries to transfer leadership, blocking for up to `timeout`. Returns false if the replica is now
-    /// running as a follower.
+    /// Tries to transfer leadership, blocking for up to `timeout`. Returns `true` if this replica is still the
+    /// leader or the store is not open, and `false` otherwise.
     fn transfer_leadership(&self, timeout: Duration) -> bool;
     /// If the replica has failed, marks the store as failed and returns the error. Each failure is returned only
     /// once.

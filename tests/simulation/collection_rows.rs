@@ -76,9 +76,10 @@ pub fn events(
                 })
             }
             _ if !is_internal => None,
-            Some(_) => decode_member(row).map(|_| "members imported"),
+            Some(_) => decode_member(row).map(|_| "collection elements imported"),
             None if is_header => is_served(row).then_some("collection expired"),
-            None => (is_dropped(state, row) && is_served(row)).then_some("members deleted in the background"),
+            None => (is_dropped(state, row) && is_served(row))
+                .then_some("collection elements deleted in the background"),
         }
     };
     rows.changes.iter().filter_map(event).collect()

@@ -549,7 +549,7 @@ impl<M: SimMachine> Node<M> {
         let mut relocate = |values: Vec<gc::Relocation>| {
             sys.count("value relocated");
             if values.iter().any(|value| decode_member(&value.row).is_some()) {
-                sys.count("member value relocated");
+                sys.count("collection element relocated");
             }
             process.member.relocate(&values)
         };
