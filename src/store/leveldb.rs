@@ -45,7 +45,7 @@ pub(super) const BLOCK_SIZE: usize = 2 << 10;
 /// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
-/// One table may be kept open per this many bytes of memory. The index of an open table takes about 32 KiB.
+/// One table may be kept open per this many bytes of memory. Each open table holds its index block in memory.
 const MEMORY_PER_OPEN_TABLE: usize = 512 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
@@ -780,7 +780,7 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
 }
 
 /// Returns the limit on open tables, each of which takes a file descriptor and memory for its index. A read
-/// from a table that is not open has to load that index first, which makes it several times slower.
+/// from a table that is not open has to load that index first.
 fn max_open_tables() -> i32 {
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
     (memory_limit() / MEMORY_PER_OPEN_TABLE).min(files / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32

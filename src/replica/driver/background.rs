@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-/// Unless disk space is low, a background pass is followed by a pause this many times as long as the pass.
+/// Unless the work is urgent, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;
 /// Value-log GC is considered to be behind once the segments that the Raft log has released since the last pass began
 /// exceed 1/N of the data size. It then runs without a pause and at normal priority, to keep up with heavy writes.
