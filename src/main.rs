@@ -1,5 +1,8 @@
 //! The `catstore` binary: parses the command line, runs the command, and maps errors to exit codes.
 
+#[path = "store/seek_compaction.rs"]
+mod seek_compaction;
+
 use catstore::cmd::logging::{self, LogFormat};
 use catstore::cmd::{Cli, output};
 use catstore::error::{Error, ErrorCode};

@@ -1,4 +1,4 @@
-//! The LevelDB implementation of [`State`]. This is the only file that uses the `leveldb` crate.
+//! The LevelDB implementation of [`State`]. No other part of the library uses the `leveldb` crate.
 //!
 //! Every read verifies checksums. The first write error or detected corruption is latched, and the database
 //! is never written again. LevelDB itself latches only some errors, and data synced after a failed append may
