@@ -75,12 +75,12 @@ fn line(listed: &ListedKey) -> String {
 
 fn table(keys: &[ListedKey]) -> String {
     let row = |ListedKey { key, key_type, size, version, content_type, .. }: &ListedKey| {
-        let is_typed_string = *key_type == KeyType::String && !content_type.is_empty();
-        let content_type = if is_typed_string { content_type.as_str() } else { key_type.as_str() };
+        let has_content_type = *key_type == KeyType::String && !content_type.is_empty();
+        let content_type = if has_content_type { content_type.as_str() } else { "-" };
         let (key, content_type) = (text::escape(&key.0), text::escape(content_type.as_bytes()));
-        format!("{key}\t{}\t{version}\t{content_type}", text::format_bytes(*size))
+        format!("{key}\t{}\t{version}\t{key_type}\t{content_type}", text::format_bytes(*size))
     };
-    text::format_table("KEY\tSIZE\tVERSION\tTYPE", &[1, 2], keys.iter().map(row))
+    text::format_table("KEY\tSIZE\tVERSION\tTYPE\tCONTENT TYPE", &[1, 2], keys.iter().map(row))
 }
 
 /// Streams the keys as one JSON document, in bounded memory. If more keys remain, `after` holds the last key
@@ -135,6 +135,9 @@ mod tests {
     #[test]
     fn formats_keys_as_lines_and_tables() {
         assert_eq!(line(&listed(b"a\tb")), "a\\tb\t5\t7\tstring\n");
-        assert_eq!(table(&[listed(b"a")]), "KEY     SIZE  VERSION  TYPE\na    5 bytes        7  a/b\n");
+        assert_eq!(
+            table(&[listed(b"a")]),
+            "KEY     SIZE  VERSION  TYPE    CONTENT TYPE\na    5 bytes        7  string  a/b\n"
+        );
     }
 }
