@@ -162,9 +162,12 @@ impl PromoteArgs {
     pub fn run(self) -> Result<()> {
         let (index, client) = (self.index, self.client.connect()?);
         let plan = client.promote(index, false)?;
+        if plan.incarnation.is_none() {
+            output::eprint_line(data_loss_warning(&plan));
+        }
         if plan.incarnation.is_none() && !self.accept_data_loss {
-            let error = Error::new(ErrorCode::Conflict, data_loss_warning(&plan)).hint(format!(
-                "nothing was changed: restart a lost voter if possible (see `catstore status`), or run \
+            let error = Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
+                "restart a lost voter if possible (see `catstore status`), or run \
                  `catstore promote {index} --accept-data-loss`"
             ));
             if self.json {
@@ -174,9 +177,6 @@ impl PromoteArgs {
                 })?;
             }
             return Err(error);
-        }
-        if plan.incarnation.is_none() {
-            output::eprint_line(data_loss_warning(&plan));
         }
         let incarnation = client.promote(index, true)?.incarnation;
         // Report the data loss from the first reply, because the second request may have been a retry.
@@ -200,14 +200,14 @@ impl PromoteArgs {
     }
 }
 
-/// Describes the consequences of a promotion.
+/// Lists the consequences of a promotion, one per line.
 fn data_loss_warning(plan: &PromoteReply) -> String {
     let PromoteReply { group, index, data_loss, removed, .. } = plan;
-    let removals = removed.iter().map(|index| format!("; worker {index} will be removed permanently"));
-    let removals: String = removals.collect();
+    let removals = removed.iter().map(|index| format!("worker {index} will be removed permanently"));
+    let items = data_loss.split("; ").map(str::to_owned).chain(removals);
+    let items: String = items.map(|item| format!("\n  - {item}")).collect();
     format!(
-        "group {group} would restart from worker {index}'s replica, and acknowledged writes may be lost: \
-         {data_loss}{removals}"
+        "group {group} would restart from worker {index}'s replica, and acknowledged writes may be lost:{items}"
     )
 }
 
@@ -268,15 +268,17 @@ mod tests {
         let plan = PromoteReply {
             group: 0,
             index: 1,
-            data_loss: "its log ends at entry 7".into(),
+            data_loss: "its log ends at entry 7; later writes will be lost".into(),
             incarnation: None,
             removed: vec![0, 2],
         };
         assert_eq!(
             data_loss_warning(&plan),
-            "group 0 would restart from worker 1's replica, and acknowledged writes may be lost: \
-             its log ends at entry 7; worker 0 will be removed permanently; \
-             worker 2 will be removed permanently"
+            "group 0 would restart from worker 1's replica, and acknowledged writes may be lost:\n  \
+             - its log ends at entry 7\n  \
+             - later writes will be lost\n  \
+             - worker 0 will be removed permanently\n  \
+             - worker 2 will be removed permanently"
         );
     }
 }
