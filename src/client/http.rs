@@ -86,13 +86,21 @@ pub(super) struct AttemptError {
     pub retry_after: Duration,
     /// Whether the node failed to respond at all.
     pub no_response: bool,
+    /// Whether the node's host name could not be resolved. Implies `no_response`.
+    pub is_unresolved: bool,
     /// Whether retrying is forbidden, regardless of the error code.
     pub is_final: bool,
 }
 
 impl From<Error> for AttemptError {
     fn from(error: Error) -> AttemptError {
-        AttemptError { error, retry_after: Duration::ZERO, no_response: false, is_final: false }
+        AttemptError {
+            error,
+            retry_after: Duration::ZERO,
+            no_response: false,
+            is_unresolved: false,
+            is_final: false,
+        }
     }
 }
 
@@ -123,7 +131,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<NodeResponse, AttemptError> {
         // Resolve the name first, so that a DNS failure is not mistaken for a broken connection.
-        address.to_socket_addrs().map_err(|error| unreachable(address, error))?;
+        address.to_socket_addrs().map_err(|error| unresolved(address, error))?;
         let uri = format!("http://{address}{}", request.path);
         let mut builder = HttpRequest::builder().method(&request.method).uri(uri);
         for (name, value) in &request.headers {
@@ -325,6 +333,11 @@ fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: D
 fn unreachable(address: &str, cause: impl std::error::Error + Send + Sync + 'static) -> AttemptError {
     let error = Error::new(ErrorCode::Unreachable, format!("cannot connect to {address}")).cause(cause);
     AttemptError { no_response: true, ..error.into() }
+}
+
+fn unresolved(address: &str, cause: io::Error) -> AttemptError {
+    let error = Error::new(ErrorCode::Unreachable, format!("cannot resolve {address}")).cause(cause);
+    AttemptError { no_response: true, is_unresolved: true, ..error.into() }
 }
 
 /// Builds the error for a write that may have been applied.

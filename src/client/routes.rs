@@ -100,7 +100,7 @@ impl Client {
     pub(super) fn refresh_routes(&self, deadline: Instant) -> Result<()> {
         let mut nodes = self.candidates(Target::Any).addresses;
         nodes.extend_from_slice(&self.seeds);
-        let mut first_error = None;
+        let (mut first_error, mut dns_error) = (None, None);
         for node in nodes {
             let timeout = deadline.saturating_duration_since(Instant::now()).min(METADATA_TIMEOUT);
             if timeout.is_zero() {
@@ -114,13 +114,20 @@ impl Client {
                     }
                     return Ok(());
                 }
+                Err(failure) if failure.is_unresolved && self.seeds.contains(&node) => {
+                    dns_error = Some(failure.error)
+                }
                 Err(failure) if failure.no_response => log::debug!("{}", failure.error),
                 Err(failure) => first_error = first_error.or(Some(failure.error)),
             }
         }
         Err(first_error.unwrap_or_else(|| {
             let detail = format!("no node responded at {}", self.seeds.join(", "));
-            Error::new(ErrorCode::Unreachable, detail).hint(
+            let error = Error::new(ErrorCode::Unreachable, detail);
+            if let Some(cause) = dns_error {
+                return error.cause(cause).hint("check the host name, and that the node is running");
+            }
+            error.hint(
                 "start the node or select another with --master ADDR; to create a cluster, run `catstore master 3000`",
             )
         }))
