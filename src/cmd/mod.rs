@@ -38,7 +38,7 @@ pub mod token;
 pub mod verify;
 pub mod watch;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use logging::LogFormat;
 
@@ -159,7 +159,7 @@ impl Cli {
             // Parse again with the unmodified command, so that the help text also lists the environment variables
             // that were ignored above.
             Err(error) if error.kind() == ErrorKind::DisplayHelp => Cli::try_parse(),
-            Err(error) => Err(error),
+            Err(error) => Err(suggest_master_option(error)),
         }
     }
 
@@ -226,6 +226,28 @@ impl Cli {
             _ => false,
         }
     }
+}
+
+/// If `error` reports an option that other tools use to select a server, adds a tip about `--master`.
+fn suggest_master_option(mut error: clap::Error) -> clap::Error {
+    const SERVER_OPTIONS: [&str; 7] =
+        ["--address", "--endpoints", "--host", "--port", "--server", "--url", "-p"];
+    let is_server_option = matches!(
+        error.get(ContextKind::InvalidArg),
+        Some(ContextValue::String(option)) if SERVER_OPTIONS.contains(&option.as_str())
+    );
+    let subcommand =
+        std::env::args_os().nth(1).and_then(|name| Cli::command().find_subcommand(name).cloned());
+    // A worker also has `--master`, but there it does not select the address to listen on.
+    let is_client = subcommand.is_some_and(|command| {
+        command.get_name() != "worker" && command.get_arguments().any(|arg| arg.get_long() == Some("master"))
+    });
+    if error.kind() == ErrorKind::UnknownArgument && is_server_option && is_client {
+        let tip = "to select a node, use '--master HOST:PORT'";
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 #[cfg(test)]
