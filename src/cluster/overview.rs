@@ -94,6 +94,9 @@ pub struct MasterStatus {
     pub leader: Option<u32>,
     /// Migrations in progress, sorted by ID.
     pub migrations: Vec<MigrationStatus>,
+    /// Whether this master started so recently that a running worker may not have sent it a heartbeat yet.
+    #[serde(default)]
+    pub warming_up: bool,
 }
 
 /// The status of one master, as reported by any master.

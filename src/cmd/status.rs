@@ -9,7 +9,12 @@ use crate::cluster::topology::NodeEntry;
 use crate::cluster::view::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerReport, WorkerStatus};
 use crate::error::{Error, ErrorCode, Result};
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// Interval between requests to a master that is still waiting for the first heartbeats.
+const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for those heartbeats.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `catstore status`.
 #[derive(Debug, clap::Args)]
@@ -32,7 +37,12 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         if !self.watch {
-            let status = fetch(&client)?;
+            let mut status = fetch(&client)?;
+            let deadline = Instant::now() + WARM_UP_TIMEOUT;
+            while awaits_heartbeats(&status) && Instant::now() < deadline {
+                std::thread::sleep(WARM_UP_POLL_INTERVAL);
+                status = fetch(&client)?;
+            }
             let written = if self.json {
                 let mut document = json!(status);
                 document["master_voters"] = json!(status.voters);
@@ -53,6 +63,13 @@ impl Args {
             std::thread::sleep(Duration::from_secs(1));
         }
     }
+}
+
+/// Returns whether a worker may appear to be down only because the master has just started.
+fn awaits_heartbeats(status: &MasterStatus) -> bool {
+    let has_not_reported =
+        |worker: &WorkerStatus| worker.entry.removal_reason.is_none() && worker.report.is_none();
+    status.warming_up && status.workers.iter().any(has_not_reported)
 }
 
 /// Fails unless there is a group that owns slots and every such group is available.

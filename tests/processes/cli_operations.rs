@@ -104,6 +104,26 @@ fn status_check_fails_only_without_a_quorum() {
 }
 
 #[test]
+fn status_waits_for_the_first_heartbeats_after_a_master_restart() {
+    let mut cluster = Cluster::start();
+    cluster.worker.kill();
+    cluster.master.kill();
+    cluster.master.restart();
+    let status = cluster.run(&["status", "--json"]).assert_exit(0).json();
+    assert!(status["workers"][0]["alive"] == false && status["warming_up"] == false, "{status}");
+}
+
+#[test]
+fn client_commands_explain_mistakes_in_the_node_address() {
+    let cluster = Cluster::start();
+    let stderr = cluster.run(&["get", "A", "--port", "3000"]).assert_exit(2).stderr;
+    assert!(stderr.contains("use '--master HOST:PORT'"), "{stderr}");
+    // An empty label makes the lookup fail without a DNS query.
+    let stderr = cluster.run(&["get", "A", "--master", "no..such:3000"]).assert_exit(3).stderr;
+    assert!(stderr.contains("cannot resolve no..such:3000"), "{stderr}");
+}
+
+#[test]
 fn new_group_without_slots_explains_what_to_do() {
     let group = Group::start(3, &[]);
     let worker = group.env.worker(&group.master);

@@ -324,6 +324,7 @@ impl Master {
         let stats = self.store.replica().map(|replica| replica.stats()).unwrap_or_default();
         let reports = self.group_reports();
         let placement = planning::placement(&topology, &reports);
+        let warming_up = self.check_warmed_up().is_err();
         let heartbeats = self.heartbeats();
         let workers: Vec<WorkerStatus> = topology
             .workers
@@ -348,6 +349,7 @@ impl Master {
             leader: stats.leader,
             voters: stats.voters,
             outgoing_voters: stats.outgoing,
+            warming_up,
         }
     }
 }
