@@ -11,6 +11,10 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// An fsync that takes this long is logged. It is half of the shortest election timeout.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// A flat directory of files.
 pub trait Disk: Send + Sync {
@@ -87,7 +91,7 @@ impl Disk for SystemDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        fs::File::open(&self.0)?.sync_all()
+        log_if_slow(|| fs::File::open(&self.0)?.sync_all())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -141,8 +145,22 @@ impl DiskFile for fs::File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_data()
+        log_if_slow(|| self.sync_data())
     }
+}
+
+/// Runs `sync`, and logs a warning if it takes longer than [`SLOW_SYNC`].
+fn log_if_slow(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let started = Instant::now();
+    let result = sync();
+    let elapsed = started.elapsed();
+    if elapsed > SLOW_SYNC {
+        log::warn!(
+            "slow fsync: {} ms; this delays writes and can cause an election, so check the load on the disk",
+            elapsed.as_millis()
+        );
+    }
+    result
 }
 
 /// Builds the error "cannot `action` PATH" for the file `name`, or for the directory if `name` is empty.
