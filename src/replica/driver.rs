@@ -138,7 +138,15 @@ struct DriverHost<'a, M: StateMachine> {
 
 impl<M: StateMachine> Host for DriverHost<'_, M> {
     fn publish(&mut self, status: &Status) {
+        let previous = self.shared.status();
         self.shared.publish_status(status);
+        // Term 1 begins when the group is created, so its leader is not logged.
+        if let Some(leader) = index_of(status.leader)
+            && status.term > 1
+            && (status.term, status.leader) != (previous.term, previous.leader)
+        {
+            log::info!("member {leader} is the leader in term {}", status.term);
+        }
     }
 
     fn send(&mut self, messages: Vec<Message>) {
