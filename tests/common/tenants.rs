@@ -69,6 +69,23 @@ impl TenantCluster {
         TenantCluster::start_with(size, |_, spec| spec)
     }
 
+    /// Returns the Raft term of each worker.
+    pub fn terms(&self) -> Vec<u64> {
+        self.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
+    }
+
+    /// Asserts that there has been no election since [`TenantCluster::terms`] returned `before`, unless the disk
+    /// stalled. Other programs can delay an fsync for seconds, and the group is then expected to elect a new leader.
+    #[track_caller]
+    pub fn assert_no_election(&self, before: &[u64]) {
+        let terms = self.terms();
+        let disk_stalled = self.workers.iter().any(|worker| worker.log().contains("slow fsync"));
+        assert!(
+            terms == before || disk_stalled,
+            "an election changed the terms from {before:?} to {terms:?}"
+        );
+    }
+
     /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each worker.
     pub fn start_with(size: usize, adjust: impl Fn(usize, NodeSpec) -> NodeSpec) -> TenantCluster {
         let env = TestEnv::new();

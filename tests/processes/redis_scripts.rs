@@ -2,7 +2,7 @@
 //! cover the sandbox itself.
 
 use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{BYSTANDER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status};
+use crate::common::tenants::{BYSTANDER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
 use crate::common::{Cluster, Node, slot_counts, wait_until};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -78,8 +78,8 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
         assert_eq!(redis.call(&["AUTH", token.secret]), Value::ok());
         redis
     };
-    let term = || worker_status(&cluster.workers[0])["term"].as_u64().unwrap();
-    let (first_term, stopped, until) = (term(), AtomicUsize::new(0), Instant::now() + Duration::from_secs(6));
+    let (terms, stopped, until) =
+        (cluster.terms(), AtomicUsize::new(0), Instant::now() + Duration::from_secs(6));
     std::thread::scope(|scope| {
         for (token, command) in [(WRITER, "EVAL"), (PREFIX_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(20) {
             let (mut redis, stopped) = (log_in(token), &stopped);
@@ -114,7 +114,7 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
         }
     });
     assert!(stopped.into_inner() >= 4);
-    assert_eq!(term(), first_term);
+    cluster.assert_no_election(&terms);
 }
 
 #[test]

@@ -9,9 +9,7 @@ mod redis;
 
 use crate::common::cgroup::Cgroup;
 use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{
-    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER, worker_status,
-};
+use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
 use crate::common::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
 use std::collections::VecDeque;
 use std::net::TcpStream;
@@ -100,10 +98,7 @@ fn extreme_requests_do_not_disturb_the_group() {
         // Return freed memory to the system, as the allocator of a release build does.
         NodeSpec { cgroup_procs, ..spec }.env("MALLOC_MMAP_THRESHOLD_", "131072")
     });
-    let terms = |cluster: &TenantCluster| -> Vec<u64> {
-        cluster.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
-    };
-    let terms_before = terms(&cluster);
+    let terms_before = cluster.terms();
     let ports: &[u16] = &cluster.nodes().iter().map(|node| node.port).collect::<Vec<_>>();
 
     let end = Instant::now() + Duration::from_secs(seconds);
@@ -125,5 +120,5 @@ fn extreme_requests_do_not_disturb_the_group() {
         BYSTANDER.get(node, "/health").assert_status(200);
         assert_eq!(BYSTANDER.put(node, "/kv/b/last", b"x").status / 100, 2);
     }
-    assert_eq!(terms(&cluster), terms_before, "an election took place");
+    cluster.assert_no_election(&terms_before);
 }
