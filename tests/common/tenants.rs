@@ -71,7 +71,8 @@ impl TenantCluster {
 
     /// Returns the Raft term of each worker.
     pub fn terms(&self) -> Vec<u64> {
-        self.workers.iter().map(|worker| worker_status(worker)["term"].as_u64().unwrap()).collect()
+        let term = |worker| worker_status(worker)["term"].as_u64().expect("the status has a term");
+        self.workers.iter().map(term).collect()
     }
 
     /// Asserts that there has been no election since [`TenantCluster::terms`] returned `before`, unless the disk
