@@ -79,13 +79,14 @@ fn interrupted_put_file_resumes() {
     // With a single worker, the byte counter includes no traffic from other replicas.
     let group = Group::start(1, &[]);
     let (env, node) = (&group.env, &group.workers[0]);
-    let sent = random_file(env, "long", 64 * CHUNK_SIZE + 3);
+    let sent = random_file(env, "long", 96 * CHUNK_SIZE + 3);
     let sent_path = sent.display().to_string();
-    // Kill the upload once a few chunks are stored.
+    // An upload resumes at the first missing chunk. Chunks arrive out of order within a window of 16, so once 26 are
+    // stored, the first 10 are among them.
     let mut command = env.command(BINARY);
     command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.master.port.to_string());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    wait_until("several chunks are stored", || (stored_bytes(node) >= 6 * CHUNK_SIZE).then_some(()));
+    wait_until("26 chunks are stored", || (stored_bytes(node) >= 26 * CHUNK_SIZE).then_some(()));
     upload.kill().unwrap();
     upload.wait().unwrap();
     assert_eq!(node.value("long"), None, "an incomplete upload must not be visible");
@@ -95,6 +96,6 @@ fn interrupted_put_file_resumes() {
     let before = received();
     env.run_at(node, &["put-file", "long", &sent_path, "--resume"]).assert_exit(0);
     let resent = received() - before;
-    assert!(resent < 63 * CHUNK_SIZE, "{resent} bytes were sent again");
+    assert!(resent < 96 * CHUNK_SIZE, "{resent} bytes were sent again");
     node.assert_value("long", std::fs::read(&sent).unwrap());
 }
