@@ -2,7 +2,7 @@
 //!
 //! LevelDB compacts a table after about 100 reads have searched it without finding their key (a *seek
 //! compaction*). That threshold assumes a hard disk. With more keys than fit in the row cache, random reads keep
-//! LevelDB compacting constantly, which halves the throughput of both reads and writes. RocksDB removed the
+//! LevelDB compacting constantly, which takes CPU time and disk bandwidth from requests. RocksDB removed the
 //! feature, but LevelDB has no option to disable it.
 //!
 //! `build.rs` therefore passes `--wrap` to the linker, which redirects calls of `SYMBOL` to `__wrap_SYMBOL` and
