@@ -1,8 +1,12 @@
-//! Redirects two LevelDB functions to the wrappers in `src/store/seek_compaction.rs`.
+//! Redirects calls made by LevelDB and its bindings to the wrappers in `src/store/leveldb/hooks.rs`.
 
-/// `leveldb::Version::UpdateStats` and `leveldb::Version::RecordReadSample`.
-const WRAPPED_SYMBOLS: [&str; 2] =
-    ["_ZN7leveldb7Version11UpdateStatsERKNS0_8GetStatsE", "_ZN7leveldb7Version16RecordReadSampleENS_5SliceE"];
+const WRAPPED_SYMBOLS: [&str; 4] = [
+    "leveldb_open",
+    "pread",
+    // `leveldb::Version::UpdateStats` and `leveldb::Version::RecordReadSample`.
+    "_ZN7leveldb7Version11UpdateStatsERKNS0_8GetStatsE",
+    "_ZN7leveldb7Version16RecordReadSampleENS_5SliceE",
+];
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,7 +1,7 @@
 //! The `catstore` binary: parses the command line, runs the command, and maps errors to exit codes.
 
-#[path = "store/seek_compaction.rs"]
-mod seek_compaction;
+#[path = "store/leveldb/hooks.rs"]
+mod leveldb_hooks;
 
 use catstore::cmd::logging::{self, LogFormat};
 use catstore::cmd::{Cli, output};

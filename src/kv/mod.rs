@@ -65,6 +65,7 @@ mod watch;
 
 pub use crate::cluster::view::Condition;
 pub use crate::store::clock::wall_clock_ms;
+pub use crate::store::prefetch::Prefetch;
 pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, CollectionMeta, Meta, ValueType, checksum};
 pub use batch::Batch;
 pub use blocking::Wait;

@@ -81,6 +81,7 @@ struct Snapshot {
     open_connections: u64,
     forwarded_requests: u64,
     forwarded_requests_in_flight: u64,
+    disk_waits: u64,
     request_body_bytes: u64,
     body_bytes_held: u64,
     watchers: u64,
@@ -104,6 +105,7 @@ impl Snapshot {
             open_connections: node.metrics.connections.load(Relaxed),
             forwarded_requests: router.forwards,
             forwarded_requests_in_flight: router.pending_forwards as u64,
+            disk_waits: router.disk_waits,
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
             body_bytes_held: node.request_memory.held() as u64,
             watchers: router.watchers as u64,
@@ -152,6 +154,7 @@ impl Collector for Snapshot {
         self.encode_routes(encoder)?;
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
+            ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
             (
                 "catstore_request_body_bytes",
                 "Bytes received in HTTP request bodies.",

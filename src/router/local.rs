@@ -39,9 +39,29 @@ impl Router {
         try_read().unwrap_or_default()
     }
 
+    /// Prefetches the keys of `request`, if that is due and [`Router::read_now`] is likely to serve it. Deducts the
+    /// time spent from `timeout`.
+    pub(super) async fn prefetch_for_read_now(&self, request: &Request, timeout: &mut Duration) {
+        if !request.stale
+            && starts_with_read(request)
+            && self.should_prefetch()
+            && let Some(Ok(replica)) = self.host.replica()
+            && replica.has_lease()
+        {
+            let started = Instant::now();
+            Box::pin(self.prefetch(&replica, request, *timeout)).await;
+            *timeout = timeout.saturating_sub(started.elapsed());
+        }
+    }
+
     /// Executes a prefix of `request`. This node must be the leader, unless the request allows stale reads.
     pub(super) async fn execute_locally(&self, mut request: Request, deadline: Instant) -> Result<Response> {
         let replica = self.replica()?;
+        // Blocking commands must be queued in the order in which they arrive.
+        if self.should_prefetch() && request.as_blocking().is_none() {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            Box::pin(self.prefetch(&replica, &request, timeout)).await;
+        }
         let mut response = Response::default();
         // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
         if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {

@@ -27,6 +27,7 @@ mod leases;
 mod local;
 mod merge;
 mod pipeline;
+mod prefetch;
 mod pubsub;
 mod remote;
 mod request_ids;
@@ -73,6 +74,8 @@ pub const MAX_PENDING_FORWARDS: usize = 2048;
 const MAX_LISTS: usize = 4;
 /// Maximum number of concurrent reads on the blocking pool, on a node with plenty of memory.
 const MAX_LARGE_READS: usize = 4;
+/// Maximum number of requests that wait for the disk on the blocking pool, on a node with plenty of memory.
+const MAX_PREFETCHES: usize = 16;
 /// The number of threads for read-only scripts, on a node with plenty of memory.
 const SCRIPT_THREADS: usize = 2;
 /// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`Config::replies`].
@@ -158,6 +161,8 @@ impl Options {
 pub struct Stats {
     /// Requests sent to other nodes so far.
     pub forwards: u64,
+    /// Requests so far that had to wait while their keys were prefetched from the disk.
+    pub disk_waits: u64,
     /// Requests that are waiting for another node or for a leader.
     pub pending_forwards: usize,
     /// Requests that are waiting for the local replica to commit them.
@@ -180,6 +185,7 @@ pub struct Router {
     /// serving a listing cannot deadlock.
     pages: FairSemaphore,
     large_reads: FairSemaphore,
+    prefetches: FairSemaphore,
     script_threads: script_threads::ScriptThreads,
     unbuffered_reads: FairSemaphore,
     leases: Mutex<leases::Leases>,
@@ -188,6 +194,7 @@ pub struct Router {
     pubsub: pubsub::PubSub,
     watches: watch::Watches,
     forwards: AtomicU64,
+    disk_waits: AtomicU64,
     submitting: AtomicU64,
 }
 
@@ -206,6 +213,7 @@ impl Router {
             lists: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
             pages: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
             large_reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)),
+            prefetches: FairSemaphore::new(scale_to_memory(MAX_PREFETCHES)),
             script_threads: script_threads::ScriptThreads::new(scale_to_memory(SCRIPT_THREADS)),
             unbuffered_reads: FairSemaphore::new(MAX_UNBUFFERED_READS),
             leases: Mutex::default(),
@@ -214,6 +222,7 @@ impl Router {
             pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),
             forwards: AtomicU64::new(0),
+            disk_waits: AtomicU64::new(0),
             submitting: AtomicU64::new(0),
         })
     }
@@ -227,6 +236,7 @@ impl Router {
     pub fn stats(&self) -> Stats {
         Stats {
             forwards: self.forwards.load(Ordering::Relaxed),
+            disk_waits: self.disk_waits.load(Ordering::Relaxed),
             pending_forwards: self.pending_forwards.held(),
             submitting: self.submitting.load(Ordering::Relaxed),
             watchers: self.watches.count(),

@@ -32,7 +32,7 @@ pub struct Pipeline<'a> {
 }
 
 impl Router {
-    /// Executes one transaction. A short read at the leader completes without waiting.
+    /// Executes one transaction. A short read at the leader completes without waiting if its data is in memory.
     ///
     /// # Errors
     ///
@@ -159,6 +159,7 @@ impl Pipeline<'_> {
             // connections.
             tokio::task::yield_now().await;
         } else if self.options.group.is_none() {
+            self.router.prefetch_for_read_now(&self.request, &mut self.options.timeout).await;
             let results = self.router.read_now(&self.request);
             if !results.is_empty() {
                 self.request.transactions.drain(..results.len());

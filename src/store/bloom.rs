@@ -1,7 +1,7 @@
 //! An in-memory Bloom filter over all rows of one LevelDB.
 //!
-//! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB supports
-//! per-table filters, but the bindings do not expose them, and they would not cover its memtable.
+//! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB's own
+//! filters avoid reading blocks, but it would still search its memtable and the index of one table per level.
 //!
 //! The filter grows by adding layers (Almeida et al., "Scalable Bloom Filters", 2007).
 

@@ -3,7 +3,7 @@
 //! Production uses [`SystemDisk`]. The simulator substitutes a disk that injects I/O errors and loses, tears
 //! and reorders unsynced writes.
 
-use super::fs_util;
+use super::{fs_util, page_cache};
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -122,6 +122,10 @@ impl DiskFile for fs::File {
     fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
         let (start, end) = (bytes.len(), bytes.len() + length);
         bytes.reserve_exact(length);
+        if page_cache::is_probing() {
+            bytes.resize(end, 0);
+            return Ok(page_cache::read_cached(self, &mut bytes[start..], offset)?);
+        }
         while bytes.len() < end {
             let from = offset + (bytes.len() - start) as u64;
             match rustix::io::pread(self, rustix::buffer::spare_capacity(bytes), from) {

@@ -3,11 +3,13 @@
 //! Every read verifies checksums. The first write error or detected corruption is latched, and the database
 //! is never written again. LevelDB itself latches only some errors, and data synced after a failed append may
 //! be unreadable later.
+//!
+//! The `catstore` binary also changes some of LevelDB's behavior at link time; see `leveldb/hooks.rs`.
 
 use super::bloom::BloomFilter;
 use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
-use super::{fs_util, keys};
+use super::{fs_util, keys, page_cache};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::clock::now_ms;
 use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
@@ -45,8 +47,9 @@ pub(super) const BLOCK_SIZE: usize = 2 << 10;
 /// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
-/// One table may be kept open per this many bytes of memory. Each open table holds its index block in memory.
-const MEMORY_PER_OPEN_TABLE: usize = 512 << 10;
+/// One table may be kept open per this many bytes of memory. Each open table holds its index and filter blocks in
+/// memory: about 60 KiB, or up to 200 KiB if its rows are tiny.
+const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
 
@@ -87,8 +90,9 @@ unsafe extern "C" {
 }
 
 /// Stops LevelDB from memory-mapping its first 1000 tables. With mmap, a bad sector or a truncated table
-/// kills the process with `SIGBUS`; with `pread`, it is reported as an error.
-fn disable_mmap() {
+/// kills the process with `SIGBUS`; with `pread`, it is reported as an error. Must be called before any
+/// LevelDB options are created.
+pub fn disable_mmap() {
     static ONCE: Once = Once::new();
     // SAFETY: the call sets a global that LevelDB reads once, when the first options are created. Only this
     // file creates options, always after this call, and `Once` blocks concurrent callers until it is done.
@@ -517,7 +521,9 @@ impl State for LevelDbState {
         if self.filter.is_definitely_absent(row) {
             return Ok(None);
         }
-        match self.cache.get_value_or_guard(&InlineKey::from_slice(row), None) {
+        // Another thread may be reading the same row from the disk, and a probe must not wait for it.
+        let timeout = page_cache::is_probing().then_some(Duration::ZERO);
+        match self.cache.get_value_or_guard(&InlineKey::from_slice(row), timeout) {
             GuardResult::Value(value) => Ok(Some(value)),
             GuardResult::Timeout => self.read(row, None),
             GuardResult::Guard(guard) => {
@@ -672,8 +678,8 @@ impl View for LevelDbView {
 
 /// File extensions of LevelDB tables.
 const TABLE_EXTENSIONS: &[&str] = &["ldb", "sst"];
-/// A table's footer consists of two block handles, padding, and [`TABLE_MAGIC`].
-const FOOTER_SIZE: usize = 48;
+/// The size of a table's footer in bytes. It consists of two block handles, padding, and a magic number.
+pub const FOOTER_SIZE: usize = 48;
 const TABLE_MAGIC: [u8; 8] = 0xdb47_7524_8b80_fb57_u64.to_le_bytes();
 
 /// Lists the files in `dir` that have one of `extensions`, oldest first.
@@ -712,14 +718,14 @@ fn prepare_for_open(dir: &Path) -> Result<()> {
     let tables = files_with(dir, TABLE_EXTENSIONS).map_err(read_error)?;
     // Ignore read errors here: LevelDB detects them itself.
     match tables.iter().find(|table| !has_valid_footer(table).unwrap_or(true)) {
-        Some(table) => Err(fs_util::corruption_error(table, "the table footer has an invalid index handle")),
+        Some(table) => Err(fs_util::corruption_error(table, "the table footer has an invalid block handle")),
         None => Ok(()),
     }
 }
 
-/// Checks that a table's index block ends where the footer begins.
+/// Checks that a table ends with its metaindex block, its index block and its footer, with no gaps between them.
 ///
-/// No checksum covers the footer, and LevelDB allocates whatever index size it specifies, so a flipped bit
+/// No checksum covers the footer, and LevelDB allocates whatever block sizes it specifies, so a flipped bit
 /// could exhaust memory. A file without the magic number passes: a crash can leave an incomplete table, and
 /// LevelDB reports it if the table is needed.
 fn has_valid_footer(table: &Path) -> io::Result<bool> {
@@ -728,9 +734,12 @@ fn has_valid_footer(table: &Path) -> io::Result<bool> {
     file.read_exact_at(&mut footer, footer_offset)?;
     // The handles are (offset, size) varints, which postcard encodes the same way. Every block is followed by
     // a five-byte trailer.
-    let handles = postcard::take_from_bytes::<[u64; 4]>(&footer);
-    let end = handles.ok().and_then(|([.., offset, size], _)| offset.checked_add(size)?.checked_add(5));
-    Ok(!footer.ends_with(&TABLE_MAGIC) || end == Some(footer_offset))
+    let end = |(offset, size): (u64, u64)| offset.checked_add(size)?.checked_add(5);
+    let is_valid =
+        postcard::take_from_bytes::<[(u64, u64); 2]>(&footer).is_ok_and(|([metaindex, index], _)| {
+            end(metaindex) == Some(index.0) && end(index) == Some(footer_offset)
+        });
+    Ok(is_valid || !footer.ends_with(&TABLE_MAGIC))
 }
 
 /// Calls into the bindings and returns LevelDB's message on failure. The bindings panic if the message is not
@@ -779,8 +788,8 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
     retry
 }
 
-/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index. A read
-/// from a table that is not open has to load that index first.
+/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index and filter. A
+/// read from a table that is not open has to load them first.
 fn max_open_tables() -> i32 {
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
     (memory_limit() / MEMORY_PER_OPEN_TABLE).min(files / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32
@@ -942,7 +951,11 @@ mod tests {
             fs::write(&table, corrupted).unwrap();
             let read = LevelDbState::open(&path, false, &leveldb_context()).and_then(|state| state.get(b"a"));
             match read {
-                Ok(value) => assert_eq!(value, Some(vec![1; 5000]), "bit {bit}"),
+                Ok(value) => {
+                    assert_eq!(value, Some(vec![1; 5000]), "bit {bit}");
+                    // The footer starts with the handle of the metaindex block, which locates the filter.
+                    assert!(bit / 8 >= intact.len() - FOOTER_SIZE + 3, "bit {bit} was not detected");
+                }
                 Err(error) => {
                     assert_eq!(error.code(), ErrorCode::Corrupt, "bit {bit}: {error}");
                     rejected += 1;

@@ -41,7 +41,8 @@
 //!   committed, it applies them as one unsynced [`state::Batch`] that contains the records, the counters, and
 //!   the applied index and term.
 //! - **Read**: lookups and scans run on the caller's thread, usually on a point-in-time [`state::View`] that
-//!   merges the [`memtable`] with LevelDB. Large values take a second read, from the value log.
+//!   merges the [`memtable`] with LevelDB. Large values take a second read, from the value log. Callers that must
+//!   not wait for the disk [`prefetch`] their keys first.
 //! - **Snapshot**: the leader reads a point-in-time [`state::View`]. The follower fills a
 //!   [`state::GenerationBuilder`] next to its live generation, then switches to it with one log frame.
 //!
@@ -126,6 +127,8 @@ pub mod keys;
 pub mod leveldb;
 pub mod log;
 pub mod memtable;
+pub mod page_cache;
+pub mod prefetch;
 pub mod record;
 pub mod state;
 #[cfg(test)]

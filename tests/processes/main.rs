@@ -28,6 +28,7 @@ mod clone_under_load;
 mod close_and_open;
 mod cluster_scaling;
 mod cluster_status;
+mod cold_reads;
 mod command_line;
 mod computed_values;
 mod connection_limits;
