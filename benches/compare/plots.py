@@ -111,6 +111,8 @@ def _scale(results):
     colors = {"GET": "#56b4e9", "SET": "#0072b2"}
     for name, color in colors.items():
         _line(throughput, _by_column(results.case("keys", name)), color=color, label=name)
+        cold = results.case("keys", f"{name}, cold")
+        _line(throughput, _by_column(cold), color=color, linestyle="--", label=cold.title)
     _line(memory, _by_column(results.case("keys", "Memory per key"), "memory"), scale=MIB, color=COLORS["catstore"])
     key_counts = {count: EngFormatter(sep="")(count) for count in _by_column(results.case("keys", "Load"))}
     _finish(throughput, "Requests/s by key count", key_counts)

@@ -1,5 +1,6 @@
 """Fills in the placeholders of page.md, which have the form `{{name}}`."""
 
+import functools
 import re
 import sys
 from pathlib import Path
@@ -98,17 +99,26 @@ def _footprint_table(results):
 
 
 def _key_table(results):
-    load, get, put, sizes, restart = (
-        results.case("keys", title) for title in ("Load", "GET", "SET", "Memory per key", "Restart time")
-    )
-    rows = [
-        [f"{int(keys):,}", _value(load, keys, "rate"), _throughput(get, keys), _throughput(put, keys)]
-        + [" / ".join(_value(case, keys, "p99_ms") for case in (get, put)), _value(sizes, keys, "memory", MIB)]
-        + [_value(sizes, keys, "memory_per_key"), _with_spread(restart, keys, "seconds")]
-        for keys in load.columns
-    ]
-    header = ["Keys", "Load rate (keys/s)", "GET/s", "SET/s", "p99 GET / SET (ms)", "Memory (MiB)"]
-    return _table([*header, "Memory per key (bytes)", "Restart time (s)"], rows, "bench-scale")
+    load, sizes, restart = (results.case("keys", title) for title in ("Load", "Memory per key", "Restart time"))
+    warm, cold = ([results.case("keys", name + suffix) for name in ("GET", "SET")] for suffix in ("", ", cold"))
+
+    def both(field):
+        return lambda keys: " / ".join(_value(case, keys, field) for case in warm)
+
+    cells = {
+        "Load rate (keys/s)": lambda keys: _value(load, keys, "rate"),
+        **{f"{case.title} (requests/s)": functools.partial(_throughput, case) for case in warm + cold},
+        "CPU per GET / SET (µs)": both("cpu_us"),
+        "p99 GET / SET (ms)": both("p99_ms"),
+        "Disk reads per GET / cold GET (KiB)": lambda keys: " / ".join(
+            _value(case, keys, "read_bytes", KIB) for case in (warm[0], cold[0])
+        ),
+        "Memory (MiB)": lambda keys: _value(sizes, keys, "memory", MIB),
+        "Memory per key (bytes)": lambda keys: _value(sizes, keys, "memory_per_key"),
+        "Restart time (s)": lambda keys: _with_spread(restart, keys, "seconds"),
+    }
+    rows = [[title, *map(cell, load.columns)] for title, cell in cells.items()] if load.columns else []
+    return _table(["Keys", *(f"{int(keys):,}" for keys in load.columns)], rows, "bench-scale")
 
 
 def _group_table(results):

@@ -114,10 +114,14 @@ class Runner(contextlib.ExitStack):
                     self.failed = True
         self.record(title, cause, samples)
 
-    def compare(self, title, cause, contenders, duration=1):
-        """Measures each `(server, workload)` pair. `duration` is a multiplier for the default measurement time."""
+    def compare(self, title, cause, contenders, duration=1, before=None):
+        """Measures each `(server, workload)` pair. `duration` is a multiplier for the default measurement time.
+
+        If `before` is set, it is called with the server before each round.
+        """
         seconds = duration * self.settings.seconds
-        self.rounds(title, cause, {server.name: Throughput(server, load, seconds) for server, load in contenders})
+        measurements = {server.name: Throughput(server, load, seconds, before) for server, load in contenders}
+        self.rounds(title, cause, measurements)
 
     def record(self, title, cause, samples):
         """Adds columns to a case and saves the section."""
@@ -143,8 +147,8 @@ class Throughput:
     the throughput of the previous run.
     """
 
-    def __init__(self, server, workload, seconds):
-        self.server, self.workload, self.seconds = server, workload, seconds
+    def __init__(self, server, workload, seconds, before):
+        self.server, self.workload, self.seconds, self.before = server, workload, seconds, before
         self.rate = None
 
     def _run(self, seconds):
@@ -169,6 +173,8 @@ class Throughput:
         if self.rate is None:
             self._warm_up()
         server = self.server
+        if self.before:
+            self.before(server)
         cpu, read = server.total(Process.cpu_seconds), server.total(Process.read_bytes)
         outcome = self._run(self.seconds)
         # Work that the server deferred counts toward its CPU time.

@@ -187,7 +187,7 @@ def footprint(runner):
 
 
 def keys(runner):
-    """A single worker with a data set that grows to 30 million keys."""
+    """A single worker with a data set that grows to 30 million keys, with a full and an empty page cache."""
     catstore, loaded = runner.start(Catstore), 0
     empty_bytes = catstore.total(Process.memory_bytes)
     for count in runner.settings.key_counts:
@@ -195,11 +195,14 @@ def keys(runner):
         server.load(data, first=loaded)
         runner.record("Load", None, {server.name: [{"rate": (count - loaded) / (time.monotonic() - started)}]})
         loaded = count
-        server.settle(timeout=15)
+        # Once it is idle, a worker scans its index for garbage, which takes about a second per million keys.
+        time.sleep(5 * runner.settings.seconds)
+        server.settle(timeout=120)
         if resp.call(server.port, "DBSIZE") != count:
             raise Failure(f"DBSIZE is not {count}")
-        for name in "GET", "SET":
-            runner.compare(name, None, get_or_set(name, data, [server]), duration=2)
+        for suffix, before in ("", Catstore.fill_page_cache), (", cold", Catstore.evict_page_cache):
+            for name in "GET", "SET":
+                runner.compare(name + suffix, None, get_or_set(name, data, [server]), duration=2, before=before)
         runner.record("Memory per key", None, {server.name: [_footprint(server, empty_bytes, data)]})
     runner.rounds("Restart time", None, {server.name: lambda: _restart(server, data, runner.settings.keys // 4)})
 

@@ -1,6 +1,7 @@
 """The servers under test. Each records the options that it was started with, for the report."""
 
 import base64
+import contextlib
 import copy
 import functools
 import http.client
@@ -134,6 +135,25 @@ class Server:
             if used - before < 1.5 * TICK_SECONDS:
                 break
         os.sync()
+
+    def _open_files(self):
+        for path in self.directory.rglob("*"):
+            # A compaction may have removed a file since it was listed.
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
+                yield file
+
+    def fill_page_cache(self):
+        """Reads all of the server's files. Some virtual machines evict idle pages even if memory is free."""
+        buffer = bytearray(MIB)
+        for file in self._open_files():
+            while file.readinto(buffer):
+                pass
+
+    def evict_page_cache(self):
+        """Removes the server's files from the page cache."""
+        os.sync()
+        for file in self._open_files():
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def crash_and_restart(self, key):
         """Kills and restarts the last process. Returns the number of seconds until `key` is readable again."""
