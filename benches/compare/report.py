@@ -102,17 +102,17 @@ def _key_table(results):
     load, sizes, restart = (results.case("keys", title) for title in ("Load", "Memory per key", "Restart time"))
     warm, cold = ([results.case("keys", name + suffix) for name in ("GET", "SET")] for suffix in ("", ", cold"))
 
-    def both(field):
-        return lambda keys: " / ".join(_value(case, keys, field) for case in warm)
+    def pair(cases, field, unit=1):
+        return lambda keys: " / ".join(_value(case, keys, field, unit) for case in cases)
 
     cells = {
         "Load rate (keys/s)": lambda keys: _value(load, keys, "rate"),
         **{f"{case.title} (requests/s)": functools.partial(_throughput, case) for case in warm + cold},
-        "CPU per GET / SET (µs)": both("cpu_us"),
-        "p99 GET / SET (ms)": both("p99_ms"),
-        "Disk reads per GET / cold GET (KiB)": lambda keys: " / ".join(
-            _value(case, keys, "read_bytes", KIB) for case in (warm[0], cold[0])
-        ),
+        "CPU per GET / SET (µs)": pair(warm, "cpu_us"),
+        "CPU per GET / SET, cold (µs)": pair(cold, "cpu_us"),
+        "p99 GET / SET (ms)": pair(warm, "p99_ms"),
+        "p99 GET / SET, cold (ms)": pair(cold, "p99_ms"),
+        "Disk reads per GET / SET, cold (KiB)": pair(cold, "read_bytes", KIB),
         "Memory (MiB)": lambda keys: _value(sizes, keys, "memory", MIB),
         "Memory per key (bytes)": lambda keys: _value(sizes, keys, "memory_per_key"),
         "Restart time (s)": lambda keys: _with_spread(restart, keys, "seconds"),
