@@ -9,15 +9,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The parts of the run that are compared, as fractions of its duration.
-const MIDDLE: Range<f64> = 0.35..0.6;
+const MIDDLE: Range<f64> = 0.1..0.6;
 const END: Range<f64> = 0.75..1.0;
+/// The percentile of the samples that is compared. A node uses more memory and descriptors while it is the leader, so
+/// a median would depend on how long it led in each part.
+const PERCENTILE: usize = 90;
 
 /// A quantity that must level off. Its value at the end of the run must not exceed `factor` times its value in the
 /// middle, plus `slack`.
 struct Resource {
     name: &'static str,
-    /// The percentile of the samples that is compared.
-    percentile: usize,
     factor: f64,
     slack: f64,
     /// Whether a restart would hide a leak. If so, only nodes that are never killed are checked.
@@ -27,9 +28,9 @@ struct Resource {
 /// Memory usage excludes mapped files. Disk usage follows a sawtooth pattern, and its peaks can differ by one log
 /// segment (64 MiB).
 const RESOURCES: [Resource; 3] = [
-    Resource { name: "memory_mib", percentile: 50, factor: 1.1, slack: 8.0, resets_on_restart: true },
-    Resource { name: "descriptors", percentile: 50, factor: 1.1, slack: 10.0, resets_on_restart: true },
-    Resource { name: "disk_mib", percentile: 90, factor: 1.1, slack: 64.0, resets_on_restart: false },
+    Resource { name: "memory_mib", factor: 1.1, slack: 8.0, resets_on_restart: true },
+    Resource { name: "descriptors", factor: 1.1, slack: 10.0, resets_on_restart: true },
+    Resource { name: "disk_mib", factor: 1.1, slack: 64.0, resets_on_restart: false },
 ];
 
 /// The samples of one node.
@@ -104,7 +105,7 @@ impl Monitor {
                         node.samples.iter().filter(|(at, _)| part.contains(&at.div_duration_f64(duration)));
                     let mut values: Vec<f64> = samples.map(|(_, values)| values[column]).collect();
                     values.sort_by(f64::total_cmp);
-                    values.get(values.len() * resource.percentile / 100).copied().unwrap_or(f64::NAN)
+                    values.get(values.len() * PERCENTILE / 100).copied().unwrap_or(f64::NAN)
                 });
                 let (name, limit) =
                     (format!("{} {}", node.name, resource.name), middle * resource.factor + resource.slack);
