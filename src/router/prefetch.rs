@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 const SAMPLE_INTERVAL: u64 = 32;
 /// After a miss, and after it starts, a thread prefetches for this many consecutive requests.
 const REQUESTS_AFTER_MISS: u64 = 1024;
-/// How often a request yields before it waits on the blocking pool. On a busy thread, one turn each is usually
-/// enough to read the row and the value, and is much cheaper than a thread handoff. A forwarded request is polled twice
-/// in its first turn.
+/// How often a request yields before it waits on the blocking pool, which costs much more CPU time. It usually needs
+/// one yield for the row and one for the value. A forwarded request needs another, because its first yield returns
+/// immediately.
 const MAX_YIELDS: usize = 3;
 /// A request runs after this long, or after a quarter of its timeout, even if its keys have not been loaded.
 const MAX_WAIT: Duration = Duration::from_millis(500);
