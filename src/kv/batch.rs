@@ -34,7 +34,7 @@ pub struct Batch<'a> {
     payload: Vec<u8>,
     has_effects: bool,
     work_bytes: u64,
-    /// Set by a transaction that requires a log entry of its own.
+    /// Set by a transaction that requires a separate log entry.
     sealed: bool,
     storage_failure: Option<Error>,
     /// The messages that the last transaction published.

@@ -93,7 +93,7 @@ impl Command {
             || matches!(self, Command::Upload(UploadCommand::PutChunk { .. } | UploadCommand::Abort { .. }))
     }
 
-    /// Whether the command needs a log entry of its own.
+    /// Whether the command needs a separate log entry.
     pub fn is_exclusive(&self) -> bool {
         match self {
             Command::Keyspace(command) => !command.is_read(),

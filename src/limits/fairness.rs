@@ -1,7 +1,7 @@
 //! Divides a node's resources among tenants, so that one tenant's load cannot starve another.
 //!
 //! A [`Quota`] is for resources that are held for a long time; it rejects requests that exceed the limit. A
-//! [`FairSemaphore`] is for queues: a tenant's excess requests wait in a queue of their own instead of ahead of
+//! [`FairSemaphore`] is for queues: a tenant's excess requests wait in a separate queue instead of ahead of
 //! other tenants' requests.
 
 use crate::access::Tenant;

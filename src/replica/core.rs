@@ -427,7 +427,7 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// Returns whether this member is the leader and has applied an entry of its own term, and thus all earlier
+    /// Returns whether this member is the leader and has applied an entry of the current term, and thus all earlier
     /// entries.
     pub fn has_caught_up(&self) -> bool {
         self.is_leader() && self.applied.1 == self.node.raft.term

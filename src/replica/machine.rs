@@ -79,7 +79,7 @@ pub struct RequestClass {
     pub flow: u64,
     /// The approximate size of the request in memory.
     pub bytes: usize,
-    /// Whether the request needs a batch of its own.
+    /// Whether the request needs a separate batch.
     pub exclusive: bool,
     /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their
     /// flow.

@@ -1,7 +1,7 @@
 //! Executes requests on this node's own replica.
 //!
 //! Reads run on a snapshot: on the calling thread if they are small, and otherwise on the blocking pool. Read-only
-//! scripts have [threads of their own](super::script_threads). Everything else is submitted to the replica, which
+//! scripts have [dedicated threads](super::script_threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
 use super::dispatcher::result_size;

@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Prefetching doubles the cost of a lookup in memory. While nothing misses the caches, a thread therefore does it
+/// Prefetching repeats lookups that are served from memory. While nothing misses the caches, a thread therefore does it
 /// for only one request in this many.
 const SAMPLE_INTERVAL: u64 = 32;
 /// After a miss, and after it starts, a thread prefetches for this many consecutive requests.

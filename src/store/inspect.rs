@@ -214,7 +214,7 @@ pub(crate) fn verify_value(
     Ok(())
 }
 
-/// Reads the rows of a collection. Rows in the index space have no checksum of their own, but listing them
+/// Reads the rows of a collection. Rows in the index space have no separate checksum, but listing them
 /// verifies the LevelDB blocks that hold them.
 fn verify_members(
     slot: u16,

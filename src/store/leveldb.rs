@@ -48,7 +48,7 @@ pub(super) const BLOCK_SIZE: usize = 2 << 10;
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
 /// One table may be kept open per this many bytes of memory. Each open table holds its index and filter blocks in
-/// memory: about 60 KiB, or up to 200 KiB if its rows are tiny.
+/// memory. The filter takes 10 bits per row.
 const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
@@ -94,8 +94,8 @@ unsafe extern "C" {
 /// LevelDB options are created.
 pub fn disable_mmap() {
     static ONCE: Once = Once::new();
-    // SAFETY: the call sets a global that LevelDB reads once, when the first options are created. Only this
-    // file creates options, always after this call, and `Once` blocks concurrent callers until it is done.
+    // SAFETY: the call sets a global that LevelDB reads once, when the first options are created. This
+    // crate creates options only after this call, and `Once` blocks concurrent callers until it is done.
     ONCE.call_once(|| unsafe { limit_mapped_tables(0) });
 }
 

@@ -7,9 +7,9 @@ use super::state::View;
 use super::{keys, page_cache, record};
 use std::time::Instant;
 
-/// The maximum number of keys to prefetch for one request. Each takes about 10 µs of CPU time.
+/// The maximum number of keys to prefetch for one request. It bounds the work done on a network thread.
 const MAX_KEYS: usize = 256;
-/// Larger values are not prefetched, because reading them twice would cost more than it saves.
+/// Larger values are not prefetched, because a prefetched value is copied and checksummed twice.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 /// The maximum total size of the values to prefetch for one request.
 const MAX_TOTAL_BYTES: usize = 1 << 20;

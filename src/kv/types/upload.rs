@@ -1,6 +1,6 @@
 //! Chunked uploads, which store a value that is too large for one transaction.
 //!
-//! Each chunk is an ordinary write with a row of its own, so large values are replicated, migrated and
+//! Each chunk is an ordinary write to a separate row, so large values are replicated, migrated and
 //! verified like small ones. One row per upload tracks its progress, and the last command turns the chunks
 //! into the value of a key.
 

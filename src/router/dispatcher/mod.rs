@@ -414,7 +414,7 @@ impl Dispatcher {
                     Some((_, portion)) => portion.push(index),
                     None => portions.push((group, Portion::from_elem(index, 1))),
                 },
-                // The assumption contradicts the mapping of this round, so the part needs a round of its own.
+                // The assumption contradicts the mapping of this round, so the part needs a separate round.
                 Placement::Assumed(group) => {
                     if portions.is_empty() {
                         portions.push((group, Portion::from_elem(index, 1)));
