@@ -167,7 +167,7 @@ fn read_part(
         // A stale read uses the clock of the snapshot, so no key expires during the backup.
         let (request, mut response) = (Request { stale: true, ..request }, Response::default());
         // The size of a page is bounded, so no time limit is applied. A slow machine must not make the read fail.
-        super::read(snapshot, &request, &mut response, 0, 0, ReadBudget::Large, &|| 0)?;
+        super::read(snapshot, &request, &mut response, 0, ReadBudget::Large, &|| 0)?;
         match response.into_reply()? {
             Reply::Bytes(data) => Ok(data),
             _ => Err(Error::new(ErrorCode::Internal, "cannot read a collection for a backup")),

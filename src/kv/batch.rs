@@ -16,7 +16,7 @@ use super::{
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
-    BatchContext, Callers, DiskAdmission, Effort, Evaluator, Proposal, Ticket, begin_payload,
+    BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
 };
 use crate::store::keys;
 use std::borrow::Cow;
@@ -51,7 +51,7 @@ impl<'a> Batch<'a> {
         context: BatchContext<'a>,
     ) -> Batch<'a> {
         let mut state = GroupState::of(environment.applied);
-        state.counters.set_clock(environment.now);
+        state.counters.set_time(GroupTime { clock: environment.now, wall_offset: environment.wall_offset });
         Batch {
             payload: begin_payload(entry::FORMAT, environment.now, 0),
             environment,

@@ -17,6 +17,10 @@ use crate::store::keys::{self, RowRange};
 /// single scan rather than one lookup each, and a client can drop millions of them with one command.
 const MEMBERS_PER_STEP_ROW: u32 = 4;
 
+/// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
+/// implausibly long downtime.
+const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
+
 /// Executes [`super::InternalCommand::Cleanup`].
 pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let mut more = txn.expire_keys()?;
@@ -36,7 +40,16 @@ impl Txn<'_> {
     pub fn expire_keys(&mut self) -> Result<bool, Failure> {
         let (first, end) = keys::expiries_until(self.now());
         let from = self.environment.expiry_cursor.clamp(&first[..], &end[..]);
-        let rows = self.scan_keys(from, &end, self.config().step_rows)?;
+        let rows = match self.counters().expiring {
+            0 => Vec::new(),
+            _ => self.scan_keys(from, &end, self.config().step_rows)?,
+        };
+        // Entries since the cursor last moved may have left tombstones, which the next scan should not have to skip.
+        let is_cursor_behind =
+            self.counters().expiring > 0 && *from < *keys::expiry(self.logged_clock(), &[]);
+        if rows.is_empty() && !is_cursor_behind && !self.must_log_clock() {
+            return Ok(false);
+        }
         // Later transactions can still write keys that expire in the current millisecond.
         let mut cursor = keys::expiry(self.now(), &[]);
         let mut more = false;
@@ -50,6 +63,21 @@ impl Txn<'_> {
         // This also forces a log entry, which records the clock.
         self.push_instruction(Instruction::AdvanceExpiryCursor(cursor.into()));
         Ok(more)
+    }
+
+    /// Whether the current time has to be logged even if nothing else changes.
+    fn must_log_clock(&self) -> bool {
+        let interval = if self.migrations().active_outgoing().is_some() {
+            // The target converts expiry times using the source's logged clock.
+            0
+        } else if self.counters().sessions > 0 {
+            // A longer gap would be treated as downtime, and the session clock would not advance.
+            sessions::MAX_CLOCK_STEP_MS / 2
+        } else {
+            MAX_UNLOGGED_MS
+        };
+        self.now() - self.logged_clock() >= interval
+            || self.wall_clock_offset() != self.environment.applied.counters.wall_offset
     }
 
     fn expire_key(&mut self, row: &[u8]) -> Result<(), Failure> {

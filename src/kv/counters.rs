@@ -4,6 +4,7 @@ use super::{Failure, Txn};
 use crate::access::Tenant;
 use crate::cluster::slots::{DATABASE_COUNT, SlotTable};
 use crate::error::{Error, ErrorCode, Result};
+use crate::replica::GroupTime;
 use crate::store::keys;
 use crate::store::state::{State, try_scan};
 use foldhash::HashMap;
@@ -33,14 +34,19 @@ pub struct Counters {
     pub unreferenced: u64,
     /// The approximate total size of the unreferenced chunks, in bytes.
     pub unreferenced_bytes: u64,
-    /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it never jumps.
+    /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it skips downtime.
     pub session_clock: u64,
+    /// See [`GroupTime::wall_offset`].
+    pub wall_offset: i64,
 }
 
 impl Counters {
-    /// Encodes the fields in order, as little-endian u64. The store reads the first two at startup.
+    /// Encodes the fields in order, as little-endian 64-bit integers. The store reads the first two at startup.
     pub fn encode(&self) -> Vec<u8> {
-        { *self }.fields().map(|field| field.to_le_bytes()).concat()
+        let mut row = Vec::with_capacity(size_of::<Counters>());
+        { *self }.unsigned_fields().into_iter().for_each(|field| row.extend(field.to_le_bytes()));
+        row.extend(self.wall_offset.to_le_bytes());
+        row
     }
 
     /// Decodes the counters row.
@@ -49,23 +55,24 @@ impl Counters {
     ///
     /// [`ErrorCode::Corrupt`] if it has the wrong length.
     pub fn decode(row: &[u8]) -> Result<Counters> {
-        let mut counters = Counters::default();
-        let fields = counters.fields();
-        if row.len() != 8 * fields.len() {
-            return Err(Error::new(ErrorCode::Corrupt, "the counters row is not 88 bytes long"));
-        }
-        for (field, bytes) in fields.into_iter().zip(row.as_chunks().0) {
+        let ([unsigned @ .., wall_offset], true) = (row.as_chunks().0, row.len() == size_of::<Counters>())
+        else {
+            return Err(Error::new(ErrorCode::Corrupt, "the counters row has the wrong length"));
+        };
+        let mut counters = Counters { wall_offset: i64::from_le_bytes(*wall_offset), ..Counters::default() };
+        for (field, bytes) in counters.unsigned_fields().into_iter().zip(unsigned) {
             *field = u64::from_le_bytes(*bytes);
         }
         Ok(counters)
     }
 
-    /// Sets the group clock, and advances the session clock by the same amount unless the group clock jumped.
-    pub(super) fn set_clock(&mut self, clock: u64) {
-        let elapsed = clock.saturating_sub(std::mem::replace(&mut self.clock, clock));
+    /// Sets the group clock, and advances the session clock by the same amount unless the group was down.
+    pub(super) fn set_time(&mut self, time: GroupTime) {
+        let elapsed = time.clock.saturating_sub(self.clock);
         if elapsed <= super::sessions::MAX_CLOCK_STEP_MS {
             self.session_clock += elapsed;
         }
+        (self.clock, self.wall_offset) = (time.clock, time.wall_offset);
     }
 
     pub(super) fn remove_unreferenced(&mut self, sequences: u64, bytes: u64) {
@@ -73,7 +80,7 @@ impl Counters {
         self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
     }
 
-    fn fields(&mut self) -> [&mut u64; 11] {
+    fn unsigned_fields(&mut self) -> [&mut u64; 11] {
         let Counters {
             index,
             term,
@@ -86,6 +93,7 @@ impl Counters {
             unreferenced,
             unreferenced_bytes,
             session_clock,
+            wall_offset: _,
         } = self;
         [
             index,

@@ -16,8 +16,8 @@ use crate::cluster::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
-    Applied, BatchContext, DigestInstruction, Effect, Payload, Position, RequestClass, StateMachine, Ticket,
-    parse_payload,
+    Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
+    StateMachine, Ticket, parse_payload,
 };
 use crate::store::state::{self, State, View};
 use crate::store::value_log::ValuePointer;
@@ -27,12 +27,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-/// How often cleanup runs while there are keys or uploads that can expire, in milliseconds. Each run also logs the
-/// group clock.
+/// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
-/// How often cleanup runs while only sessions can expire. With a much longer interval, each step would be treated
-/// as a clock jump, and the session clock would not advance.
-const SESSION_CLEANUP_INTERVAL_MS: u64 = super::sessions::MAX_CLOCK_STEP_MS / 2;
 
 /// Returns the rows of a new group that owns `slots`.
 ///
@@ -180,13 +176,8 @@ impl StateMachine for Keyspace {
         Position { index: self.applied.counters.index, term: self.applied.counters.term }
     }
 
-    fn clock(&self) -> u64 {
-        self.applied.counters.clock
-    }
-
-    fn uses_clock(&self) -> bool {
-        let Counters { expiring, sessions, unreferenced, .. } = self.applied.counters;
-        expiring > 0 || sessions > 0 || unreferenced > 0 || self.applied.migrations.active_id().is_some()
+    fn time(&self) -> GroupTime {
+        GroupTime { clock: self.applied.counters.clock, wall_offset: self.applied.counters.wall_offset }
     }
 
     fn classify(request: &Request) -> RequestClass {
@@ -209,9 +200,8 @@ impl StateMachine for Keyspace {
         let environment = Environment {
             view,
             applied: &self.applied,
-            // The clock may move backwards to the correct time only while nothing depends on it.
-            now: if self.uses_clock() { context.clock.max(self.clock()) } else { context.clock },
-            wall_clock: context.wall_clock,
+            now: context.time.clock.max(self.applied.counters.clock),
+            wall_offset: context.time.wall_offset,
             stale: false,
             expiry_cursor: &self.expiry_cursor,
             saw_unlogged_expiry: Cell::new(false),
@@ -261,9 +251,9 @@ impl StateMachine for Keyspace {
         if cleared || slots_changed || !was_frozen && self.applied.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
-        // Reset the cursor if it may have skipped rows of slots that are now served, or may be ahead of the clock.
+        // Reset the cursor if it may have skipped rows of slots that are now served.
         let unfrozen = was_frozen && !self.applied.migrations.has_frozen_slots();
-        if slots_changed || unfrozen || self.clock() < before.clock {
+        if slots_changed || unfrozen {
             self.expiry_cursor = Blob::default();
         }
         (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
@@ -276,17 +266,8 @@ impl StateMachine for Keyspace {
     }
 
     fn due(&self, clock: u64) -> Option<Request> {
-        let Counters { expiring, sessions, unreferenced, .. } = self.applied.counters;
-        // The target of a migration converts expiry times using the source's logged clock.
-        let interval =
-            if expiring > 0 || unreferenced > 0 || self.applied.migrations.active_outgoing().is_some() {
-                CLEANUP_INTERVAL_MS
-            } else if sessions > 0 {
-                SESSION_CLEANUP_INTERVAL_MS
-            } else {
-                return None;
-            };
-        let is_due = self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= interval;
+        let is_due =
+            self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= CLEANUP_INTERVAL_MS;
         // A promoted group may hold rows of slots that it no longer owns.
         (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
     }

@@ -42,8 +42,8 @@ pub enum ReadProgress {
 }
 
 /// Runs the transactions of `request` that do not have a result in `response` yet, and appends their results.
-/// `clock` is the current time on the group clock. A stale read ignores both `clock` and `wall_clock`. `elapsed_us`
-/// returns the number of microseconds since the call began, and is used to enforce the time limits.
+/// `clock` is the current time on the group clock. A stale read ignores it. `elapsed_us` returns
+/// the number of microseconds since the call began, and is used to enforce the time limits.
 ///
 /// # Errors
 ///
@@ -53,7 +53,6 @@ pub fn read(
     request: &Request,
     response: &mut Response,
     clock: u64,
-    wall_clock: u64,
     budget: ReadBudget,
     elapsed_us: &dyn Fn() -> u64,
 ) -> Result<ReadProgress> {
@@ -64,7 +63,7 @@ pub fn read(
         view: &*snapshot.view,
         applied,
         now,
-        wall_clock: if request.stale { now } else { wall_clock },
+        wall_offset: applied.counters.wall_offset,
         stale: request.stale,
         expiry_cursor: &[],
         saw_unlogged_expiry: Cell::new(false),

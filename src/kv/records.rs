@@ -434,7 +434,7 @@ impl Txn<'_> {
         body: Body,
         change: Change,
     ) -> Result<u64, Failure> {
-        (meta.version, meta.modified) = (self.next_version(), self.now());
+        (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
         if let Some(old) = entry.stored_meta().filter(|old| old.chunks != meta.chunks) {
             self.release_chunks(entry.slot, old)?;
         }

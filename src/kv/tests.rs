@@ -13,7 +13,8 @@ use crate::cluster::slots::SlotTable;
 use crate::codec::Blob;
 use crate::error::{ErrorCode, Result};
 use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, Payload, Position, StateMachine as _,
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, Position,
+    StateMachine as _,
 };
 use crate::store::data_dir::FreeSpace;
 use crate::store::doubles::{MemoryGenerations, SimDisk};
@@ -63,7 +64,8 @@ impl Group {
 
     fn evaluate_on(&mut self, view: &dyn View, request: &Request, effort: Effort) -> Option<Response> {
         let (term, clock, space) = (self.term, self.clock, self.space);
-        let context = BatchContext { term, clock, wall_clock: clock, space, elapsed_us: &|| 0 };
+        let context =
+            BatchContext { term, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
         let mut batch = self.machine.begin_batch(view, context);
         let response = batch.evaluate(request, effort);
         let proposal = batch.finish().unwrap();
@@ -114,10 +116,7 @@ impl Group {
 
     fn read(&self, command: impl Into<Command>, budget: ReadBudget) -> (ReadProgress, Response) {
         let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
-        (
-            read(&self.snapshot(), &request, &mut response, self.clock, self.clock, budget, &|| 0).unwrap(),
-            response,
-        )
+        (read(&self.snapshot(), &request, &mut response, self.clock, budget, &|| 0).unwrap(), response)
     }
 
     fn value(&mut self, name: &str) -> Option<Vec<u8>> {
@@ -367,6 +366,19 @@ fn expiry_is_reported_only_once_it_is_logged() {
 }
 
 #[test]
+fn idle_group_logs_its_clock_once_an_hour() {
+    let mut group = Group::new();
+    group.run(set_expiring("tomorrow", 24 * 3600 * 1000));
+    group.clean_up_after(1000);
+    let mut entries_after = |seconds| {
+        let before = group.machine.position().index;
+        (0..seconds).for_each(|_| assert_eq!(group.clean_up_after(1000), 1));
+        group.machine.position().index - before
+    };
+    assert_eq!([entries_after(3599), entries_after(1), entries_after(100)], [0, 1, 0]);
+}
+
+#[test]
 fn cleanup_is_bounded_and_skips_frozen_slots() {
     let mut group = Group::with_config(Config { step_rows: 10, ..Config::default() });
     let slot = key("{frozen}").slot();
@@ -475,7 +487,7 @@ fn pinned_chunks_outlive_their_key() {
     assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0), "only the slots row is left");
 
     let (request, mut response) = (pipeline([Transaction::single(get("{a}2"))]), Response::default());
-    read(&old_snapshot, &request, &mut response, group.clock, group.clock, ReadBudget::Small, &|| 0).unwrap();
+    read(&old_snapshot, &request, &mut response, group.clock, ReadBudget::Small, &|| 0).unwrap();
     assert!(matches!(response.stop, Some(Stop::Retry(_))), "it is too late to pin the chunks");
 }
 
@@ -562,7 +574,12 @@ fn overloaded_error_stops_the_rest_of_the_request() {
     let (snapshot, config) = (group.snapshot(), Config { batch_time_us: u64::MAX, ..Config::default() });
     group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
     let elapsed_us = &|| elapsed.replace(elapsed.get() + 1_000_000);
-    let context = BatchContext { term: 1, clock: 1, wall_clock: 1, space: group.space, elapsed_us };
+    let context = BatchContext {
+        term: 1,
+        time: GroupTime { clock: 1, wall_offset: 0 },
+        space: group.space,
+        elapsed_us,
+    };
     let request =
         pipeline([Transaction::atomic(vec![increment("a"); 100]), Transaction::single(set("a", "v"))]);
     let response =
@@ -621,7 +638,7 @@ proptest! {
             view: &**view,
             applied,
             now: 0,
-            wall_clock: 0,
+            wall_offset: 0,
             stale: false,
             expiry_cursor: &[],
             saw_unlogged_expiry: false.into(),

@@ -18,10 +18,6 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// A group clock that is within this many milliseconds of the wall clock counts as equal to it, so that an
-/// absolute expiry time reads back exactly as it was set.
-const CLOCK_TOLERANCE_MS: i64 = 5;
-
 /// The inputs shared by all transactions in a batch or a read request.
 pub(super) struct Environment<'a> {
     pub(super) view: &'a dyn View,
@@ -29,7 +25,8 @@ pub(super) struct Environment<'a> {
     pub(super) applied: &'a Published,
     /// The current time on the group clock.
     pub(super) now: u64,
-    pub(super) wall_clock: u64,
+    /// How far the wall clock is ahead of `now`.
+    pub(super) wall_offset: i64,
     /// Whether this is a stale read, in which case `now` is only the time of the last applied entry.
     pub(super) stale: bool,
     /// See [`Instruction::AdvanceExpiryCursor`].
@@ -169,8 +166,12 @@ impl<'a> Txn<'a> {
 
     /// Returns how far the wall clock is ahead of the group clock, in milliseconds.
     pub fn wall_clock_offset(&self) -> i64 {
-        let offset = self.environment.wall_clock as i64 - self.now() as i64;
-        if offset.abs() <= CLOCK_TOLERANCE_MS { 0 } else { offset }
+        self.environment.wall_offset
+    }
+
+    /// Returns the current wall-clock time, in Unix milliseconds.
+    pub fn wall_clock(&self) -> u64 {
+        self.now().saturating_add_signed(self.wall_clock_offset())
     }
 
     /// Returns a pseudo-random number (SplitMix64). It is reproducible in the simulator and is not
@@ -398,7 +399,8 @@ impl<'a> Txn<'a> {
 
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub(super) fn clear(&mut self) {
-        let Counters { index, term, version, clock, sessions, session_clock, .. } = *self.counters();
+        let Counters { index, term, version, clock, sessions, session_clock, wall_offset, .. } =
+            *self.counters();
         *self.counters_mut() = Counters {
             index,
             term,
@@ -406,6 +408,7 @@ impl<'a> Txn<'a> {
             clock,
             sessions,
             session_clock,
+            wall_offset,
             ..Counters::default()
         };
         self.migrations_mut().mark_purged();

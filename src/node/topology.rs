@@ -110,17 +110,13 @@ impl StateMachine for TopologyMachine {
         self.position
     }
 
-    fn clock(&self) -> u64 {
-        self.clock
-    }
-
     fn classify(_command: &TopologyCommand) -> RequestClass {
         RequestClass { bytes: COMMAND_BYTES, ..RequestClass::default() }
     }
 
     fn begin_batch<'a>(&'a mut self, _view: &'a dyn View, context: BatchContext<'a>) -> TopologyBatch<'a> {
         let applied = &*self.topology;
-        TopologyBatch { applied, topology: applied.clone(), clock: context.clock, space: context.space }
+        TopologyBatch { applied, topology: applied.clone(), clock: context.time.clock, space: context.space }
     }
 
     fn apply(&mut self, _state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {

@@ -1,91 +1,107 @@
-//! The group clock, against which TTLs are measured. The leader advances it with its monotonic clock and slews it
-//! toward the wall clock, which may be temporarily wrong. As long as no state depends on the group clock, it equals
-//! the wall clock.
+//! The group clock, against which TTLs are measured.
+//!
+//! The group clock is the leader's wall clock minus an offset, which is logged with every entry. While wall clocks are
+//! correct the offset stays the same, so the group clock advances exactly as the true time does, whatever crashes in
+//! between. Monotonic clocks serve only to detect a wall clock that is wrong:
+//!
+//! - If the leader's wall clock jumps, the offset absorbs the jump.
+//! - A new leader continues from the earliest reading that it knows of: its wall clock minus the logged offset, the
+//!   clock in its predecessor's heartbeats and, if it has had no predecessor since it started, those of its voters.
+//!   Time that is left out this way is never made up, so a wrong clock makes keys expire late rather than early.
 //!
 //! All times are in milliseconds.
 
-/// The clock runs at most 10% faster or slower while it approaches the wall clock.
-const SLEW_DIVISOR: i64 = 10;
+/// A wall clock is followed as long as it agrees with the monotonic clock to within this margin. The margin must exceed
+/// the usual delay of a heartbeat, or every failover would leave out that much time.
+const TOLERANCE: i64 = 500;
+const DAY: i64 = 24 * 3600 * 1000;
 /// If the whole group appears to have been down for longer than this, the wall clock is assumed to be wrong.
-const MAX_DOWNTIME: i64 = 30 * 24 * 3600 * 1000;
-/// Wall clock jumps larger than this are logged.
-const JUMP_WARNING: i64 = 1000;
+const MAX_DOWNTIME: i64 = 30 * DAY;
 
-/// One member's view of the group clock.
+/// A reading of the group clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct GroupTime {
+    /// The group clock in milliseconds. It never decreases along the log, and is 0 before the first entry.
+    pub clock: u64,
+    /// How many milliseconds the leader's wall clock is ahead of the group clock.
+    pub wall_offset: i64,
+}
+
+/// One member's view of the group clock. `now` is always a reading of the monotonic clock, and `logged` is the time of
+/// the last applied entry.
 #[derive(Debug)]
 pub struct GroupClock {
     /// The group clock minus the monotonic clock.
-    offset: i64,
-    /// The monotonic time of the last adjustment.
-    slewed_at: i64,
+    running: i64,
+    /// The wall clock minus the monotonic clock, as of the last reading.
+    wall: i64,
     /// Whether this member has been a leader or a follower since it started.
     synchronized: bool,
-    /// The wall clock minus the monotonic clock, as of the last reading.
-    wall_offset: Option<i64>,
+    /// The term in which this member last read the clock as the leader, and that reading.
+    last: (u64, GroupTime),
 }
 
 impl GroupClock {
     /// Initializes the clock from the wall clock at startup.
     pub fn new(now: u64, wall_clock: u64) -> GroupClock {
-        GroupClock {
-            offset: wall_clock as i64 - now as i64,
-            slewed_at: now as i64,
-            synchronized: false,
-            wall_offset: None,
-        }
+        let wall = wall_clock as i64 - now as i64;
+        GroupClock { running: wall, wall, synchronized: false, last: Default::default() }
     }
 
-    /// Adopts the clock of the leader's latest entry.
+    /// Records a reading of the wall clock.
+    pub fn observe_wall_clock(&mut self, now: u64, wall_clock: u64) {
+        self.wall = wall_clock as i64 - now as i64;
+    }
+
+    /// Adopts the clock in a heartbeat of the leader.
     pub fn follow(&mut self, now: u64, clock: u64) {
-        (self.offset, self.slewed_at, self.synchronized) = (clock as i64 - now as i64, now as i64, true);
+        (self.running, self.synchronized) = ((clock as i64).saturating_sub(now as i64), true);
     }
 
     /// Caps the clock of a newly started candidate at the clock of a member that voted for it. Otherwise a single
-    /// wall clock that is ahead would be mistaken for downtime, and keys would expire early.
+    /// wall clock that is ahead would be mistaken for downtime.
     pub fn limit(&mut self, now: u64, voter_clock: u64) {
         if !self.synchronized {
-            self.offset = self.offset.min((voter_clock as i64).saturating_sub(now as i64));
+            self.running = self.running.min((voter_clock as i64).saturating_sub(now as i64));
         }
     }
 
-    /// Estimates the clock on a member that may not have applied all entries.
-    pub fn estimate(&self, now: u64, applied: u64) -> u64 {
-        now.saturating_add_signed(self.offset).max(applied)
+    /// Returns the clock from which this member would continue if it became the leader.
+    pub fn estimate(&self, now: u64, logged: GroupTime) -> u64 {
+        now.saturating_add_signed(self.running.min(self.wall - logged.wall_offset)).max(logged.clock)
     }
 
-    /// Reads the clock on a leader that has caught up. `applied` is the clock of the last applied entry.
-    /// `may_jump` means that no state depends on the clock.
-    pub fn read(&mut self, now: u64, wall_clock: u64, applied: u64, may_jump: bool) -> u64 {
-        let [now, wall_clock, applied] = [now, wall_clock, applied].map(|time| time as i64);
-        let jump = wall_clock - now - self.wall_offset.replace(wall_clock - now).unwrap_or(wall_clock - now);
-        if jump.abs() > JUMP_WARNING {
-            let effect = if may_jump {
-                "adjusting the group's clock to match, because nothing depends on it yet"
-            } else {
-                "TTLs follow the group's clock and are not affected"
-            };
-            log::warn!("the wall clock jumped by {} s; {effect}", jump / 1000);
+    /// Reads the clock on the leader of `term`, which must have applied all entries of earlier terms.
+    pub fn read(&mut self, now: u64, term: u64, logged: GroupTime) -> GroupTime {
+        let (last, expected) = match self.last {
+            (last_term, last) if last_term == term => (last, now.saturating_add_signed(self.running)),
+            _ => (logged, self.take_over(now, logged)),
+        };
+        let (wall_clock, mut wall_offset) = (now as i64 + self.wall, last.wall_offset);
+        let error = wall_clock - wall_offset - expected as i64;
+        if error.abs() > TOLERANCE {
+            let (seconds, side) =
+                (error.abs() as f64 / 1000.0, if error > 0 { "ahead of" } else { "behind" });
+            log::warn!("the wall clock is {seconds:.1} s {side} the expected time; no TTL is shortened");
+            wall_offset += error;
         }
-        if may_jump {
-            (self.offset, self.slewed_at, self.synchronized) = (wall_clock - now, now, true);
-            return wall_clock as u64;
+        let time = GroupTime { clock: (wall_clock - wall_offset).max(last.clock as i64) as u64, wall_offset };
+        (self.running, self.synchronized, self.last) = (time.clock as i64 - now as i64, true, (term, time));
+        time
+    }
+
+    fn take_over(&self, now: u64, logged: GroupTime) -> u64 {
+        let clock = self.estimate(now, logged);
+        let downtime = (clock - logged.clock) as i64;
+        if self.synchronized || logged.clock == 0 || downtime <= MAX_DOWNTIME {
+            return clock;
         }
-        let mut clock = (now + self.offset).max(applied);
-        if !std::mem::replace(&mut self.synchronized, true) && clock - applied > MAX_DOWNTIME {
-            log::warn!(
-                "the wall clock indicates that this group was down for {} days; assuming that the clock is \
-                 wrong and not counting that time against TTLs",
-                (clock - applied) / (24 * 3600 * 1000)
-            );
-            clock = applied;
-        }
-        let step = (now - self.slewed_at) / SLEW_DIVISOR;
-        if step > 0 {
-            clock = (clock + (wall_clock - clock).clamp(-step, step)).max(applied);
-            self.slewed_at = now;
-        }
-        self.offset = clock - now;
-        clock as u64
+        log::warn!(
+            "the wall clock indicates that this group was down for {} days; assuming that the clock is wrong and \
+             not counting that time against TTLs",
+            downtime / DAY
+        );
+        logged.clock
     }
 }
 
@@ -95,43 +111,43 @@ mod tests {
 
     const HOUR: u64 = 3600 * 1000;
     const DAY: u64 = 24 * HOUR;
-    /// The wall clock when the monotonic clock reads 0.
+    /// The true time when the monotonic clock reads 0.
     const EPOCH: u64 = 1_700_000_000_000;
+    const LOGGED: GroupTime = GroupTime { clock: EPOCH, wall_offset: 0 };
 
-    /// Reads the clock every 100 ms with a wall clock that is off by `error`, and returns the last reading.
-    fn advance(clock: &mut GroupClock, from: u64, until: u64, error: i64) -> u64 {
-        let mut reading = 0;
-        for now in (from..=until).step_by(100) {
-            reading = clock.read(now, (EPOCH + now).saturating_add_signed(error), reading, false);
-        }
-        reading
+    fn read(clock: &mut GroupClock, now: u64, wall_clock: u64) -> GroupTime {
+        clock.observe_wall_clock(now, wall_clock);
+        clock.read(now, 1, LOGGED)
     }
 
     #[test]
-    fn brief_wall_clock_error_has_little_effect() {
+    fn offset_absorbs_a_jump_of_the_wall_clock() {
         for error in [HOUR as i64, 400 * DAY as i64, -(EPOCH as i64)] {
-            let mut clock = GroupClock::new(0, 0);
-            clock.read(0, EPOCH, 0, true);
-            let reading = advance(&mut clock, 100, 3000, error);
-            assert!(reading.abs_diff(EPOCH + 3000) <= 300, "{error}: {}", reading.abs_diff(EPOCH + 3000));
-            assert_eq!(
-                advance(&mut clock, 3100, 10_000, 0),
-                EPOCH + 10_000,
-                "{error}: the clock has recovered"
-            );
+            let mut clock = GroupClock::new(0, EPOCH);
+            read(&mut clock, 0, EPOCH);
+            let wrong = read(&mut clock, 100, (EPOCH + 100).saturating_add_signed(error));
+            assert_eq!(wrong, GroupTime { clock: EPOCH + 100, wall_offset: error });
+            assert_eq!(read(&mut clock, 200, EPOCH + 200), GroupTime { clock: EPOCH + 200, wall_offset: 0 });
+            assert_eq!(read(&mut clock, 201, EPOCH + 150).clock, EPOCH + 200, "the clock never goes back");
         }
     }
 
     #[test]
-    fn new_leader_continues_the_group_clock() {
+    fn new_leader_with_a_wrong_wall_clock_continues_from_the_last_heartbeat() {
         let mut clock = GroupClock::new(0, EPOCH + 400 * DAY);
-        clock.follow(5000, EPOCH);
-        assert_eq!(clock.read(5050, EPOCH + 400 * DAY, EPOCH, false), EPOCH + 55);
-        assert_eq!(
-            clock.read(5050, EPOCH + 400 * DAY, EPOCH + 90, false),
-            EPOCH + 90,
-            "the clock never goes back"
-        );
+        clock.follow(5000, EPOCH + HOUR);
+        assert_eq!(read(&mut clock, 5050, EPOCH + 400 * DAY).clock, EPOCH + HOUR + 50);
+    }
+
+    #[test]
+    fn time_that_was_left_out_is_never_made_up() {
+        let mut clock = GroupClock::new(0, EPOCH);
+        clock.follow(15_000, EPOCH);
+        let first = read(&mut clock, 15_000, EPOCH + 15_000);
+        assert_eq!(first, GroupTime { clock: EPOCH, wall_offset: 15_000 });
+        assert_eq!(read(&mut clock, 35_000, EPOCH + 35_000).clock, EPOCH + 20_000);
+        let restarted = GroupClock::new(7, EPOCH + 45_000).read(7, 2, first);
+        assert_eq!(restarted.clock, EPOCH + 30_000);
     }
 
     #[test]
@@ -139,14 +155,14 @@ mod tests {
         let mut clock = GroupClock::new(7, EPOCH + 20 * DAY);
         clock.limit(7, EPOCH + 900);
         clock.limit(7, EPOCH + DAY);
-        assert_eq!(clock.read(7, EPOCH + 20 * DAY, EPOCH, false), EPOCH + 900);
+        assert_eq!(read(&mut clock, 7, EPOCH + 20 * DAY).clock, EPOCH + 900);
     }
 
     #[test]
     fn downtime_counts_unless_it_is_implausible() {
-        let stopped = |wall_clock: u64| GroupClock::new(7, wall_clock).read(7, wall_clock, EPOCH, false);
-        assert_eq!(stopped(EPOCH + DAY), EPOCH + DAY);
-        assert_eq!(stopped(EPOCH + 400 * DAY), EPOCH);
-        assert_eq!(stopped(0), EPOCH, "a machine that boots in 1970");
+        let restarted = |wall_clock: u64| GroupClock::new(7, wall_clock).read(7, 1, LOGGED).clock;
+        assert_eq!(restarted(EPOCH + DAY), EPOCH + DAY);
+        assert_eq!(restarted(EPOCH + 400 * DAY), EPOCH);
+        assert_eq!(restarted(0), EPOCH, "a machine that boots in 1970");
     }
 }

@@ -365,7 +365,7 @@ where
     /// Runs one round: a tick if it is due, at most one batch, and all work that Raft has ready.
     fn step(&mut self) -> Result<()> {
         let (now, wall_clock) = (now_ms(), wall_clock_ms());
-        let clock = self.member.clock(now, wall_clock);
+        let clock = self.member.time(now, wall_clock).clock;
         self.inbox.shared.clock_offset.store(clock as i64 - now as i64, Ordering::Release);
         if Instant::now() >= self.next_tick {
             self.tick(now)?;
@@ -462,7 +462,7 @@ where
         let snapshot = self.member.snapshot()?;
         if self.published.as_ptr() != Arc::as_ptr(&snapshot) {
             self.published = Arc::downgrade(&snapshot);
-            self.inbox.shared.applied_clock.store(self.member.machine().clock(), Ordering::Release);
+            self.inbox.shared.applied_clock.store(self.member.machine().time().clock, Ordering::Release);
             self.inbox.shared.publish_snapshot(Some(snapshot));
         }
         Ok(())

@@ -8,6 +8,7 @@
 //! A payload consists of a format byte, the group clock (u64, little-endian, Unix milliseconds) and a body
 //! defined by the state machine. An unknown format stops the node, because an entry must never be skipped.
 
+use super::clock::GroupTime;
 pub use super::space::DiskAdmission;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
@@ -93,11 +94,8 @@ pub struct RequestClass {
 pub struct BatchContext<'a> {
     /// The leader's term. Leader-local hints from another term are invalid.
     pub term: u64,
-    /// The group clock, in Unix milliseconds. It can be behind [`StateMachine::clock`] only if
-    /// [`StateMachine::uses_clock`] is false.
-    pub clock: u64,
-    /// The leader's wall clock, in Unix milliseconds.
-    pub wall_clock: u64,
+    /// The current time. Its clock is never behind that of [`StateMachine::time`].
+    pub time: GroupTime,
     /// A copy of the disk admission state. The member charges the final payload to the original.
     pub space: DiskAdmission,
     /// Returns the microseconds since the batch began. Constant in the simulator.
@@ -201,12 +199,9 @@ pub trait StateMachine: Send + Sized + 'static {
     /// The position of the last applied entry.
     fn position(&self) -> Position;
 
-    /// The group clock as of the last applied entry, in Unix milliseconds.
-    fn clock(&self) -> u64;
-
-    /// Whether any state depends on the group clock. If so, the clock must not jump.
-    fn uses_clock(&self) -> bool {
-        false
+    /// The [`BatchContext::time`] of the last applied entry. A state machine in which nothing expires need not keep it.
+    fn time(&self) -> GroupTime {
+        GroupTime::default()
     }
 
     /// Classifies a request for queueing.

@@ -180,12 +180,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Handles a message from another member.
-    pub fn step(&mut self, now: u64, message: Message) {
-        if is_granted_vote(&message)
-            && !self.core.is_leader()
-            && let Ok(clock) = message.context[..].try_into()
+    pub fn step(&mut self, now: u64, mut message: Message) {
+        if carries_clock(&message)
+            && let Some((context, clock)) = message.context.split_last_chunk()
         {
-            self.clock.limit(now, u64::from_be_bytes(clock));
+            let clock = u64::from_be_bytes(*clock);
+            message.context.truncate(context.len());
+            match message.get_msg_type() {
+                MessageType::MsgHeartbeat if message.term >= self.core.term() => {
+                    self.clock.follow(now, clock)
+                }
+                MessageType::MsgRequestVoteResponse => self.clock.limit(now, clock),
+                _ => {}
+            }
         }
         if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
             // The entries might not fit until the history has been released. The leader will resend them.
@@ -497,9 +504,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn Host) {
         for message in &mut messages {
-            if is_granted_vote(message) {
-                message.context =
-                    self.clock.estimate(now, self.machine.clock()).to_be_bytes().to_vec().into();
+            if carries_clock(message) {
+                let clock = self.clock.estimate(now, self.machine.time());
+                message.context = [&message.context[..], &clock.to_be_bytes()].concat().into();
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.offers.sent(message.to, now);
@@ -533,7 +540,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn apply(&mut self, now: u64, entry: &Entry) -> Result<()> {
         self.snapshot = None;
         let at = Position { index: entry.index, term: entry.term };
-        let clock_before = self.machine.clock();
         let applied = match entry.get_entry_type() {
             EntryType::EntryNormal => {
                 let payload =
@@ -567,10 +573,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             let (view, state) = (self.state.view()?, self.state.clone());
             self.outputs.digests.push(DigestTask { id, index: at.index, view, state });
         }
-        // A new leader must not undo a correction that its predecessor made.
-        if ![0, self.core.id()].contains(&self.published.leader) || self.machine.clock() < clock_before {
-            self.clock.follow(now, self.machine.clock());
-        }
         self.outputs.needs_compaction |= applied.needs_compaction;
         self.outputs.entries += 1;
         self.resolve_in_flight(now, at);
@@ -594,9 +596,10 @@ fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
     Ok(())
 }
 
-/// Whether `message` grants a vote. Its context, which Raft does not use, carries the voter's group clock.
-fn is_granted_vote(message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject
+/// Whether the sender's group clock is appended to the context of `message`, where Raft never sees it.
+fn carries_clock(message: &Message) -> bool {
+    let kind = message.get_msg_type();
+    kind == MessageType::MsgHeartbeat || kind == MessageType::MsgRequestVoteResponse && !message.reject
 }
 
 #[cfg(test)]

@@ -100,6 +100,7 @@ mod transport;
 mod watchdog;
 
 pub use self::core::RaftRole;
+pub use clock::GroupTime;
 pub use digest::Digest;
 pub use handle::{Leader, Options, Replica};
 pub use history::HistoryLimits;

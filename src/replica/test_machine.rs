@@ -1,5 +1,6 @@
 //! A minimal key-value state machine for the tests of this module.
 
+use super::GroupTime;
 use super::machine::*;
 use crate::error::Result;
 use crate::store::keys;
@@ -96,12 +97,8 @@ impl StateMachine for TestMachine {
         self.position
     }
 
-    fn clock(&self) -> u64 {
-        self.clock
-    }
-
-    fn uses_clock(&self) -> bool {
-        self.counters.keys > 0
+    fn time(&self) -> GroupTime {
+        GroupTime { clock: self.clock, wall_offset: 0 }
     }
 
     fn classify(request: &Request) -> RequestClass {
@@ -187,7 +184,7 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
 
     fn finish(self) -> Result<Proposal> {
         let payload =
-            postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.clock, 0)).unwrap();
+            postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.time.clock, 0)).unwrap();
         Ok(Proposal { payload, must_log: self.effects.clear || !self.effects.writes.is_empty() })
     }
 }

@@ -12,7 +12,7 @@ use crate::kv::{
     Stop, Transaction,
 };
 use crate::limits::{FairPermit, GaugeGuard, Reservation, blocking};
-use crate::replica::{Replica, wall_clock_ms};
+use crate::replica::Replica;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -208,7 +208,6 @@ fn read(
 ) -> Result<ReadProgress> {
     let started = Instant::now();
     let elapsed_us = &|| started.elapsed().as_micros() as u64;
-    let progress =
-        kv::read(snapshot, request, response, replica.clock(), wall_clock_ms(), budget, elapsed_us);
+    let progress = kv::read(snapshot, request, response, replica.clock(), budget, elapsed_us);
     progress.map_err(|error| replica.report_failure(snapshot, &error))
 }

@@ -121,7 +121,7 @@ pub struct Meta {
     pub value_type: ValueType,
     /// The group's version counter at the time of the write.
     pub version: u64,
-    /// The time of the write on the group's clock, in milliseconds since the Unix epoch.
+    /// The time of the write on the leader's wall clock, in milliseconds since the Unix epoch.
     pub modified: u64,
     /// The expiry time on the group's clock, in milliseconds.
     pub expires: Option<u64>,

@@ -28,7 +28,7 @@ fn wall_clock_jumps_do_not_affect_ttls() {
     put(&worker, "before", "10m");
     for offset in ["+1h", "-20000d"] {
         clock.set_offset(offset);
-        wait_until("the jump is noticed", || worker.log().contains("the wall clock jumped").then_some(()));
+        wait_until("the jump is noticed", || worker.log().contains("the expected time").then_some(()));
         put(&worker, &format!("at {offset}"), "10m");
         lock(&worker, "lock");
         worker.stop();

@@ -362,6 +362,7 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
         SlowDisk => {
             node.slow_disk = (sys.between(5, 1500) * MS, sys.now + sys.between(500, 5000) * MS);
         }
+        ClockJump if sys.has_exact_clocks => {}
         ClockJump => {
             // Include clock errors of more than 30 days, which a node does not mistake for downtime.
             let max = [2000, 25 * DAY_MS, 400 * DAY_MS][sys.random.up_to(2)];

@@ -22,7 +22,7 @@ impl World {
     pub fn check_final_state(&mut self) -> Result<(), String> {
         self.clients.iter_mut().for_each(|client| client.abandon(&mut self.history));
         self.sys.journal.lock().expose_all();
-        self.history.check(&self.sys.journal.lock(), self.sys.ttls_valid_until)?;
+        self.history.check(&self.sys.journal.lock(), self.sys.expiry_tolerance)?;
         self.sys.count("serializable history");
         if self.sys.journal.lock().deferred_requests > 0 {
             self.sys.count("light budget exceeded");

@@ -6,7 +6,7 @@
 
 use crate::collection_model::is_timeout;
 use crate::instrumented::{Execution, Journal};
-use crate::model::UNKNOWN_COUNT;
+use crate::model::{ExpiryTolerance, UNKNOWN_COUNT};
 use crate::serializability::{self, Operation};
 use crate::system::System;
 use catstore::error::{ErrorCode, Result};
@@ -62,12 +62,12 @@ impl History {
     }
 
     /// Checks that the history is strictly serializable.
-    pub fn check(&self, journal: &Journal, ttls_valid_until: u64) -> Result<(), String> {
+    pub fn check(&self, journal: &Journal, tolerance: ExpiryTolerance) -> Result<(), String> {
         let mut operations = Vec::new();
         for pipeline in &self.pipelines {
             pipeline.add_operations(journal.executions(pipeline.id), &mut operations);
         }
-        serializability::check(&operations, ttls_valid_until).map_err(|rejection| rejection.to_string())
+        serializability::check(&operations, tolerance).map_err(|rejection| rejection.to_string())
     }
 }
 

@@ -87,10 +87,12 @@ pub enum Bug {
     MembersLeaked,
     /// Only some of the writes of a script take effect.
     ScriptWriteLost,
+    /// A new leader ignores how far the group clock is behind the wall clock.
+    WallOffsetForgotten,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 40] = [
+const BUGS: [(Bug, &str); 41] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -131,6 +133,7 @@ const BUGS: [(Bug, &str); 40] = [
     (Bug::MemberChangesNotMigrated, "migrations"),
     (Bug::MembersLeaked, ""),
     (Bug::ScriptWriteLost, ""),
+    (Bug::WallOffsetForgotten, ""),
 ];
 
 /// Maximum number of seeds to try per bug.

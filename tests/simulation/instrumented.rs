@@ -9,8 +9,8 @@ use catstore::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
 };
 use catstore::replica::{
-    Applied, BatchContext, Callers, Effect, Effort, Evaluator, Payload, Position, Proposal, RequestClass,
-    StateMachine, Ticket,
+    Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Position, Proposal,
+    RequestClass, StateMachine, Ticket,
 };
 use catstore::store::keys::MIGRATIONS_ROW;
 use catstore::store::state::{self, State, View, Visitor};
@@ -255,12 +255,9 @@ impl StateMachine for Instrumented {
         self.keyspace.position()
     }
 
-    fn clock(&self) -> u64 {
-        self.keyspace.clock()
-    }
-
-    fn uses_clock(&self) -> bool {
-        self.keyspace.uses_clock()
+    fn time(&self) -> GroupTime {
+        let time = self.keyspace.time();
+        if self.config.bug == Bug::WallOffsetForgotten { GroupTime { wall_offset: 0, ..time } } else { time }
     }
 
     fn size_of_state(&self) -> u64 {

@@ -13,10 +13,6 @@ use catstore::kv::{
     StringCommand, Transaction, Ttl, ValueData, checksum, parse_integer,
 };
 
-/// How early a key may expire, as (percentage of its TTL, milliseconds). The percentage allows for clock drift.
-/// The fixed amount allows for migrations, which can advance the group's clock.
-const EXPIRY_TOLERANCE: (u64, u64) = (15, 5000);
-
 /// A placeholder for an unknown count, such as one group's share of a total. It matches any state.
 pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);
 
@@ -52,10 +48,30 @@ pub fn ensure(holds: bool) -> Check {
     holds.then_some(())
 }
 
+/// How early a key may expire, measured in true time.
+#[derive(Debug, Clone, Copy)]
+pub struct ExpiryTolerance {
+    /// The virtual time by which a TTL may be short.
+    pub margin: u64,
+    /// From this time on, any key with a TTL may have expired, because a group relied on wrong wall clocks.
+    pub valid_until: u64,
+}
+
+impl ExpiryTolerance {
+    /// With correct wall clocks, the only error is that they count whole milliseconds.
+    pub const EXACT: ExpiryTolerance = ExpiryTolerance { margin: MS, valid_until: u64::MAX };
+    /// Wall clocks that are off by up to two seconds in either direction.
+    pub const SKEWED: ExpiryTolerance = ExpiryTolerance { margin: 5000 * MS, valid_until: u64::MAX };
+
+    /// Returns the latest expiry time of a key that may be gone at `time`.
+    pub fn latest_expiry_at(self, time: u64) -> u64 {
+        if time < self.valid_until { time + self.margin } else { u64::MAX }
+    }
+}
+
 pub fn earliest_expiry(invoked: u64, expiry: Expiry) -> u64 {
     let Expiry::In(ttl) = expiry else { unreachable!("clients use only relative TTLs") };
-    let ttl = ttl.unsigned_abs();
-    invoked + ttl.saturating_sub(ttl * EXPIRY_TOLERANCE.0 / 100 + EXPIRY_TOLERANCE.1) * MS
+    invoked + ttl.unsigned_abs() * MS
 }
 
 impl KeyState {

@@ -16,13 +16,13 @@ use catstore::replica::digest;
 use catstore::replica::envelope::{self, Gate, Sender};
 use catstore::replica::member::{FlushTask, Host, Member, MemberConfig, Outputs, QueueLimits, Ticket};
 use catstore::replica::snapshot::Offer;
-use catstore::replica::{Snapshot, StateMachine};
+use catstore::replica::{Snapshot, StateMachine, parse_payload};
 use catstore::store::gc;
 use catstore::store::keys::{COUNTERS_ROW, decode_applied, decode_member};
 use catstore::store::log::{LogWrite, RaftLog, SegmentLog};
 use catstore::store::state::Batch;
 use protobuf::Message as _;
-use raft::eraftpb::{ConfState, Message, MessageType};
+use raft::eraftpb::{ConfState, EntryType, Message, MessageType};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -52,6 +52,9 @@ pub enum StopKind {
     /// The process shuts down cleanly.
     Close,
 }
+
+/// A group clock that gains this many milliseconds stays within [`crate::model::ExpiryTolerance::SKEWED`].
+const MAX_HARMLESS_LAG_MS: i64 = 3000;
 
 /// A machine's monotonic clock and wall clock.
 #[derive(Debug, Clone, Copy)]
@@ -360,7 +363,13 @@ impl<M: SimMachine> Node<M> {
         };
         let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
         let before = bug_hooks::log_metadata(process.member.core().log());
+        let last_index = process.member.core().last_index();
         let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
+        let core = process.member.core();
+        if sys.has_exact_clocks && self.group != envelope::MASTERS && core.is_leader() {
+            let proposed = last_index + 1..=core.last_index();
+            sys.evaluated_at.extend(proposed.map(|index| ((self.group, index, core.term()), wall_ms)));
+        }
         let elapsed = recorder.elapsed();
         // This round's messages leave on time even if the node is paused now, so status updates that
         // precede them must not be deferred either.
@@ -406,6 +415,11 @@ impl<M: SimMachine> Node<M> {
         let entries =
             if first <= applied { log.entries(first, applied + 1, u64::MAX) } else { Ok(Vec::new()) };
         for entry in entries.unwrap_or_default() {
+            if let (EntryType::EntryNormal, Some(format)) = (entry.get_entry_type(), entry.data.first())
+                && let Ok((clock, _)) = parse_payload(&entry.data, *format)
+            {
+                sys.check_clock(self.group, entry.index, entry.term, clock);
+            }
             sys.check_agreement(
                 "entry",
                 self.group,
@@ -462,22 +476,17 @@ impl<M: SimMachine> Node<M> {
         }
         if status.role == RaftRole::Leader
             && self.group != envelope::MASTERS
-            && process.member.machine().position().term == status.term
-        {
-            let clock = process.group_clock(self.clock.ms(sys.now));
-            sys.observe_clock_lag(self.group, (EPOCH_MS + (sys.now / 1000) as i64) - clock as i64);
-        }
-        if status.role == RaftRole::Leader
-            && self.group != envelope::MASTERS
             && sys.wrong_clocks.contains(&endpoint)
         {
             let membership = process.member.core().membership();
             let has_correct_clock = |id: &u64| !sys.wrong_clocks.contains(&M::endpoint(*id));
             // Every majority includes a correct clock unless the members with wrong clocks form a majority.
             let correct_clocks = membership.voters.iter().filter(|id| has_correct_clock(id)).count();
-            // An idle group adopts the wrong time, and a later restart mistakes the difference for downtime.
-            if 2 * correct_clocks < membership.voters.len() || !process.member.machine().uses_clock() {
-                sys.ttls_valid_until = sys.ttls_valid_until.min(sys.now);
+            // If the group clock is behind the true time, a wrong wall clock cannot record by how much. After a restart
+            // of the whole group, the difference is mistaken for downtime.
+            let lag = EPOCH_MS + (sys.now / 1000) as i64 - process.group_clock(self.clock.ms(sys.now)) as i64;
+            if 2 * correct_clocks < membership.voters.len() || lag > MAX_HARMLESS_LAG_MS {
+                sys.expiry_tolerance.valid_until = sys.expiry_tolerance.valid_until.min(sys.now);
             }
         }
         process.lease = if process.keeps_lease(sys.bug, &status) {
@@ -653,7 +662,7 @@ impl<M: SimMachine> Process<M> {
         }
         self.member.evaluate(now, wall_ms, recorder)?;
         let outputs = self.member.run(now, recorder)?;
-        self.clock = (self.member.clock(now, wall_ms), now);
+        self.clock = (self.member.time(now, wall_ms).clock, now);
         Ok((outputs, self.member.snapshot()?))
     }
 
@@ -738,7 +747,7 @@ impl<M: SimMachine> Nodes<M> {
             base_ms: sys.between(20_000, 10_000_000),
             since: sys.now,
             rate: sys.between(960_000, 1_040_000),
-            wall_offset_ms: sys.between(0, 4000) as i64 - 2000,
+            wall_offset_ms: if sys.has_exact_clocks { 0 } else { sys.between(0, 4000) as i64 - 2000 },
         };
         let node = Node {
             id,

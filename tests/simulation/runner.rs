@@ -25,6 +25,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "collection expired",
     "failure during a migration",
     "follower restarted quickly",
+    "group clock left out time",
     "hash has rows",
     "killed",
     "large read",

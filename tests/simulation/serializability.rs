@@ -8,7 +8,7 @@
 //! time nearly linear for a correct history, but does not affect which orders are accepted.
 
 use crate::collection_model::is_timeout;
-use crate::model::Model;
+use crate::model::{ExpiryTolerance, Model};
 use catstore::kv::{Outcome, Transaction};
 use foldhash::HashSet;
 use std::hash::BuildHasher;
@@ -63,8 +63,7 @@ struct Search<'a> {
     /// The lowest sequence number in each suffix of `by_invocation`, including the empty one.
     lowest_sequences: Vec<u64>,
     is_done: Vec<bool>,
-    /// From this time on, any key with a TTL may have expired.
-    ttls_valid_until: u64,
+    tolerance: ExpiryTolerance,
     /// Whether to assume first that a key whose TTL has elapsed has expired, rather than that it still exists.
     prefers_expiry: bool,
     hasher: foldhash::quality::FixedState,
@@ -87,23 +86,20 @@ struct Level {
     moves: Vec<Move>,
 }
 
-/// Searches for a serial order of `history` that explains every outcome. Keys may expire early only after
-/// `ttls_valid_until`.
-pub fn check(history: &[Operation], ttls_valid_until: u64) -> Result<(), Rejection> {
+/// Searches for a serial order of `history` that explains every outcome.
+pub fn check(history: &[Operation], tolerance: ExpiryTolerance) -> Result<(), Rejection> {
     // A wrong guess may not be contradicted until hundreds of operations later, which is too far to backtrack. The
     // remaining searches avoid the two common causes: operations that never returned, and expiry.
-    let verdict = search(history, ttls_valid_until, false);
+    let verdict = search(history, tolerance, false);
     if !matches!(verdict, Err(Rejection::Inconclusive(_))) {
         return verdict;
     }
     let constrained = with_estimated_returns(history);
-    if [false, true]
-        .into_iter()
-        .any(|prefers_expiry| search(&constrained, ttls_valid_until, prefers_expiry).is_ok())
+    if [false, true].into_iter().any(|prefers_expiry| search(&constrained, tolerance, prefers_expiry).is_ok())
     {
         return Ok(());
     }
-    search(history, ttls_valid_until, true)
+    search(history, tolerance, true)
 }
 
 /// Gives each operation that never returned the earliest return time of the writes that executed after it. This
@@ -120,7 +116,7 @@ fn with_estimated_returns(history: &[Operation]) -> Vec<Operation> {
     constrained
 }
 
-fn search(history: &[Operation], ttls_valid_until: u64, prefers_expiry: bool) -> Result<(), Rejection> {
+fn search(history: &[Operation], tolerance: ExpiryTolerance, prefers_expiry: bool) -> Result<(), Rejection> {
     let mut by_invocation: Vec<usize> = (0..history.len()).collect();
     by_invocation.sort_by_key(|position| history[*position].invoked);
     let mut lowest_sequences = vec![u64::MAX; history.len() + 1];
@@ -132,7 +128,7 @@ fn search(history: &[Operation], ttls_valid_until: u64, prefers_expiry: bool) ->
         by_invocation,
         lowest_sequences,
         is_done: vec![false; history.len()],
-        ttls_valid_until,
+        tolerance,
         prefers_expiry,
         hasher: Default::default(),
     };
@@ -220,7 +216,7 @@ impl Search<'_> {
             }
             // Expiry is invisible until a key is accessed, so try each subset of the keys that may have expired.
             let Operation { transaction, outcome, invoked, returned, .. } = &self.history[position];
-            let latest = if *returned < self.ttls_valid_until { *returned } else { u64::MAX };
+            let latest = self.tolerance.latest_expiry_at(*returned);
             let expirable = level.state.expirable_keys(transaction, latest);
             let mut first_subset = 0;
             if self.prefers_expiry {
@@ -268,7 +264,8 @@ mod tests {
 
     /// Calls the function under test and asserts that its verdict is conclusive.
     fn check(history: &[Operation]) -> Result<(), Rejection> {
-        super::check(history, u64::MAX).inspect_err(|error| assert!(matches!(error, Rejection::Violation(_))))
+        super::check(history, ExpiryTolerance::EXACT)
+            .inspect_err(|error| assert!(matches!(error, Rejection::Violation(_))))
     }
 
     fn set_both(times: (u64, u64)) -> Operation {

@@ -3,6 +3,7 @@
 use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
 use crate::instrumented::Journal;
+use crate::model::ExpiryTolerance;
 use crate::world::World;
 use catstore::kv;
 use catstore::replica::HistoryLimits;
@@ -57,11 +58,14 @@ pub struct System {
     pub cancelled: BTreeSet<(u64, u64)>,
     /// The nodes whose wall clock has been wrong by more than a few seconds.
     pub wrong_clocks: BTreeSet<Endpoint>,
-    /// The time at which a group first relied only on wrong wall clocks, or mistook the lag of its clock for
-    /// downtime. After that, keys and uploads may expire early.
-    pub ttls_valid_until: u64,
-    /// How many milliseconds each group's clock was behind the true time when it was last observed.
-    clock_lags: BTreeMap<u32, i64>,
+    /// Whether every wall clock shows the true time for the whole run.
+    pub has_exact_clocks: bool,
+    pub expiry_tolerance: ExpiryTolerance,
+    /// The true time in Unix milliseconds at which an entry was evaluated, by group, index and term.
+    pub evaluated_at: BTreeMap<(u32, u64, u64), u64>,
+    /// For each group, the index of the last entry that was checked, and the furthest that its clock has been behind
+    /// the true time in milliseconds.
+    clock_lags: BTreeMap<u32, (u64, i64)>,
     /// The highest version acknowledged or read in each group.
     acknowledged: BTreeMap<u32, u64>,
     /// Hash of the first value passed to [`System::check_agreement`] for each kind, group, and index or term.
@@ -73,9 +77,11 @@ pub struct System {
 
 impl System {
     pub fn new(seed: u64, bug: Bug) -> System {
+        let mut random = SeededRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let has_exact_clocks = random.up_to(1) == 0;
         System {
             now: 0,
-            random: SeededRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+            random,
             net: Network::default(),
             bug,
             faults_enabled: true,
@@ -88,7 +94,9 @@ impl System {
             journal: Arc::default(),
             cancelled: BTreeSet::new(),
             wrong_clocks: BTreeSet::new(),
-            ttls_valid_until: u64::MAX,
+            has_exact_clocks,
+            expiry_tolerance: if has_exact_clocks { ExpiryTolerance::EXACT } else { ExpiryTolerance::SKEWED },
+            evaluated_at: BTreeMap::new(),
             clock_lags: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             seen: Default::default(),
@@ -128,20 +136,20 @@ impl System {
         }
     }
 
-    /// Records how far a leader's group clock is behind the true time.
-    ///
-    /// A leader that fails immediately after an outage can leave its successor with a clock that omits the outage.
-    /// If the whole group restarts before that clock has caught up, it jumps to the true time, and keys expire early.
-    /// This is a documented limitation. A jump beyond the true time is still an error.
-    pub fn observe_clock_lag(&mut self, group: u32, lag_ms: i64) {
-        /// Wall clocks that count as correct are off by less than this.
-        const MAX_WALL_CLOCK_ERROR_MS: i64 = 3000;
-        /// The model tolerates smaller jumps.
-        const MIN_JUMP_MS: i64 = 4000;
-        let previous = self.clock_lags.insert(group, lag_ms).unwrap_or(lag_ms);
-        if previous - lag_ms > MIN_JUMP_MS && lag_ms > -MAX_WALL_CLOCK_ERROR_MS {
-            self.count("lagging clock jumped forward");
-            self.ttls_valid_until = self.ttls_valid_until.min(self.now);
+    /// Checks that the clock in a committed entry has not gained on the true time since any earlier entry. Otherwise, a
+    /// TTL that spans both would end early.
+    pub fn check_clock(&mut self, group: u32, index: u64, term: u64, clock: u64) {
+        let Some(true_time) = self.evaluated_at.remove(&(group, index, term)) else { return };
+        let lag = true_time as i64 - clock as i64;
+        let (last_index, max_lag) = *self.clock_lags.entry(group).or_insert((index, lag));
+        if index <= last_index {
+            return;
+        }
+        self.clock_lags.insert(group, (index, lag.max(max_lag)));
+        match max_lag - lag {
+            0 => {}
+            ..0 => self.count("group clock left out time"),
+            gain => self.fail(format!("the clock of group {group} gained {gain} ms by entry {index}")),
         }
     }
 

@@ -97,10 +97,9 @@ impl Feed<'_> {
             (process.keyspace_snapshot(), Request::single(Caller::admin(), Transaction::single(command)));
         // Use the default budgets, because most seeds choose budgets too small for a page with a large value.
         snapshot.published.config = Arc::default();
-        let (clock, wall_clock) = (process.group_clock(now), node.clock.wall_ms(self.sys.now));
+        let clock = process.group_clock(now);
         let mut response = kv::Response::default();
-        let progress =
-            kv::read(&snapshot, &request, &mut response, clock, wall_clock, ReadBudget::Large, &|| 0);
+        let progress = kv::read(&snapshot, &request, &mut response, clock, ReadBudget::Large, &|| 0);
         self.ignore_injected_fault(node.id, progress)?;
         let outcome = response.results.pop().and_then(Result::ok);
         Ok(outcome.map(|outcome| (outcome.into_reply(), snapshot.published.counters.index)))

@@ -189,21 +189,13 @@ impl Node<Instrumented> {
             sys.acknowledge(self.group, version);
         }
         crate::bug_hooks::tamper_with_snapshot(sys.bug, self.group, &mut snapshot);
-        let (clock, wall_clock) = (process.group_clock(self.clock.ms(sys.now)), self.clock.wall_ms(sys.now));
+        let clock = process.group_clock(self.clock.ms(sys.now));
         let mut response = kv::Response::default();
-        let mut progress =
-            kv::read(&snapshot, request, &mut response, clock, wall_clock, ReadBudget::Small, &|| 0);
+        let mut progress = kv::read(&snapshot, request, &mut response, clock, ReadBudget::Small, &|| 0);
         if matches!(progress, Ok(ReadProgress::OutOfBudget)) && response.results.is_empty() {
             sys.count("large read");
-            progress = kv::read(
-                &snapshot,
-                request,
-                &mut response,
-                clock,
-                wall_clock,
-                ReadBudget::escalated(request),
-                &|| 0,
-            );
+            progress =
+                kv::read(&snapshot, request, &mut response, clock, ReadBudget::escalated(request), &|| 0);
         }
         match progress {
             Err(error) => return self.handle_error(sys, "read", &error),
@@ -238,14 +230,8 @@ impl Node<Instrumented> {
     fn reply_before_commit(&self, sys: &System, request: &kv::Request) -> Option<kv::Response> {
         let process = self.process.as_ref().filter(|_| sys.bug == Bug::ReplyBeforeCommit)?;
         let mut keyspace = Keyspace::load(&*process.member.state(), &sys.keyspace_config).ok()?;
-        let (clock, term) = (keyspace.clock(), process.status.term);
-        let context = BatchContext {
-            term,
-            clock,
-            wall_clock: clock,
-            space: DiskAdmission::default(),
-            elapsed_us: &|| 0,
-        };
+        let (time, term) = (keyspace.time(), process.status.term);
+        let context = BatchContext { term, time, space: DiskAdmission::default(), elapsed_us: &|| 0 };
         let mut batch = keyspace.begin_batch(&*process.live.view, context);
         let response = batch.evaluate(request, Effort::Full);
         response.filter(|_| batch.finish().is_ok_and(|proposal| !proposal.must_log))

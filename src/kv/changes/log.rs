@@ -225,7 +225,7 @@ fn stored_value(snapshot: &Snapshot, change: &KeyChange) -> Option<Blob> {
     let transaction = Transaction::single(KeyspaceCommand::List(query));
     let request = Request { stale: true, ..Request::single(Caller::admin(), transaction) };
     let mut response = Response::default();
-    kv::read(snapshot, &request, &mut response, 0, 0, ReadBudget::Large, &|| 0).ok()?;
+    kv::read(snapshot, &request, &mut response, 0, ReadBudget::Large, &|| 0).ok()?;
     let Reply::Page(page) = response.results.pop()?.map(Outcome::into_reply).ok()? else { return None };
     page.entries.into_iter().find(|entry| entry.key == change.key)?.value
 }

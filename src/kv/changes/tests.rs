@@ -8,7 +8,9 @@ use crate::kv::{
     Command, Config, InternalCommand, Key, KeyCommand, Keyspace, KeyspaceCommand, Reply, Request, Set,
     Snapshot, StringCommand, Transaction, Ttl, initial_rows,
 };
-use crate::replica::{BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, StateMachine as _};
+use crate::replica::{
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, StateMachine as _,
+};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::log::SegmentLog;
 use crate::store::state::Generations as _;
@@ -49,7 +51,8 @@ impl Group {
         let request = Request { transactions, ..Request::single(Caller::admin(), Transaction::default()) };
         let (Snapshot { view, state, .. }, clock, space) =
             (self.snapshot(), self.clock, DiskAdmission::default());
-        let context = BatchContext { term: 1, clock, wall_clock: clock, space, elapsed_us: &|| 0 };
+        let context =
+            BatchContext { term: 1, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
         let mut batch = self.machine.begin_batch(&*view, context);
         let mut response = batch.evaluate(&request, Effort::Full).unwrap();
         let payload = batch.finish().unwrap().payload.into();

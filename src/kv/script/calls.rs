@@ -73,7 +73,7 @@ impl<'a, 't> Calls<'a, 't> {
                 Ok(Reply::Ok)
             }
             ScriptCall::Time => {
-                let now = self.txn.now().saturating_add_signed(self.txn.wall_clock_offset());
+                let now = self.txn.wall_clock();
                 let parts = [now / 1000, now % 1000 * 1000];
                 Ok(Reply::Array(parts.map(|part| Reply::Bytes(part.to_string().into())).into()))
             }

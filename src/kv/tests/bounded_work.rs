@@ -39,7 +39,7 @@ fn reads_check_the_time_before_each_seek() {
         let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
         let time = Cell::new(0);
         let elapsed_us = &|| time.replace(time.get() + 2_000_000);
-        (read(&group.snapshot(), &request, &mut response, 0, 0, budget, elapsed_us).unwrap(), response)
+        (read(&group.snapshot(), &request, &mut response, 0, budget, elapsed_us).unwrap(), response)
     };
     assert_eq!(read_slowly(command("SUNION t t"), ReadBudget::Small).0, ReadProgress::OutOfBudget);
     let error = read_slowly(command("SUNION t t"), ReadBudget::Large).1.into_reply().unwrap_err();

@@ -69,7 +69,8 @@ impl Transcript {
 
     fn record(&mut self, title: &str, request: &Request) {
         let (term, clock, space) = (self.group.term, self.group.clock, self.group.space);
-        let context = BatchContext { term, clock, wall_clock: clock, space, elapsed_us: &|| 0 };
+        let context =
+            BatchContext { term, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
         let snapshot = self.group.snapshot();
         let mut batch = self.group.machine.begin_batch(&*snapshot.view, context);
         let response = batch.evaluate(request, Effort::Full).unwrap();

@@ -118,7 +118,7 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
             member.evaluate(0, wall_clock, &NoopHost).unwrap();
             member.run(0, &mut NoopHost).unwrap();
         }
-        member.machine().clock()
+        member.machine().time().clock
     };
     assert_eq!(clock_after_write(19_000 * DAY), 19_000 * DAY);
     // Nothing is flushed yet, so the group clock is stored only in the log.

@@ -7,6 +7,7 @@
 
 use super::{Host, MAX_LEADER_BACKLOG, Member, Ticket};
 use crate::error::{Error, ErrorCode, Result};
+use crate::replica::clock::GroupTime;
 use crate::replica::core::TICK_MS;
 use crate::replica::machine::{BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine};
 use crate::replica::queue::{Cutoff, Queued};
@@ -66,16 +67,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         (self.queue.is_ready() || self.background_check_due || has_parked_work) && self.accepts_requests()
     }
 
-    /// Returns the group clock, given the monotonic clock and the wall clock. All are in milliseconds.
-    pub fn clock(&mut self, now: u64, wall_clock: u64) -> u64 {
-        let applied = self.machine.clock();
+    /// Reads the group clock, given the monotonic clock and the wall clock in milliseconds.
+    pub fn time(&mut self, now: u64, wall_clock: u64) -> GroupTime {
+        let logged = self.machine.time();
+        self.clock.observe_wall_clock(now, wall_clock);
         // Unapplied entries may hold a later time. Nothing is evaluated with this estimate.
         if !self.core.has_caught_up() {
-            return self.clock.estimate(now, applied);
+            return GroupTime { clock: self.clock.estimate(now, logged), ..logged };
         }
-        // The entry in flight may set the first TTL.
-        let may_jump = applied == 0 || self.in_flight.is_none() && !self.machine.uses_clock();
-        self.clock.read(now, wall_clock, applied, may_jump)
+        self.clock.read(now, self.core.term(), logged)
     }
 
     /// Evaluates and proposes at most one batch, including background work that is due. A member that cannot
@@ -86,7 +86,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &dyn Host) -> Result<()> {
-        let clock = self.clock(now, wall_clock);
+        let time = self.time(now, wall_clock);
         let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
         let cutoff = Cutoff { now, margin, is_cancelled: &|ticket| host.is_cancelled(ticket) };
         if std::mem::take(&mut self.expiry_check_due) {
@@ -103,7 +103,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return Ok(());
         }
         if check_background {
-            self.queue_background_work(now, clock);
+            self.queue_background_work(now, time.clock);
         }
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
@@ -113,8 +113,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             elapsed @ ..=WALL_TIME_US => elapsed,
             elapsed => (host.cpu_time_us() - cpu_start).max(elapsed / WAIT_DISCOUNT).max(WALL_TIME_US),
         };
-        let context =
-            BatchContext { term: self.core.term(), clock, wall_clock, space: self.space, elapsed_us };
+        let context = BatchContext { term: self.core.term(), time, space: self.space, elapsed_us };
         let mut batch = self.machine.begin_batch(&*snapshot.view, context);
         let wall_us = &|| host.now_us().saturating_sub(start);
         let responses = self.queue.fill(&mut batch, &cutoff, wall_us, &mut self.outputs.responses);
@@ -142,7 +141,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // A batch without effects is a read. Without a lease, only a committed entry proves that it saw the
         // latest state.
         let lease = self.core.status().lease;
-        if !proposal.must_log && (lease == u64::MAX || now < lease && !self.config.quorum_reads) {
+        let is_leased = lease == u64::MAX || now < lease && !self.config.quorum_reads;
+        if !proposal.must_log && (is_leased || responses.is_empty()) {
             self.release(responses);
             return;
         }

@@ -9,7 +9,7 @@ use crate::kv::{
     Stop, StringCommand, Transaction, Ttl, initial_rows,
 };
 use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, Position, StateMachine as _,
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Position, StateMachine as _,
 };
 use crate::store::doubles::empty_value_log;
 use crate::store::state::{Batch, State, View, Visitor};
@@ -139,7 +139,8 @@ impl Group {
         while !request.transactions.is_empty() {
             self.clock += 1;
             let (clock, space) = (self.clock, DiskAdmission::default());
-            let context = BatchContext { term: 1, clock, wall_clock: clock, space, elapsed_us: &|| 0 };
+            let context =
+                BatchContext { term: 1, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
             let mut batch = self.machine.begin_batch(&self.rows, context);
             let response = batch.evaluate(&request, Effort::Full).unwrap();
             let proposal = batch.finish().unwrap();

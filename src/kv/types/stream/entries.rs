@@ -3,7 +3,6 @@
 use super::id::{Extent, Table};
 use super::{
     Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, StreamId, check_removals, decode, encode, integer,
-    wall_clock,
 };
 use crate::codec::Blob;
 use crate::kv::collection::{Order, Row, Space};
@@ -84,7 +83,7 @@ pub(super) fn add(
     if !create && !stream.exists() {
         return Ok(Reply::Nil);
     }
-    let id = choose_id(id, stream.state.last_id, wall_clock(txn))?;
+    let id = choose_id(id, stream.state.last_id, txn.wall_clock())?;
     let mut extent = stream.state.entries;
     ENTRIES.insert(txn, &mut stream, &mut extent, id, encode(&fields)?)?;
     stream.state.last_id = id;

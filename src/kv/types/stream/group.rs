@@ -1,7 +1,7 @@
 //! Consumer groups, their consumers, and the rows that record deliveries.
 
 use super::id::{Extent, Table};
-use super::{Deferred, Stream, StreamId, check_removals, decode, encode, integer, wall_clock};
+use super::{Deferred, Stream, StreamId, check_removals, decode, encode, integer};
 use crate::codec::Blob;
 use crate::kv::collection::{Order, Row, Space, check_member, malformed};
 use crate::kv::{CommandError, Failure, Key, Reply, Txn};
@@ -235,7 +235,7 @@ impl Group {
             (Entry::Vacant(entry), None) => {
                 check_member(name)?;
                 self.state.consumers += 1;
-                let (number, seen) = (allocate_number(stream), wall_clock(txn));
+                let (number, seen) = (allocate_number(stream), txn.wall_clock());
                 entry.insert((Consumer { number, seen, pending: Extent::default() }, None))
             }
         };
@@ -250,7 +250,7 @@ impl Group {
         name: &[u8],
     ) -> Result<Consumer, Failure> {
         let consumer = self.consumer_mut(txn, stream, name)?;
-        consumer.seen = wall_clock(txn);
+        consumer.seen = txn.wall_clock();
         Ok(*consumer)
     }
 

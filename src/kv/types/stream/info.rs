@@ -2,7 +2,7 @@
 
 use super::entries;
 use super::group::{Consumer, Group, no_group};
-use super::{Deferred, NO_SUCH_KEY, Stream, StreamId, integer, wall_clock};
+use super::{Deferred, NO_SUCH_KEY, Stream, StreamId, integer};
 use crate::codec::Blob;
 use crate::kv::collection::Order;
 use crate::kv::{Failure, Key, Reply, Txn};
@@ -69,7 +69,7 @@ pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>)
                 Ok(vec![
                     ("name", txn.bulk(name)?),
                     ("pending", integer(consumer.pending.len)),
-                    ("idle", integer(consumer.idle(wall_clock(txn)))),
+                    ("idle", integer(consumer.idle(txn.wall_clock()))),
                 ])
             })
         }

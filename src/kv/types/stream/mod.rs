@@ -286,11 +286,6 @@ impl StreamRead {
     }
 }
 
-/// Returns the current Unix time in milliseconds.
-fn wall_clock(txn: &Txn<'_>) -> u64 {
-    txn.now().saturating_add_signed(txn.wall_clock_offset())
-}
-
 fn integer(number: u64) -> Reply {
     Reply::Integer(number as i64)
 }

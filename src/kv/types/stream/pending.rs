@@ -2,7 +2,7 @@
 
 use super::entries::{self, ENTRIES};
 use super::group::{Delivery, Group, Pending, no_key_or_group};
-use super::{Deferred, Stream, StreamId, StreamRead, integer, wall_clock};
+use super::{Deferred, Stream, StreamId, StreamRead, integer};
 use crate::codec::Blob;
 use crate::kv::collection::{Order, Row};
 use crate::kv::{CommandError, Failure, Key, Reply, Txn};
@@ -103,7 +103,7 @@ pub(super) fn deliver(
     if !rows.is_empty() {
         group.touch(txn, stream, consumer)?;
     }
-    let delivery = Delivery { consumer: consumer.clone(), time: wall_clock(txn), count: 1 };
+    let delivery = Delivery { consumer: consumer.clone(), time: txn.wall_clock(), count: 1 };
     let mut replies = Vec::new();
     for (id, row) in rows {
         group.state.last_delivered = id;
@@ -136,7 +136,7 @@ pub(super) fn redeliver(
             continue;
         };
         let count = pending.delivery.count.saturating_add(1);
-        let delivery = Delivery { consumer: consumer.clone(), time: wall_clock(txn), count };
+        let delivery = Delivery { consumer: consumer.clone(), time: txn.wall_clock(), count };
         group.assign(txn, stream, pending.id, Some(&pending), &delivery)?;
         replies.push(entries::reply(txn, pending.id, &row)?);
     }
@@ -205,7 +205,7 @@ pub(super) fn list(
     let (table, extent) = group.index(consumer.as_ref());
     table.scan(txn, &stream, extent, query.ids.clone(), Order::Ascending, |id, row| {
         let delivery = group.resolve(txn, &stream, consumer.as_ref(), id, row)?.delivery;
-        let idle = delivery.idle(wall_clock(txn));
+        let idle = delivery.idle(txn.wall_clock());
         if idle >= query.min_idle_ms {
             let owner = txn.bulk(delivery.consumer)?;
             replies.push(Reply::Array(vec![id.reply(txn)?, owner, integer(idle), integer(delivery.count)]));
@@ -227,7 +227,7 @@ pub(super) fn claim(
 ) -> Result<Reply, Failure> {
     let (mut stream, mut group) = open(txn, key, name)?;
     let claim = claim.as_ref().map_err(CommandError::clone)?;
-    let (now, mut replies) = (wall_clock(txn), Vec::new());
+    let (now, mut replies) = (txn.wall_clock(), Vec::new());
     let time = claim.time.and_then(|time| match time {
         DeliveryTime::Ago(idle) => now.checked_sub(u64::try_from(idle).ok()?),
         DeliveryTime::At(time) => u64::try_from(time).ok(),
@@ -264,7 +264,8 @@ pub(super) fn auto_claim(
     claim: &AutoClaim,
 ) -> Result<Reply, Failure> {
     let (mut stream, mut group) = open(txn, key, name)?;
-    let (now, attempts) = (wall_clock(txn), claim.count.saturating_mul(ATTEMPTS_PER_CLAIM).min(MAX_ATTEMPTS));
+    let (now, attempts) =
+        (txn.wall_clock(), claim.count.saturating_mul(ATTEMPTS_PER_CLAIM).min(MAX_ATTEMPTS));
     let (mut selected, mut examined, mut cursor) = (Vec::new(), 0, StreamId::MIN);
     group.table().scan(
         txn,
