@@ -98,7 +98,17 @@ impl Command {
         match self {
             Command::Keyspace(command) => !command.is_read(),
             Command::Internal(command) => *command != InternalCommand::Cleanup,
-            _ => false,
+            Command::String(_)
+            | Command::Hash(_)
+            | Command::Set(_)
+            | Command::List(_)
+            | Command::SortedSet(_)
+            | Command::Stream(_)
+            | Command::Bitmap(_)
+            | Command::Key(_)
+            | Command::Upload(_)
+            | Command::Script(_)
+            | Command::Publish(_) => false,
         }
     }
 
@@ -130,6 +140,10 @@ impl Command {
     }
 
     pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        if self.is_read() { txn.without_writes(|txn| self.dispatch(txn)) } else { self.dispatch(txn) }
+    }
+
+    fn dispatch(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Command::String(command) => command.execute(txn),
             Command::Hash(command) => command.execute(txn),

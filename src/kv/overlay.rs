@@ -70,7 +70,7 @@ impl Write {
 }
 
 /// A state that [`Overlay::roll_back`] can return to.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Savepoint {
     writes: usize,
     count_deltas: usize,

@@ -352,6 +352,31 @@ fn metadata_changes_do_not_copy_the_value() {
     group.check_counts();
 }
 
+fn environment(snapshot: &Snapshot) -> Environment<'_> {
+    Environment {
+        view: &*snapshot.view,
+        applied: &snapshot.published,
+        now: 0,
+        wall_offset: 0,
+        stale: false,
+        expiry_cursor: &[],
+        saw_unlogged_expiry: false.into(),
+    }
+}
+
+#[test]
+fn read_that_writes_fails_and_changes_nothing() {
+    let group = Group::new();
+    let snapshot = group.snapshot();
+    let (environment, state) = (environment(&snapshot), GroupState::of(&snapshot.published));
+    let (caller, budget, mut overlay) = (Caller::admin(), Budget::internal(), Overlay::default());
+    let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
+    assert!(txn.without_writes(|txn| get("a").execute(txn)).is_ok());
+    let result = txn.without_writes(|txn| set("a", "1").execute(txn));
+    assert!(matches!(result, Err(Failure::Abort(error)) if error.code() == ErrorCode::Internal));
+    assert!(!overlay.has_pending());
+}
+
 #[test]
 fn expiry_is_reported_only_once_it_is_logged() {
     let mut group = Group::new();
@@ -633,16 +658,8 @@ proptest! {
         let mut model: Rows = stored.into_iter().map(|number| (row(number), vec![0])).collect();
         let changes = model.iter().map(|(row, value)| (row.clone(), Some(value.clone()))).collect();
         group.generations.live().write(&crate::store::state::Batch { changes }).unwrap();
-        let Snapshot { view, published: applied, .. } = &group.snapshot();
-        let environment = Environment {
-            view: &**view,
-            applied,
-            now: 0,
-            wall_offset: 0,
-            stale: false,
-            expiry_cursor: &[],
-            saw_unlogged_expiry: false.into(),
-        };
+        let snapshot = group.snapshot();
+        let (environment, applied) = (environment(&snapshot), &snapshot.published);
         let (caller, budget, state) = (Caller::admin(), Budget::internal(), GroupState::of(applied));
         let mut overlay = Overlay::default();
         let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);

@@ -11,6 +11,7 @@ use super::{Config, Counters, DatabaseCounts, Failure, Key, Meta, Published};
 use crate::access::Caller;
 use crate::cluster::slots::SlotTable;
 use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
 use crate::store::record;
 use crate::store::state::View;
 use std::borrow::Cow;
@@ -137,6 +138,23 @@ impl<'a> Txn<'a> {
             self.state.counters = counters;
         }
         result
+    }
+
+    /// Runs `read`, and aborts the transaction if it writes. The write would be lost if the transaction ran on a
+    /// snapshot, and it has not been authorized.
+    pub(super) fn without_writes<T>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (savepoint, version) = (self.overlay.savepoint(), self.state.counters.version);
+        let result = read(self);
+        if (self.overlay.savepoint(), self.state.counters.version) == (savepoint, version) {
+            return result;
+        }
+        self.overlay.roll_back(savepoint);
+        let error =
+            Error::new(ErrorCode::Internal, "a read-only command tried to write; nothing was written");
+        Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the command")))
     }
 
     /// Returns the replica's settings.

@@ -140,14 +140,23 @@ impl HashCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        !matches!(
-            self,
+        match self {
+            Self::Get { .. }
+            | Self::GetMany { .. }
+            | Self::Exists { .. }
+            | Self::ValueLength { .. }
+            | Self::Length(_)
+            | Self::GetAll(_)
+            | Self::Fields(_)
+            | Self::Values(_)
+            | Self::Random { .. }
+            | Self::Scan { .. } => true,
             Self::Set { .. }
-                | Self::SetIfAbsent { .. }
-                | Self::Delete { .. }
-                | Self::Increment { .. }
-                | Self::IncrementFloat { .. }
-        )
+            | Self::SetIfAbsent { .. }
+            | Self::Delete { .. }
+            | Self::Increment { .. }
+            | Self::IncrementFloat { .. } => false,
+        }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -137,18 +137,25 @@ impl KeyCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::Exists(_)
-                | Self::Stat(_)
-                | Self::Page(_)
-                | Self::Watch(_)
-                | Self::Type(_)
-                | Self::MemoryUsage(_)
-                | Self::Encoding(_)
-                | Self::ReferenceCount(_)
-                | Self::Ttl { .. }
-        )
+            | Self::Stat(_)
+            | Self::Page(_)
+            | Self::Watch(_)
+            | Self::Type(_)
+            | Self::MemoryUsage(_)
+            | Self::Encoding(_)
+            | Self::ReferenceCount(_)
+            | Self::Ttl { .. } => true,
+            Self::Delete(_)
+            | Self::DeleteIf { .. }
+            | Self::BatchDelete(_)
+            | Self::Expire { .. }
+            | Self::Persist(_)
+            | Self::Rename { .. }
+            | Self::Move { .. }
+            | Self::Copy { .. } => false,
+        }
     }
 
     pub(crate) fn gather(&self) -> Option<Gather> {

@@ -115,7 +115,10 @@ pub struct GroupCounts {
 
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Self::List(_) | Self::Count | Self::Head)
+        match self {
+            Self::List(_) | Self::Count | Self::Head => true,
+            Self::Flush { .. } | Self::Clear => false,
+        }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -198,7 +198,17 @@ impl ListCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Self::Length(_) | Self::Get { .. } | Self::Range { .. } | Self::Position { .. })
+        match self {
+            Self::Length(_) | Self::Get { .. } | Self::Range { .. } | Self::Position { .. } => true,
+            Self::Push { .. }
+            | Self::Pop { .. }
+            | Self::PopFirst { .. }
+            | Self::Move { .. }
+            | Self::Set { .. }
+            | Self::Trim { .. }
+            | Self::Insert { .. }
+            | Self::Remove { .. } => false,
+        }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -128,14 +128,21 @@ impl SetCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        !matches!(
-            self,
+        match self {
+            Self::Length(_)
+            | Self::Members(_)
+            | Self::Contains { .. }
+            | Self::ContainsMany { .. }
+            | Self::Random { .. }
+            | Self::Scan { .. }
+            | Self::Combine { destination: None, .. }
+            | Self::IntersectionLength { .. } => true,
             Self::Add { .. }
-                | Self::Remove { .. }
-                | Self::Move { .. }
-                | Self::Pop { .. }
-                | Self::Combine { destination: Some(_), .. }
-        )
+            | Self::Remove { .. }
+            | Self::Move { .. }
+            | Self::Pop { .. }
+            | Self::Combine { destination: Some(_), .. } => false,
+        }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

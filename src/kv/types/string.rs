@@ -152,15 +152,24 @@ impl StringCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::Get(_)
-                | Self::GetMany(_)
-                | Self::GetRange { .. }
-                | Self::GetPart { .. }
-                | Self::Length(_)
-                | Self::GetExpire { ttl: Ok(Ttl::Keep) | Err(_), .. }
-        )
+            | Self::GetMany(_)
+            | Self::GetRange { .. }
+            | Self::GetPart { .. }
+            | Self::Length(_)
+            | Self::GetExpire { ttl: Ok(Ttl::Keep) | Err(_), .. } => true,
+            Self::GetDelete(_)
+            | Self::GetExpire { ttl: Ok(Ttl::Never | Ttl::Until(_)), .. }
+            | Self::Set(_)
+            | Self::SetMany(_)
+            | Self::SetManyIfAbsent(_)
+            | Self::DeleteIfEqual { .. }
+            | Self::Increment { .. }
+            | Self::IncrementFloat { .. }
+            | Self::Append { .. }
+            | Self::SetRange { .. } => false,
+        }
     }
 
     pub(crate) fn gather(&self) -> Option<Gather> {

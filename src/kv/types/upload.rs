@@ -107,7 +107,10 @@ impl UploadCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Self::NextChunk { .. })
+        match self {
+            Self::NextChunk { .. } => true,
+            Self::PutChunk { .. } | Self::Finish(_) | Self::Abort { .. } => false,
+        }
     }
 
     pub(crate) fn value_size(&self) -> u64 {

@@ -230,16 +230,24 @@ impl SortedSetCommand {
     }
 
     pub(crate) fn is_read(&self) -> bool {
-        !matches!(
-            self,
+        match self {
+            Self::Length(_)
+            | Self::Score { .. }
+            | Self::Scores { .. }
+            | Self::Rank { .. }
+            | Self::Count { .. }
+            | Self::Range { .. }
+            | Self::Combine { output: Ok(Output::Members { .. } | Output::Count { .. }) | Err(_), .. }
+            | Self::Random { .. }
+            | Self::Scan { .. } => true,
             Self::Add { .. }
-                | Self::Remove { .. }
-                | Self::RemoveRange { .. }
-                | Self::Pop { .. }
-                | Self::PopFirst { .. }
-                | Self::StoreRange { .. }
-                | Self::Combine { output: Ok(Output::Store(_)), .. }
-        )
+            | Self::Remove { .. }
+            | Self::RemoveRange { .. }
+            | Self::Pop { .. }
+            | Self::PopFirst { .. }
+            | Self::StoreRange { .. }
+            | Self::Combine { output: Ok(Output::Store(_)), .. } => false,
+        }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

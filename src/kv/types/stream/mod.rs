@@ -161,9 +161,16 @@ impl StreamCommand {
 
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Self::Length(_) | Self::Range { .. } | Self::Pending(..) | Self::Info(..) => true,
             Self::Read(read) => read.consumer.is_none(),
-            _ => false,
+            Self::Length(_) | Self::Range { .. } | Self::Pending(..) | Self::Info(..) => true,
+            Self::Add { .. }
+            | Self::Trim(..)
+            | Self::Delete(..)
+            | Self::SetId { .. }
+            | Self::Group(..)
+            | Self::Acknowledge(..)
+            | Self::Claim(..)
+            | Self::AutoClaim(..) => false,
         }
     }
 
