@@ -6,6 +6,9 @@
 //!
 //! The `catstore` binary also changes some of LevelDB's behavior at link time; see `leveldb/hooks.rs`.
 
+mod long_rows;
+
+use self::long_rows::{Keys, is_short, root_key};
 use super::bloom::BloomFilter;
 use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
@@ -48,7 +51,7 @@ pub(super) const BLOCK_SIZE: usize = 2 << 10;
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
 /// One table may be kept open per this many bytes of memory. Each open table holds its index and filter blocks in
-/// memory. The filter takes 10 bits per row.
+/// memory. The filter takes 10 bits per row, and [`long_rows`] keeps the index below a fifth of the table.
 const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
@@ -99,7 +102,7 @@ pub fn disable_mmap() {
     ONCE.call_once(|| unsafe { limit_mapped_tables(0) });
 }
 
-/// An owned row key, as the bindings require.
+/// An owned key, as the bindings require.
 struct Row(Vec<u8>);
 
 impl db_key::Key for Row {
@@ -155,7 +158,7 @@ pub struct LevelDbState {
     database: Database<Row>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
     cache: RowCache<InlineKey, Vec<u8>, RowWeighter, RandomState>,
-    /// The rows that may exist in the database.
+    /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
     dir: PathBuf,
     failure: OnceLock<Error>,
@@ -249,7 +252,7 @@ impl LevelDbState {
                 self.filter.mark_complete();
                 return true;
             };
-            self.filter.insert(row);
+            self.filter.insert(root_key(row));
             next.clear();
             next.extend_from_slice(row);
             cursor.next();
@@ -315,25 +318,34 @@ impl LevelDbState {
     }
 
     fn put(&self, batch: &Batch, sync: bool) -> Result<()> {
+        let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
+        let long = long.inspect_err(|error| self.latch(error.clone()))?;
+        let short = batch.changes.iter().filter(|(row, _)| is_short(row));
         let mut changes = Writebatch::new();
-        for (row, value) in &batch.changes {
+        for (key, value) in short.map(|(row, value)| (row, value)).chain(&long) {
             match value {
                 Some(value) => {
-                    self.filter.insert(row);
-                    changes.put(Row(row.clone()), value);
+                    self.filter.insert(root_key(key));
+                    changes.put(Row(key.clone()), value);
                 }
-                None => changes.delete(Row(row.clone())),
+                None => changes.delete(Row(key.clone())),
             }
         }
+        self.write_keys(&changes, sync)
+    }
+
+    fn write_keys(&self, changes: &Writebatch<Row>, sync: bool) -> Result<()> {
         self.check_latch()?;
-        self.call_with_retry("write to", true, || self.database.write(WriteOptions { sync }, &changes))
+        self.call_with_retry("write to", true, || self.database.write(WriteOptions { sync }, changes))
     }
 
     fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, Row>>) -> Result<Option<Vec<u8>>> {
-        let key = Row(row.to_vec());
-        let value =
-            self.call_with_retry("read", false, || self.database.get_bytes(read_options(snapshot), &key))?;
-        Ok(value.map(Vec::from))
+        let keys = KeysAt { state: self, snapshot };
+        match snapshot {
+            _ if is_short(row) => keys.get(row),
+            Some(_) => long_rows::get(&keys, row),
+            None => self.read(row, Some(&self.database.snapshot())),
+        }
     }
 
     /// Runs a LevelDB request, retrying while the process is out of file descriptors.
@@ -356,17 +368,6 @@ impl LevelDbState {
         }
     }
 
-    fn scan_at(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        snapshot: &Snapshot<'_, Row>,
-        visit: &mut Visitor<'_>,
-    ) -> Result<()> {
-        let mut next = from.to_vec();
-        self.retry_scan(|| self.resume_scan(&mut next, to, snapshot, visit))
-    }
-
     /// Calls `resume` until the scan is complete or fails permanently.
     fn retry_scan(&self, mut resume: impl FnMut() -> std::result::Result<(), String>) -> Result<()> {
         let started = Instant::now();
@@ -379,17 +380,17 @@ impl LevelDbState {
         }
     }
 
-    /// Visits rows from `next` up to `to`. Advances `next` past each visited row, so that the scan can be resumed
+    /// Visits keys from `next` up to `to`. Advances `next` past each visited key, so that the scan can be resumed
     /// after an error. On failure, returns LevelDB's error message.
     fn resume_scan(
         &self,
         next: &mut Vec<u8>,
         to: &[u8],
-        snapshot: &Snapshot<'_, Row>,
+        snapshot: Option<&Snapshot<'_, Row>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
-        let iterator = self.database.iter(read_options(Some(snapshot)));
+        let iterator = self.database.iter(read_options(snapshot));
         let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
@@ -417,28 +418,17 @@ impl LevelDbState {
         }
     }
 
-    fn scan_reverse_at(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        snapshot: &Snapshot<'_, Row>,
-        visit: &mut Visitor<'_>,
-    ) -> Result<()> {
-        let mut end = to.to_vec();
-        self.retry_scan(|| self.resume_reverse_scan(from, &mut end, snapshot, visit))
-    }
-
     /// Like [`LevelDbState::resume_scan`], but scans backwards from the last row before `end`, and moves `end`
     /// down to each visited row.
     fn resume_reverse_scan(
         &self,
         from: &[u8],
         end: &mut Vec<u8>,
-        snapshot: &Snapshot<'_, Row>,
+        snapshot: Option<&Snapshot<'_, Row>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
-        let iterator = self.database.iter(read_options(Some(snapshot)));
+        let iterator = self.database.iter(read_options(snapshot));
         let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
         // If the bound is the immediate successor of a row, seek directly to that row to avoid stepping over the
         // tombstones that follow it.
@@ -488,7 +478,17 @@ impl LevelDbState {
         Ok(Arc::new(LevelDbView { snapshot, state, _pin: pin, _taken_at: taken_at }))
     }
 
-    /// Compacts away the tombstones between two adjacent rows, in the background. LevelDB might otherwise
+    fn compact_keys(&self, from: &[u8], to: &[u8]) {
+        // LevelDB rewrites the deepest level, and drops the dead keys there, only when an upper level overlaps it.
+        // Force an overlap with a tombstone at each end of the range.
+        let mut bounds = Writebatch::new();
+        [from, to].into_iter().for_each(|key| bounds.delete(Row(long_rows::unused_key_after(key))));
+        // An error is latched, and the next write reports it.
+        let _ = self.write_keys(&bounds, false);
+        self.database.compact(&Row(from.to_vec()), &Row(to.to_vec()));
+    }
+
+    /// Compacts away the tombstones between two adjacent keys, in the background. LevelDB might otherwise
     /// keep them indefinitely, and every scan has to skip them. Each run is followed by a cooldown of four
     /// times its duration.
     fn compact_tombstones(&self, from: Vec<u8>, to: Vec<u8>) {
@@ -503,12 +503,13 @@ impl LevelDbState {
             // than I/O or scheduling made it slow.
             let cpu_time = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
             let (before, snapshot) = (cpu_time(), state.database.snapshot());
-            let _ = state.resume_scan(&mut from.clone(), &to, &snapshot, &mut |_, _| ControlFlow::Break(()));
+            let _ = state
+                .resume_scan(&mut from.clone(), &to, Some(&snapshot), &mut |_, _| ControlFlow::Break(()));
             drop(snapshot);
             if Duration::try_from(cpu_time() - before).is_ok_and(|step| step > SLOW_STEP_THRESHOLD)
                 && state.disk_usage().is_some_and(|usage| usage.free >= usage.compaction_overhead)
             {
-                state.compact(&from, &to);
+                state.compact_keys(&from, &to);
             }
             let now = now_ms();
             state.cooldown_until.store(now + 4 * (now - started), Ordering::Relaxed);
@@ -518,7 +519,7 @@ impl LevelDbState {
 
 impl State for LevelDbState {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        if self.filter.is_definitely_absent(row) {
+        if self.filter.is_definitely_absent(root_key(row)) {
             return Ok(None);
         }
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
@@ -539,7 +540,8 @@ impl State for LevelDbState {
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let _pin = self.context.value_log.pin();
-        self.scan_at(from, to, &self.database.snapshot(), visit)
+        let snapshot = self.database.snapshot();
+        long_rows::scan(&KeysAt { state: self, snapshot: Some(&snapshot) }, from, to, false, visit)
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
@@ -601,14 +603,8 @@ impl State for LevelDbState {
     }
 
     fn compact(&self, from: &[u8], to: &[u8]) {
-        // LevelDB rewrites the deepest level, and drops the dead rows there, only when an upper level
-        // overlaps it. Force an overlap by deleting a row at each end of the range. These rows cannot exist,
-        // because they exceed the maximum key length.
-        let mut bounds = Batch::default();
-        [from, to].iter().for_each(|row| bounds.delete([row, &[0; 8 << 10][..]].concat()));
-        // An error is latched, and the next write reports it.
-        let _ = self.put(&bounds, false);
-        self.database.compact(&Row(from.to_vec()), &Row(to.to_vec()));
+        // The keys of a long row may sort anywhere between its root key and the next one.
+        self.compact_keys(root_key(from), &[root_key(to), if is_short(to) { &[] } else { &[0xff] }].concat());
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
@@ -643,6 +639,31 @@ impl State for LevelDbState {
     }
 }
 
+/// The keys of a database in a snapshot, or its current ones.
+#[derive(Clone, Copy)]
+struct KeysAt<'a> {
+    state: &'a LevelDbState,
+    snapshot: Option<&'a Snapshot<'a, Row>>,
+}
+
+impl Keys for KeysAt<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let (KeysAt { state, snapshot }, key) = (*self, Row(key.to_vec()));
+        let value = state
+            .call_with_retry("read", false, || state.database.get_bytes(read_options(snapshot), &key))?;
+        Ok(value.map(Vec::from))
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: &mut Visitor<'_>) -> Result<()> {
+        let KeysAt { state, snapshot } = *self;
+        let mut position = if reverse { to } else { from }.to_vec();
+        state.retry_scan(|| match reverse {
+            true => state.resume_reverse_scan(from, &mut position, snapshot, visit),
+            false => state.resume_scan(&mut position, to, snapshot, visit),
+        })
+    }
+}
+
 /// A LevelDB snapshot. `snapshot` borrows from `state`, so it must be declared, and thus dropped, first.
 struct LevelDbView {
     snapshot: Snapshot<'static, Row>,
@@ -657,6 +678,12 @@ unsafe impl Send for LevelDbView {}
 // SAFETY: as above.
 unsafe impl Sync for LevelDbView {}
 
+impl LevelDbView {
+    fn keys(&self) -> KeysAt<'_> {
+        KeysAt { state: &self.state, snapshot: Some(&self.snapshot) }
+    }
+}
+
 impl View for LevelDbView {
     /// Bypasses the row cache and the filter, which describe the current rows.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -664,11 +691,11 @@ impl View for LevelDbView {
     }
 
     fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.state.scan_reverse_at(from, to, &self.snapshot, visit)
+        long_rows::scan(&self.keys(), from, to, true, visit)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.state.scan_at(from, to, &self.snapshot, visit)
+        long_rows::scan(&self.keys(), from, to, false, visit)
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
@@ -914,6 +941,21 @@ mod tests {
             assert_eq!(state.get(b"a").unwrap().unwrap().len(), length);
             state.write(&Batch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
         }
+    }
+
+    #[test]
+    fn compaction_changes_no_row() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = LevelDbState::open(&dir.path().join("db"), true, &leveldb_context()).unwrap();
+        let rows: Vec<_> = (0..9000).map(|zeros| [&b"b"[..], &vec![0; zeros]].concat()).step_by(16).collect();
+        state
+            .write(&Batch { changes: rows.iter().map(|row| (row.clone(), Some(vec![1]))).collect() })
+            .unwrap();
+        for bound in [&rows[0], &rows[20], &rows[500]] {
+            state.compact(bound, keys::END);
+            state.compact(&[], bound);
+        }
+        assert!(state.scan_keys(&[], keys::END, usize::MAX).unwrap() == rows);
     }
 
     #[test]

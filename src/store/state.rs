@@ -121,7 +121,7 @@ pub trait State: Send + Sync {
         collect_keys(|visit| self.scan(from, to, visit), limit)
     }
 
-    /// Applies a batch atomically, without fsync.
+    /// Applies a batch atomically, without fsync. Only one thread may write at a time.
     fn write(&self, batch: &Batch) -> Result<()>;
 
     /// Like [`State::write`], but takes ownership of the batch to avoid a copy.

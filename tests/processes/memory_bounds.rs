@@ -3,6 +3,7 @@
 
 use crate::common::http_client::{connect, encode_request, read_reply};
 use crate::common::node_process::kv;
+use crate::common::redis_client::{Redis, Value};
 use crate::common::{Cluster, Node, Session, anon_rss_bytes, percent_encode, sleep_ms, wait_until};
 use std::io::{BufReader, Write};
 use std::sync::Arc;
@@ -125,4 +126,33 @@ fn memory_is_bounded_with_large_writes_and_stalled_readers() {
         let reply = read_reply(&mut BufReader::new(stalled.pop().unwrap()), false).unwrap();
         assert!(reply.status == 503 || reply.body.len() == VALUE_SIZE, "{}", reply.status);
     }
+}
+
+/// LevelDB keeps some keys of each table in memory, and cannot shorten keys that differ only at their end.
+#[test]
+fn long_keys_and_members_do_not_stay_in_memory() {
+    let mut cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let name = |length: usize, number: usize| format!("{}{number:06}", "x".repeat(length - 6));
+    for number in 0..200 {
+        assert_eq!(redis.call(&["ZADD", "z", "0", &name(256 << 10, number)]), Value::Integer(1));
+    }
+    for page in 0..20 {
+        let pairs = (0..1000).flat_map(|number| [name(4096, 1000 * page + number), "v".to_owned()]);
+        assert_eq!(
+            redis.call(&["MSET".to_owned()].into_iter().chain(pairs).collect::<Vec<_>>()),
+            Value::ok()
+        );
+    }
+    cluster.worker.stop();
+    cluster.worker.restart();
+    cluster.run(&["verify"]).assert_exit(0);
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let last = Value::Array(vec![Value::Bulk(name(256 << 10, 199).into())]);
+    assert!(redis.query("ZRANGE z -1 -1").unwrap() == last);
+    cluster.worker.stop();
+    cluster.worker.restart();
+    cluster.run(&["list", "y"]).assert_exit(0);
+    let memory = anon_rss_bytes(cluster.worker.pid()) >> 20;
+    assert!(memory < 60, "an idle worker uses {memory} MiB");
 }
