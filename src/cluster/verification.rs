@@ -2,6 +2,7 @@
 
 use super::json::JsonBytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Maximum number of unrecoverable keys listed in a report.
 pub const MAX_REPORTED_KEYS: usize = 100;
@@ -22,9 +23,56 @@ pub struct VerificationStats {
     /// The reason for the most recent repair failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_error: Option<String>,
-    /// The index of the leader, set if all rows of this replica matched the leader's rows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub matches_leader: Option<u32>,
+    /// How the replica compares with the other members of its group.
+    #[serde(flatten)]
+    pub comparison: Comparison,
+}
+
+/// The result of comparing the rows of one replica with those of other workers, at the same log index.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Comparison {
+    /// The workers that have the same rows.
+    pub matches: Vec<u32>,
+    /// The workers that have different rows.
+    pub differs_from: Vec<u32>,
+    /// The workers that did not respond in time.
+    pub not_compared_with: Vec<u32>,
+}
+
+impl Comparison {
+    /// Compares the digest `local` with those of the other workers, which are `None` if they are unknown.
+    pub fn new<D: PartialEq>(local: &D, others: &BTreeMap<u32, Option<D>>) -> Comparison {
+        let mut comparison = Comparison::default();
+        for (worker, digest) in others {
+            match digest {
+                Some(digest) if digest == local => comparison.matches.push(*worker),
+                Some(_) => comparison.differs_from.push(*worker),
+                None => comparison.not_compared_with.push(*worker),
+            }
+        }
+        comparison
+    }
+}
+
+/// Returns the workers that outvote a replica with the digest `local`, if there are any. They agree with each other,
+/// outnumber the replicas that agree with `local`, and form a quorum, so the group stays available if the replica stops.
+///
+/// `configurations` holds the voters and, during a membership change, the outgoing voters.
+pub fn outvoted_by<D: PartialEq>(
+    local: &D,
+    others: &BTreeMap<u32, Option<D>>,
+    configurations: [&[u32]; 2],
+) -> Option<Vec<u32>> {
+    let supporters = 1 + Comparison::new(local, others).matches.len();
+    let is_quorum = |workers: &[u32]| {
+        configurations
+            .iter()
+            .filter(|voters| !voters.is_empty())
+            .all(|voters| 2 * voters.iter().filter(|voter| workers.contains(voter)).count() > voters.len())
+    };
+    let mut camps = others.values().flatten().map(|digest| Comparison::new(digest, others).matches);
+    camps.find(|camp| camp.len() > supporters && is_quorum(camp))
 }
 
 impl VerificationStats {
@@ -107,6 +155,23 @@ mod tests {
             (stats.unrecoverable, stats.unrecoverable_keys.len()),
             (MAX_REPORTED_KEYS as u64 + 1, MAX_REPORTED_KEYS)
         );
+    }
+
+    #[test]
+    fn only_a_quorum_that_agrees_outvotes_a_replica() {
+        // One letter per worker, starting with the local one. `?` is a worker that did not respond.
+        let outvoted = |digests: &str, voters: &[u32], outgoing: &[u32]| {
+            let others = (0..).zip(digests.chars().map(|digest| (digest != '?').then_some(digest))).skip(1);
+            outvoted_by(&'a', &others.collect(), [voters, outgoing])
+        };
+        assert_eq!(outvoted("abb", &[0, 1, 2], &[]), Some(vec![1, 2]));
+        assert_eq!(outvoted("abb?", &[0, 1, 2], &[]), Some(vec![1, 2]));
+        assert_eq!(outvoted("aabbb", &[0, 1, 2, 3, 4], &[]), Some(vec![2, 3, 4]));
+        for digests in ["aaa", "aab", "ab?", "abc", "ab?b", "abba"] {
+            assert_eq!(outvoted(digests, &[0, 1, 2], &[]), None, "{digests}");
+        }
+        assert_eq!(outvoted("ab", &[1], &[]), None, "one against one");
+        assert_eq!(outvoted("abb", &[0, 1, 2], &[0]), None, "the outgoing quorum needs this replica");
     }
 
     #[test]

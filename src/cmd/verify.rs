@@ -67,27 +67,30 @@ fn verify_workers(client: &Client, index: Option<u32>) -> Result<Report> {
             .hint("start one: catstore worker 3001 --master 3000"));
     }
     let bars = MultiProgress::new();
-    let (mut worst, mut documents, mut text) = (None, Vec::new(), String::new());
-    for (index, verified) in
-        workers.iter().zip(parallel_map(&workers, |index| verify_worker(client, *index, &bars)))
-    {
-        let (document, error) = match verified {
-            Ok(verification) => {
-                text += &format!("worker {index}: {}\n", describe(&verification.stats));
-                (json!(verification), check_intact(&verification.stats, HINT).err())
+    let results = parallel_map(&workers, |index| verify_worker(client, *index, &bars));
+    let (mut documents, mut text) = (Vec::new(), String::new());
+    for (index, result) in workers.iter().zip(&results) {
+        let (mut document, summary) = match result {
+            Ok(verification) => (json!(verification), describe(&verification.stats)),
+            Err(error) if error.code() == ErrorCode::Corrupt => {
+                (json!(output::problem_details(error)), "corrupt, stopped".to_owned())
             }
-            Err(error) => {
-                let mut document = json!(output::problem_details(&error));
-                document["worker"] = (*index).into();
-                (document, Some(error))
-            }
+            Err(error) => (json!(output::problem_details(error)), "not verified".to_owned()),
         };
+        document["worker"] = (*index).into();
         documents.push(document);
-        // Report corruption in preference to any other error.
-        worst = worst.into_iter().chain(error).max_by_key(|error: &Error| error.code() == ErrorCode::Corrupt);
+        text += &format!("worker {index}: {summary}\n");
     }
-    let document = json!({ "intact": worst.is_none(), "workers": documents });
-    Ok((worst.map_or(Ok(()), Err), document, text))
+    // Report the most specific finding. A worker that stopped explains why the others differ from it.
+    let (finished, failures) =
+        (results.iter().flatten(), results.iter().filter_map(|result| result.clone().err()));
+    let mut errors = (failures.clone().filter(|error| error.code() == ErrorCode::Corrupt))
+        .chain(finished.clone().filter_map(|verification| check_agreement(verification).err()))
+        .chain(finished.filter_map(|verification| check_intact(&verification.stats, HINT).err()))
+        .chain(failures);
+    let outcome = errors.next().map_or(Ok(()), Err);
+    let document = json!({ "intact": outcome.is_ok(), "workers": documents });
+    Ok((outcome, document, text))
 }
 
 /// Starts a verification on worker `index` and waits for it to finish, retrying transient errors.
@@ -163,15 +166,43 @@ fn verify_dir(data: &Path) -> Result<Report> {
 
 /// Summarizes a verification, for example `12 keys, 2.00 MiB: intact`.
 fn describe(stats: &VerificationStats) -> String {
-    let VerificationStats { keys, bytes, repaired, unrecoverable, matches_leader, .. } = stats;
+    let VerificationStats { keys, bytes, repaired, unrecoverable, comparison, .. } = stats;
     let repaired =
         (*repaired > 0).then(|| format!("{} repaired", text::pluralize(*repaired, "corrupt value")));
     let unrecoverable =
         (*unrecoverable > 0).then(|| format!("{} unrecoverable", text::pluralize(*unrecoverable, "key")));
     let problems: Vec<String> = repaired.into_iter().chain(unrecoverable).collect();
-    let outcome = if problems.is_empty() { "intact".to_owned() } else { problems.join("; ") };
-    let same = matches_leader.map(|leader| format!(", matches worker {leader}")).unwrap_or_default();
-    format!("{}, {}: {outcome}{same}", text::pluralize(*keys, "key"), text::format_bytes(*bytes))
+    let mut outcome = if problems.is_empty() { "intact".to_owned() } else { problems.join("; ") };
+    for (relation, workers) in [
+        ("matches", &comparison.matches),
+        ("differs from", &comparison.differs_from),
+        ("not compared with", &comparison.not_compared_with),
+    ] {
+        if !workers.is_empty() {
+            outcome += &format!("; {relation} {}", name_workers(workers));
+        }
+    }
+    format!("{}, {}: {outcome}", text::pluralize(*keys, "key"), text::format_bytes(*bytes))
+}
+
+/// Returns, for example, `worker 1` or `workers 1, 2`.
+fn name_workers(workers: &[u32]) -> String {
+    let indexes: Vec<String> = workers.iter().map(u32::to_string).collect();
+    format!("worker{} {}", if workers.len() == 1 { "" } else { "s" }, indexes.join(", "))
+}
+
+/// Returns an error if the worker's rows differ from those of another member.
+fn check_agreement(Verification { worker, stats, .. }: &Verification) -> Result<()> {
+    if stats.comparison.differs_from.is_empty() {
+        return Ok(());
+    }
+    let others = name_workers(&stats.comparison.differs_from);
+    let detail =
+        format!("the data of worker {worker} differs from that of {others}, and no worker was stopped");
+    Err(Error::new(ErrorCode::Corrupt, detail).hint(
+        "start any members that are down and run `catstore verify` for all workers; if there is still no \
+         majority, see \"Verifying data\" in docs/operations.md",
+    ))
 }
 
 /// Returns an error that lists the first unrecoverable keys, if there are any.
@@ -197,8 +228,8 @@ mod tests {
         stats.record_checked(1024);
         assert_eq!(describe(&stats), "1 key, 1.00 KiB: intact");
         assert!(check_intact(&stats, "").is_ok());
-        stats.matches_leader = Some(2);
-        assert!(describe(&stats).ends_with("intact, matches worker 2"));
+        (stats.comparison.matches, stats.comparison.not_compared_with) = (vec![2], vec![3, 4]);
+        assert!(describe(&stats).ends_with("intact; matches worker 2; not compared with workers 3, 4"));
         stats.record_unrecoverable(b"a\n", "why");
         let error = check_intact(&stats, "put it again").unwrap_err();
         assert_eq!(error.code(), ErrorCode::Corrupt);

@@ -1,6 +1,7 @@
-//! Online verification: reads every value of one replica and checks it against its checksum.
+//! Online verification: checks that every value of one replica is complete and matches its checksum.
 
 use super::Keyspace;
+use crate::cluster::slots::slot;
 use crate::cluster::verification::VerificationStats;
 use crate::error::Result;
 use crate::replica::Replica;
@@ -16,7 +17,7 @@ const PAGE_ROWS: usize = 2000;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Verifies all values, and updates `stats` as it goes. Reading a corrupt value triggers its repair.
+/// Verifies the values in the slots that the group owns, and updates `stats` as it goes. Reading a corrupt value triggers its repair.
 ///
 /// Blocks until it is done, and permanently lowers the priority of the calling thread.
 ///
@@ -32,7 +33,16 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
     loop {
         let rows = list(&from, to, PAGE_ROWS)?;
         for key in rows.iter().filter_map(|row| keys::record_key(row)) {
-            inspect::verify_value(key, &mut |row| read_repaired(replica, row, stats), &list, stats)?;
+            let snapshot = replica.snapshot()?;
+            if snapshot.published.slots.owner(slot(key)).is_none() {
+                continue;
+            }
+            let parts = inspect::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop));
+            let state = snapshot.state.clone();
+            drop(snapshot);
+            let read = &mut |row: &[u8]| read_repaired(replica, row, stats);
+            let result = parts.and_then(|()| inspect::read_value(key, read, &list, stats));
+            inspect::record_result(key, result, &*state, stats)?;
         }
         let Some(last) = rows.last() else { return Ok(()) };
         from = [&last[..], &[0]].concat();

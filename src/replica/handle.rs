@@ -473,6 +473,15 @@ impl<M: StateMachine> Replica<M> {
         self.shared.fail(error);
     }
 
+    /// See [`DataDir::mark_damaged`].
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the replica is closed.
+    pub fn mark_damaged(&self, reason: &str) -> Result<()> {
+        self.data_dir.lock().as_ref().ok_or_else(|| self.shared.closed_error())?.mark_damaged(reason)
+    }
+
     /// Prepares for a shutdown by transferring leadership, if another member can take it. Blocks for at most
     /// `timeout`.
     pub fn leave(&self, timeout: Duration) {

@@ -48,7 +48,7 @@
 //!
 //! After a new clone has caught up, it requests that the leader append an entry with a [`DigestInstruction`].
 //! Both members hash their rows as of that entry, which makes the results comparable while writes continue. A
-//! clone whose digest differs exits instead of becoming ready.
+//! clone whose digest differs exits instead of becoming ready. `catstore verify` compares all members this way.
 //!
 //! # Membership changes
 //!

@@ -28,6 +28,8 @@ const BOOT_ID_VARIABLE: &str = "CATSTORE_BOOT_ID";
 
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const STATE_DIR: &str = "state";
+/// A file whose presence means that the rows differ from those of the group. It holds the details.
+const DAMAGED_FILE: &str = "DAMAGED";
 /// How long to wait for readers when closing the state. Reads are short, so a scan that exceeds this is stuck.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -198,6 +200,15 @@ impl DataDir {
         self.save_identity(Identity { pending_promotion: None, ..self.identity.clone() })
     }
 
+    /// Durably records damage that no checksum reveals, after which the stores cannot be opened again.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Io`] if the directory cannot be written.
+    pub fn mark_damaged(&self, reason: &str) -> Result<()> {
+        fs_util::write_checksummed(&self.path, DAMAGED_FILE, &format!("{reason}\n"))
+    }
+
     /// Returns true once [`DataDir::bootstrap`] has completed.
     pub fn is_bootstrapped(&self) -> bool {
         self.identity.bootstrapped
@@ -276,6 +287,7 @@ impl DataDir {
             let detail = format!("{} is not bootstrapped yet", self.path.display());
             return Err(Error::new(ErrorCode::Conflict, detail));
         }
+        check_not_damaged(&self.path)?;
         let (log_dir, state_dir) = (self.path.join(LOG_DIR), self.path.join(STATE_DIR));
         for dir in [&log_dir, &state_dir] {
             if !dir.is_dir() {
@@ -345,6 +357,12 @@ impl DataDir {
         stores.log.write(LogWrite { membership, ..LogWrite::default() })?;
         self.close_stores(stores)
     }
+}
+
+/// Fails with [`ErrorCode::Corrupt`] if the directory at `path` was [marked as damaged](DataDir::mark_damaged).
+pub(super) fn check_not_damaged(path: &Path) -> Result<()> {
+    let reason = fs_util::read_checksummed(&path.join(DAMAGED_FILE))?;
+    reason.map_or(Ok(()), |reason| Err(corruption_error(path, reason.trim())))
 }
 
 /// Returns the space available to the data directory at `path`. Releases the directory's inode reserve if the

@@ -30,6 +30,7 @@
 //! | Path | Contents |
 //! |---|---|
 //! | `identity.json` | The node's identity and start counter ([`identity`]) |
+//! | `DAMAGED` | Exists only if the rows were found to differ from those of the group |
 //! | `log/` | Segments and value files |
 //! | `state/NNNNNN/` | One LevelDB per generation |
 //!

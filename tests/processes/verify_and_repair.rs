@@ -1,10 +1,16 @@
 //! `catstore verify` detects bit flips in values and tables, repairs values from another replica, and reports
-//! keys that have no intact replica.
+//! keys that have no intact replica. Of replicas that differ, it stops only those in the minority.
 
 use crate::common::collections::create_samples;
-use crate::common::group::Group;
+use crate::common::group::{Group, worker_status};
 use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Node, Rng, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until};
+use crate::common::{
+    Cluster, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until,
+};
+use catstore::store::data_dir::DataDir;
+use catstore::store::identity::Role;
+use catstore::store::keys;
+use catstore::store::state::{Batch, Generations};
 use std::fs;
 use std::os::unix::fs::FileExt;
 
@@ -140,4 +146,89 @@ fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
     assert_eq!(output.matches(": intact").count(), 3, "{output}");
     group.workers.iter().for_each(|node| node.assert_value("large", &large));
+}
+
+/// Deletes one member of a sorted set from a worker's index, which no checksum reveals.
+fn lose_member(node: &mut Node) {
+    node.stop();
+    let mut dir = DataDir::open(&node.data, Role::Worker).expect("open the data directory");
+    let stores = dir.open_stores(1 << 20).expect("open the stores");
+    let rows = stores.state.live().scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX).expect("list the rows");
+    let row = rows.into_iter().find(|row| keys::decode_member(row).is_some() && row.ends_with(b"lost"));
+    let changes = vec![(row.expect("a row of the member"), None)];
+    stores.state.live().write(&Batch { changes }).expect("delete the row");
+    dir.close_stores(stores).expect("close the stores");
+    drop(dir);
+    node.restart();
+}
+
+#[test]
+fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
+    let mut group = Group::start(3, &[]);
+    let mut redis = Redis::connect(group.master.port).unwrap();
+    assert_eq!(redis.query("ZADD ranking 1 first 2 lost 3 last").unwrap(), Value::Integer(3));
+    group.wait_stable();
+    lose_member(&mut group.workers[0]);
+    wait_until("the damaged worker is the leader", || {
+        let leader = group.wait_stable();
+        if leader != 0 {
+            group.workers[leader].stop();
+            group.workers[leader].restart();
+        }
+        (leader == 0).then_some(())
+    });
+
+    group.workers[2].stop();
+    let output = group.env.run_at(&group.master, &["verify", "1"]).assert_exit(5);
+    assert!(
+        output.text().contains("intact; differs from worker 0; not compared with worker 2"),
+        "{output:?}"
+    );
+    let output = group.env.run_at(&group.master, &["verify", "0"]).assert_exit(5);
+    assert!(output.text().contains("1 key unrecoverable; differs from worker 1"), "{output:?}");
+    group.master.put("one against one", "still available");
+
+    group.workers[2].restart();
+    group.wait_stable();
+    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5);
+    assert!(output.stderr.contains("worker 0 stopped because its store is corrupt"), "{output:?}");
+    assert_eq!(output.text().matches(": intact; matches worker").count(), 2, "{output:?}");
+    assert_eq!(group.workers[0].wait(WAIT_TIMEOUT), 5);
+    group.master.put("two against one", "still available");
+    assert!(
+        matches!(redis.query("ZRANGE ranking 0 -1").unwrap(), Value::Array(members) if members.len() == 3)
+    );
+    group.workers[0].spec.expect_failure().assert_exit(5);
+}
+
+/// A fault that every replica shares must not stop any of them.
+#[test]
+fn collection_that_does_not_match_its_header_is_reported() {
+    let mut cluster = Cluster::start();
+    Redis::connect(cluster.worker.port).unwrap().query("ZADD ranking 1 first 2 lost").unwrap();
+    lose_member(&mut cluster.worker);
+    let output = cluster.run(&["verify"]).assert_exit(5).stderr;
+    assert!(output.contains("could not be repaired: ranking;"), "{output}");
+    cluster.worker.stop();
+    cluster.run(&["verify", "--data", &cluster.worker.data.display().to_string()]).assert_exit(5);
+    cluster.worker.restart();
+    cluster.run(&["delete", "ranking"]).assert_exit(0);
+    cluster.run(&["verify"]).assert_exit(0);
+}
+
+#[test]
+fn values_that_are_being_migrated_are_not_reported() {
+    let env = TestEnv::new();
+    let master = env.node_spec("master", free_port(), &["--move-rate", "1MB", "--no-rebalance"]).spawn();
+    let source = env.worker_with(&master, &[]);
+    let value = Rng::new(1).bytes(2 * CHUNK_SIZE);
+    (0..12).for_each(|number| drop(source.put(format!("large{number}"), &value)));
+    let mut target = env.worker_with(&master, &[]);
+    wait_until("the migration starts", || {
+        env.run_at(&master, &["rebalance", "--no-wait"]);
+        (worker_status(&target)["bytes"].as_u64() > Some(0)).then_some(())
+    });
+    env.run_at(&master, &["verify"]).assert_exit(0);
+    target.stop();
+    env.run(&["verify", "--data", &target.data.display().to_string()]).assert_exit(0);
 }

@@ -3,6 +3,7 @@
 use catstore::cluster::slots::slot;
 use catstore::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand, ValueType};
 use catstore::replica::StateMachine;
+use catstore::store::inspect::check_parts;
 use catstore::store::keys::{self, decode_garbage, decode_member, record_key};
 use catstore::store::record::decode_meta;
 use catstore::store::state::{Batch, State, View};
@@ -13,6 +14,7 @@ use std::ops::ControlFlow;
 pub fn check(state: &dyn State) -> Result<(), String> {
     let (mut counted, mut found, mut garbage) =
         (BTreeMap::new(), BTreeMap::<_, [u64; 2]>::new(), BTreeSet::new());
+    let mut names = Vec::new();
     let scanned = state.scan(keys::ALL.0, keys::ALL.1, &mut |row, value| {
         if let Some((space, slot, id, _)) = decode_member(row) {
             found.entry((slot, id)).or_default()[space as usize] += 1;
@@ -21,9 +23,15 @@ pub fn check(state: &dyn State) -> Result<(), String> {
             counted.extend(header.map(|header| ((slot(key), header.id), header.rows)));
         }
         garbage.extend(decode_garbage(row));
+        names.extend(record_key(row).map(<[u8]>::to_vec));
         ControlFlow::Continue(())
     });
-    scanned.map_err(|error| error.to_string())?;
+    // `catstore verify` must never raise a false alarm.
+    let verified = scanned.and_then(|()| {
+        let view = state.view()?;
+        names.iter().try_for_each(|key| check_parts(&*view, key, &|| Ok(())))
+    });
+    verified.map_err(|error| error.to_string())?;
     found.retain(|collection, _| !garbage.contains(collection));
     match counted == found {
         true => Ok(()),

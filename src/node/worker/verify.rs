@@ -1,11 +1,14 @@
 //! Online verification of a worker's replica.
 //!
-//! A new replica compares a digest of its rows with the leader's once it has caught up. `catstore verify`
-//! also reads every value and repairs corrupt ones.
+//! A new replica compares a digest of its rows with the leader's once it has caught up. `catstore verify` reads every
+//! value, repairs corrupt ones, and compares the digests of all members. A replica that differs stops only if it is
+//! [outvoted](outvoted_by), because the damage could as well be on the other side.
 
 use super::Worker;
 use crate::cluster::membership::raft_id;
-use crate::cluster::verification::{Verification, VerificationState, VerificationStats};
+use crate::cluster::verification::{
+    Comparison, Verification, VerificationState, VerificationStats, outvoted_by,
+};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
 use crate::node::endpoints::{self, DigestRequest};
@@ -15,6 +18,7 @@ use crate::stderr;
 use crate::system::random_u64;
 use indicatif::HumanBytes;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -26,8 +30,25 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of attempts to compare digests. A retry is needed after a leader change, for example.
 const MAX_DIGEST_ATTEMPTS: usize = 5;
+const DIGEST_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a corrupt worker keeps running, so that the client can fetch the result.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long an outvoted leader tries to transfer its leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The digests of several members at the same log index.
+struct Digests {
+    local: Digest,
+    /// `None` for a worker that did not respond in time.
+    others: BTreeMap<u32, Option<Digest>>,
+}
+
+impl Digests {
+    fn outvoted_by(&self, replica: &Replica<Keyspace>) -> Option<Vec<u32>> {
+        let stats = replica.stats();
+        outvoted_by(&self.local, &self.others, [&stats.voters, &stats.outgoing])
+    }
+}
 
 /// Blocks until a new replica has caught up, then compares it with the leader. Fails with `Corrupt` if
 /// they differ, and with `Closed` if the node stops.
@@ -60,11 +81,23 @@ pub fn await_first_snapshot(node: &Node) -> Result<()> {
     let bytes = HumanBytes(replica.snapshot_progress().map_or(0, |copied| copied.bytes));
     let seconds = started_at.elapsed().as_secs_f64();
     stderr::write(format!("copied group {group} in {seconds:.1} s: {keys} keys, {bytes}\n"));
-    if let Some((leader, Digest { rows, index, hash })) = compare(node, &replica)? {
-        let worker = node.index().unwrap_or_default();
-        stderr::write(format!(
+    let leader = replica.stats().leader.filter(|leader| Some(*leader) != node.index());
+    let Some(leader) = leader else { return Ok(()) };
+    let Some(Digests { local, mut others }) = collect_digests(node, &replica, &[leader])? else {
+        return Ok(());
+    };
+    let (worker, Digest { rows, index, hash }) = (node.index().unwrap_or_default(), &local);
+    match others.remove(&leader).flatten() {
+        Some(remote) if remote == local => stderr::write(format!(
             "worker {worker} matches worker {leader}: {rows} rows at entry {index}, digest {hash}\n"
-        ));
+        )),
+        Some(_) => {
+            let detail = format!("this new replica differs from worker {leader} at entry {index}");
+            replica.mark_damaged(&detail)?;
+            return Err(Error::new(ErrorCode::Corrupt, detail)
+                .hint("run `catstore verify`, and start another clone with a new --data"));
+        }
+        None => log::warn!("cannot compare this replica with worker {leader}: it did not respond in time"),
     }
     Ok(())
 }
@@ -76,68 +109,73 @@ fn open_replica(node: &Node) -> Result<Arc<Replica<Keyspace>>> {
     node.replica()
 }
 
-/// Compares all rows with the leader's at the same log index, and returns the leader and the matching digest.
-///
-/// Returns `None` if this worker is the leader, or if the digests are unavailable. The latter is logged but is not
-/// an error.
-fn compare(node: &Node, replica: &Replica<Keyspace>) -> Result<Option<(u32, Digest)>> {
+/// Returns the digests of this replica and of the workers `others`, or `None` if the group cannot compute them. That is
+/// logged but is not an error.
+fn collect_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Option<Digests>> {
     for _ in 0..MAX_DIGEST_ATTEMPTS {
-        let leader = match replica.leader() {
-            Leader::Remote(leader) => leader,
-            Leader::Local => return Ok(None),
-            Leader::Unknown => {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            }
-        };
-        match fetch_digests(node, replica, leader) {
-            Ok((local, remote)) if local == remote => return Ok(Some((leader, local))),
-            Ok((local, remote)) => {
-                let detail = format!(
-                    "this replica differs from worker {leader} at entry {}: local digest {}, leader's \
-                     digest {}",
-                    local.index, local.hash, remote.hash
-                );
-                return Err(Error::new(ErrorCode::Corrupt, detail).hint(
-                    "keep both data directories unchanged, and start another clone with a new --data",
-                ));
-            }
-            Err(error) if error.code() == ErrorCode::Closed && open_replica(node).is_err() => {
-                return Err(error);
-            }
-            Err(error) => log::warn!("cannot compare this replica with worker {leader}: {error}"),
+        match fetch_digests(node, replica, others) {
+            Ok(digests) => return Ok(Some(digests)),
+            Err(error) => log::warn!("cannot compare this replica with its group: {error}"),
         }
+        open_replica(node)?;
+        std::thread::sleep(DIGEST_RETRY_DELAY);
     }
     Ok(None)
 }
 
-/// Requests a digest from both this replica and the leader, and waits for the results.
-fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, leader: u32) -> Result<(Digest, Digest)> {
-    let view = node.view();
-    let (_, member) = view.worker(leader).ok_or_else(|| {
-        Error::new(ErrorCode::Unreachable, format!("the address of worker {leader} is unknown"))
-    })?;
-    let members = [leader, node.index().unwrap_or_default()].map(raft_id).to_vec();
-    let snapshots = replica.stats().snapshots;
-    let id = random_u64()?;
-    let call = |request| node.peers.call::<endpoints::Digest>(&member.address, &request, CALL_TIMEOUT);
-    call(DigestRequest::Start { id, members })?;
-    let deadline = Instant::now() + MIN_DIGEST_TIMEOUT + Duration::from_secs(node.stats().bytes >> 24);
-    while Instant::now() < deadline {
+/// Requests a digest from this replica and the workers `others`, and waits for the results.
+fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Digests> {
+    let unreachable = |detail: &str| Error::new(ErrorCode::Unreachable, detail);
+    let call = |worker: u32, request| {
+        let view = node.view();
+        let (_, member) = view.worker(worker).ok_or_else(|| unreachable("a member's address is unknown"))?;
+        node.peers.call::<endpoints::Digest>(&member.address, &request, CALL_TIMEOUT)
+    };
+    let (id, snapshots, started) = (random_u64()?, replica.stats().snapshots, Instant::now());
+    let members = others.iter().copied().chain(node.index()).map(raft_id).collect();
+    match replica.leader() {
+        Leader::Remote(leader) => drop(call(leader, DigestRequest::Start { id, members })?),
+        Leader::Local => {
+            let request = kv::Request::internal(InternalCommand::Digest { id, members });
+            replica.submit_blocking(request, started + CALL_TIMEOUT)?.into_reply()?;
+        }
+        Leader::Unknown => return Err(unreachable("the group has no leader")),
+    }
+    let mut deadline = started + MIN_DIGEST_TIMEOUT + Duration::from_secs(node.stats().bytes >> 24);
+    let local = loop {
         open_replica(node)?;
         if let Some(local) = replica.digest(id) {
-            if let Some(remote) = call(DigestRequest::Fetch { id })? {
-                return Ok((local, remote));
-            }
-        } else if replica.stats().snapshots > snapshots {
-            return Err(Error::new(
-                ErrorCode::Unreachable,
-                "the digest request may have been skipped by a snapshot",
-            ));
+            break local;
+        }
+        if replica.stats().snapshots > snapshots || Instant::now() > deadline {
+            return Err(unreachable("this replica skipped the request for a digest, or timed out"));
         }
         std::thread::sleep(POLL_INTERVAL);
+    };
+    let mut digests = Digests { local, others: others.iter().map(|worker| (*worker, None)).collect() };
+    let mut reachable = others.to_vec();
+    loop {
+        // Known digests are fetched again, so that only workers that are still up can outvote this one.
+        reachable.retain(|worker| {
+            let reply = call(*worker, DigestRequest::Fetch { id });
+            let is_reachable = reply.is_ok();
+            digests.others.insert(*worker, reply.ok().flatten());
+            is_reachable
+        });
+        let Comparison { matches, differs_from, .. } = Comparison::new(&digests.local, &digests.others);
+        if matches.len() + differs_from.len() == reachable.len()
+            || digests.outvoted_by(replica).is_some()
+            || Instant::now() > deadline
+        {
+            return Ok(digests);
+        }
+        if differs_from.is_empty() && !matches.is_empty() {
+            // A member that is receiving a snapshot never computes the digest.
+            deadline = deadline.min(Instant::now() + started.elapsed().max(CALL_TIMEOUT));
+        }
+        open_replica(node)?;
+        std::thread::sleep(POLL_INTERVAL);
     }
-    Err(Error::new(ErrorCode::Unreachable, "timed out waiting for the digests"))
 }
 
 /// Handles a request that another member sent from [`fetch_digests`].
@@ -229,13 +267,34 @@ impl VerificationRun {
         }
     }
 
-    /// Compares the replica with the leader, unless unrecoverable values already make them differ.
+    /// Compares the replica with the other members. Fails with `Corrupt` if it is outvoted.
     fn compare(&self, node: &Node, replica: &Replica<Keyspace>) -> Result<()> {
-        if self.stats.lock().unrecoverable == 0 {
-            let matched = compare(node, replica)?;
-            self.stats.lock().matches_leader = matched.map(|(leader, _)| leader);
+        let stats = replica.stats();
+        let mut others = [stats.voters, stats.outgoing, stats.learners].concat();
+        others.retain(|worker| Some(*worker) != node.index());
+        others.sort_unstable();
+        others.dedup();
+        if others.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let Some(digests) = collect_digests(node, replica, &others)? else {
+            self.stats.lock().comparison.not_compared_with = others;
+            return Ok(());
+        };
+        self.stats.lock().comparison = Comparison::new(&digests.local, &digests.others);
+        let Some(majority) = digests.outvoted_by(replica) else { return Ok(()) };
+        let majority = majority.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+        let detail = format!(
+            "at entry {}, its rows differed from those of workers {majority}, which agreed with each other",
+            digests.local.index
+        );
+        if let Err(error) = replica.mark_damaged(&detail) {
+            log::error!("cannot mark the data directory as damaged; do not restart this worker: {error}");
+        }
+        replica.leave(TRANSFER_TIMEOUT);
+        let worker = node.index().unwrap_or_default();
+        Err(Error::new(ErrorCode::Corrupt, detail)
+            .hint(format!("replace it: catstore worker PORT --replace {worker} --data NEW_DIR")))
     }
 
     fn describe(&self) -> Verification {

@@ -394,6 +394,10 @@ where
                     log::info!("digest of {rows} rows at entry {index}: {hash}");
                     shared.record_digest(task.id, digest);
                 }
+                // A shortage of file descriptors is temporary.
+                Err(error) if error.code() == ErrorCode::Overloaded => {
+                    log::warn!("cannot compute a digest: {error}")
+                }
                 Err(error) => {
                     shared.fail_if_live(&task.state, &error);
                 }
