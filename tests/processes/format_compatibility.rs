@@ -1,4 +1,5 @@
-//! Checks that the current build can open data directories and restore backups written by earlier builds.
+//! Checks that the current build can restore every backup that an earlier build wrote, that it opens the data
+//! directories of the current format, and that it rejects older ones.
 //!
 //! Each `tests/golden/format-N.tar.gz` holds the directories of a master and a worker in format N, and a backup of the
 //! same keys. The keys under `flushed:` are in LevelDB tables. Those under `logged:` are only in the Raft log, because
@@ -184,12 +185,17 @@ fn check_archive(archive: &str) {
     println!("checking {archive}; if it fails, see \"Changing a format\" in CONTRIBUTING.md");
     let env = TestEnv::new();
     run(&env, None, "tar", &["-xzf", archive]);
-    let [master, worker] = start(&env, BINARY);
-    for prefix in PREFIXES {
-        check_keys(&worker, prefix);
-        create_once(&worker, prefix);
+    if archive.ends_with(&format!("format-{FORMAT_VERSION}.tar.gz")) {
+        let [master, worker] = start(&env, BINARY);
+        for prefix in PREFIXES {
+            check_keys(&worker, prefix);
+            create_once(&worker, prefix);
+        }
+        run(&env, Some(&master), BINARY, &["verify"]);
+    } else {
+        let output = env.node_spec("worker", free_port(), &[]).data(&env.path("worker")).expect_failure();
+        assert!(output.assert_exit(5).stderr.contains("backup"));
     }
-    run(&env, Some(&master), BINARY, &["verify"]);
 
     let empty = TestEnv::new();
     let [master, worker] = start(&empty, BINARY);
@@ -198,7 +204,7 @@ fn check_archive(archive: &str) {
 }
 
 #[test]
-fn data_directories_and_backups_of_earlier_builds_are_readable() {
+fn files_of_earlier_builds_are_read_or_rejected() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let current = dir.join(format!("format-{FORMAT_VERSION}.tar.gz"));
     if !current.exists() && std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
