@@ -176,7 +176,14 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         assert_eq!((data_dir.identity().incarnation, data_dir.identity().pending_promotion), (7, None));
         assert_eq!(data_dir.identity().promoted_incarnation, Some(7));
         drop(data_dir);
-        let mut data_dir = DataDir::open(dir.path(), Role::Worker).unwrap();
+        // Unlike a real kill, dropping the stores does not end the thread that deletes the old generation.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        let mut data_dir = loop {
+            match DataDir::open(dir.path(), Role::Worker) {
+                Err(_) if std::time::Instant::now() < deadline => std::thread::yield_now(),
+                opened => break opened.unwrap(),
+            }
+        };
         let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
         let single_voter = ConfState { voters: vec![2], ..ConfState::default() };
         assert_eq!(stores.log.membership(), (single_voter, membership_index), "{case}");
