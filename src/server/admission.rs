@@ -93,6 +93,8 @@ pub struct Connection {
     /// The token that the connection last authenticated with.
     token: Mutex<Vec<u8>>,
     requests_without_slot: AtomicU32,
+    /// Whether the connection speaks HTTP, which is the only protocol with an idle timeout.
+    is_http: AtomicBool,
     /// Whether an HTTP request is in flight.
     busy: AtomicBool,
     /// Whether there was an HTTP request since the last idle check.
@@ -142,6 +144,7 @@ impl Admission {
             admitted: AtomicBool::new(false),
             token: Mutex::default(),
             requests_without_slot: AtomicU32::new(0),
+            is_http: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
             input_closed: AtomicBool::new(false),
@@ -391,6 +394,11 @@ impl Connection {
         self.admission.table.lock().remove(self.id);
     }
 
+    /// Records that the client speaks HTTP.
+    pub fn set_http(&self) {
+        self.is_http.store(true, Relaxed);
+    }
+
     /// Records whether an HTTP request is in flight.
     pub fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Relaxed);
@@ -399,9 +407,12 @@ impl Connection {
 
     /// Closes the read side if no request is in flight and, unless `force` is set, none arrived since the last
     /// call. Requests that have already arrived are still answered.
+    ///
+    /// A connection that has sent nothing may belong to the pool of a Redis client, which expects no timeout, so only
+    /// `force` closes it. It is pending, and can therefore be evicted.
     pub fn close_if_idle(&self, force: bool) {
-        let used = self.used.swap(false, Relaxed) && !force;
-        if !used && !self.busy.load(Relaxed) {
+        let is_idle = force || (self.is_http.load(Relaxed) && !self.used.swap(false, Relaxed));
+        if is_idle && !self.busy.load(Relaxed) {
             self.input_closed.store(true, Relaxed);
             self.task.wake();
         }
@@ -442,8 +453,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_is_closed_after_a_full_period_without_requests() {
+    fn only_an_http_connection_is_closed_after_a_full_period_without_requests() {
         let connection = Arc::new(Admission::new(10, None)).register(([127, 0, 0, 1], 1).into());
+        (0..3).for_each(|_| connection.close_if_idle(false));
+        assert!(!connection.is_input_closed(), "the connection has not been used yet");
+        connection.set_http();
         for (is_busy, is_closed) in [(false, false), (true, false), (false, true)] {
             connection.busy.store(is_busy, Relaxed);
             connection.close_if_idle(false);

@@ -195,8 +195,8 @@ impl node::Listener for Listener {
     }
 }
 
-/// A thread's connections that are subject to the idle timeout: HTTP connections, and those whose protocol is not
-/// known yet. One task checks all of them periodically, which is cheaper than actix's per-request timer.
+/// A thread's HTTP connections, and those whose protocol is not known yet. One task checks all of them periodically
+/// and at shutdown, which is cheaper than actix's per-request timer.
 type IdleTracked = RefCell<HashMap<u64, Arc<Connection>>>;
 
 /// The state of one network thread.
@@ -293,8 +293,9 @@ where
             () = input_closed => return Ok(()),
         };
         let socket = Socket::new(stream, Arc::clone(connection));
-        if protocol != Protocol::Http {
-            self.idle_tracked.borrow_mut().remove(&connection.id);
+        match protocol {
+            Protocol::Http => connection.set_http(),
+            Protocol::Resp | Protocol::Rpc => _ = self.idle_tracked.borrow_mut().remove(&connection.id),
         }
         match protocol {
             Protocol::Http => self.http.call((socket.with_backpressure(), Some(connection.address))).await?,
@@ -366,7 +367,7 @@ fn detect(first: &[u8]) -> Protocol {
     if is_http { Protocol::Http } else { Protocol::Resp }
 }
 
-/// Closes connections that have been idle for [`IDLE_TIMEOUT`]. At shutdown, closes every connection that has no
+/// Closes HTTP connections that have been idle for [`IDLE_TIMEOUT`]. At shutdown, closes every connection that has no
 /// request in flight. Only the read side is closed, so requests that have already arrived are still answered.
 async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
     let mut stopping = node.stopping.subscribe();

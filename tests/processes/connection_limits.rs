@@ -126,6 +126,15 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
 }
 
 #[test]
+fn silent_connections_do_not_lock_out_anyone_without_tokens() {
+    let Cluster { worker, master, env } = &start(&[]);
+    let _silent: Vec<_> = (0..4 * CLIENT_SLOTS).map(|_| connect(worker.port).unwrap()).collect();
+    worker.get("/readyz").assert_status(200);
+    worker.put("a", "happy");
+    env.worker_with(master, &["--clone", "0"]).assert_value("a", "happy");
+}
+
+#[test]
 fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
     for args in [&WITH_TOKENS[..], &[]] {
         let Cluster { worker, master, env } = &start(args);
