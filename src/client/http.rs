@@ -151,8 +151,15 @@ impl Client {
             None => self.exchange(builder.body(()), timeout),
         };
         let response = result.map_err(|error| transport_error(address, request.is_write, error, timeout))?;
-        NodeResponse { address: address.to_owned(), is_write: request.is_write, response }
-            .check(&view.cluster)
+        let response = NodeResponse { address: address.to_owned(), is_write: request.is_write, response };
+        // A node that rejects the token does not name its cluster, and an address in the topology may since have
+        // passed to another one. Only the nodes through which the client found the cluster are believed.
+        if response.status() == StatusCode::UNAUTHORIZED
+            && (self.seeds.iter().any(|seed| seed == address) || self.contact_address() == address)
+        {
+            return Err(response.into_error());
+        }
+        response.check(&view.cluster)
     }
 
     fn exchange(

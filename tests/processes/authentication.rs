@@ -63,3 +63,22 @@ fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
     assert!((1..30).contains(&lines.count()), "{log}");
     assert!(!log.contains("hunter2"), "{log}");
 }
+
+#[test]
+fn caller_without_a_token_learns_nothing_about_the_cluster() {
+    let env = TestEnv::new();
+    fs::write(env.path("cwd/tokens"), ADMIN).unwrap();
+    let master = env.start("master", &["--token-file", "tokens"]);
+    let cluster = master.request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None);
+    let id = cluster.json()["cluster"].as_str().unwrap().to_owned();
+    for (method, path) in [("GET", "/"), ("PUT", "/kv/a"), ("GET", "/unknown"), ("POST", "/livez")] {
+        for expected in ["x", &id] {
+            let headers = [("Catstore-Cluster", expected), ("Authorization", "Bearer wrong")];
+            for headers in [&headers[..1], &headers] {
+                let reply = master.request(method, path, headers, None).assert_status(401);
+                assert_eq!((reply.header("catstore-cluster"), reply.header("catstore-epoch")), (None, None));
+                assert!(!reply.text().contains(&id));
+            }
+        }
+    }
+}

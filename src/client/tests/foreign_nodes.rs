@@ -71,6 +71,21 @@ fn foreign_nodes_are_bypassed() {
 }
 
 #[test]
+fn rejected_token_is_believed_only_from_a_known_node() {
+    let MockAction::Respond(rejection) = problem_response("401 Unauthorized", ErrorCode::Unauthorized, "")
+    else {
+        unreachable!()
+    };
+    let reject = MockAction::RespondAsForeignNode;
+    let for_owner = rejection.clone();
+    let owner = MockNode::start(move |_| reject(for_owner.clone()));
+    let master = master_with_worker(&owner.address, |_| respond("201 Created", ETAG_HEADER, ""));
+    assert!(put(&client(&master.address)).is_ok());
+    let master = master_with_worker(&owner.address, move |_| reject(rejection.clone()));
+    assert_eq!(put(&client(&master.address)), Err(ErrorCode::Unauthorized));
+}
+
+#[test]
 fn starting_node_is_retried() {
     let MockAction::Respond(starting) = problem_response("503 Service Unavailable", ErrorCode::NoQuorum, "")
     else {

@@ -93,8 +93,9 @@ impl Handler {
             Err(error) => (&endpoint::OTHER, error::respond(&error)),
         };
         respond::add_security_headers(&mut response, endpoint.is_cacheable());
-        if request.headers().contains_key(CLUSTER)
-            && !endpoint.is_public()
+        let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
+        if is_authenticated
+            && request.headers().contains_key(CLUSTER)
             && let Some(Ok(cluster)) = node.cluster_id().map(HeaderValue::try_from)
         {
             response.headers_mut().insert(CLUSTER, cluster);
