@@ -144,3 +144,40 @@ fn other_sites_cannot_embed_values() {
         }
     }
 }
+
+#[test]
+fn other_sites_cannot_tell_whether_a_key_exists() {
+    const LANGUAGE: (&str, &str) = ("Accept-Language", "en");
+    const HTML: (&str, &str) = ("Accept", "text/html,*/*");
+    let foreign: [Headers; 6] = [
+        &[BROWSER, HTML, ("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Dest", "object")],
+        &[BROWSER, ("Sec-Fetch-Site", "same-site"), ("Sec-Fetch-Dest", "script")],
+        // Browsers send no `Sec-Fetch-*` headers to a plain-HTTP host other than localhost.
+        &[BROWSER, ("Referer", "http://evil.example/")],
+        &[BROWSER, ("Origin", "null")],
+        &[BROWSER, HTML, ("Upgrade-Insecure-Requests", "1")],
+        &[BROWSER, LANGUAGE],
+    ];
+    let cluster = Cluster::start();
+    cluster.worker.put("A", "happy");
+    for node in [&cluster.master, &cluster.worker] {
+        for headers in foreign {
+            for path in ["/kv/", "/get/", "/kv?prefix=", "/watch?key="] {
+                let get =
+                    |key| node.request("GET", &format!("{path}{key}"), headers, None).assert_status(403);
+                assert_eq!(get("A").text(), get("B").text());
+            }
+            node.request("GET", "/", headers, None).assert_status(200);
+        }
+        let page = format!("http://127.0.0.1:{}/", node.port);
+        let own: [&[(&str, &str)]; 4] = [
+            &[BROWSER, LANGUAGE, ("Sec-Fetch-Site", "same-origin")],
+            &[BROWSER, LANGUAGE, HTML, ("Sec-Fetch-Site", "none")],
+            &[BROWSER, LANGUAGE, ("Referer", &page)],
+            &[("User-Agent", "node"), ("Sec-Fetch-Mode", "cors"), ("Accept-Language", "*")],
+        ];
+        for headers in own {
+            assert_eq!(node.request("GET", "/kv/A", headers, None).text(), "happy", "{headers:?}");
+        }
+    }
+}

@@ -4,13 +4,17 @@
 //! the shorthand paths modify data even on GET. Browsers often do not reveal who caused a request: `Sec-Fetch-Site` is
 //! omitted on plain HTTP except to localhost and stays `none` across redirects, `Origin` is omitted on GET, and
 //! `Referer` can be suppressed. A browser must therefore prove that a request comes from this node's own page.
+//! Reads are checked too, because a page can tell a 200 from a 404 by how a frame or a window reacts to it.
 //! Checking `Host` defeats DNS rebinding, which would otherwise let a page on another site pass as same-origin.
 
+use super::error;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::address::host_of;
+use actix_web::HttpResponse;
 use actix_web::http::Method;
 use actix_web::http::header::{
-    HeaderMap, HeaderName, HeaderValue, ORIGIN, REFERER, UPGRADE_INSECURE_REQUESTS, USER_AGENT,
+    ACCEPT, ACCEPT_LANGUAGE, CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue, ORIGIN, REFERER,
+    UPGRADE_INSECURE_REQUESTS, USER_AGENT,
 };
 use std::net::IpAddr;
 
@@ -28,6 +32,10 @@ const PURPOSES: [HeaderName; 3] = [
     HeaderName::from_static("purpose"),
     HeaderName::from_static("x-moz"),
 ];
+
+/// Shown instead of a value that another site may have asked for. Its link repeats the request from this origin.
+const CONFIRMATION_PAGE: &str = "<!doctype html><meta name=referrer content=same-origin><title>catstore</title>\
+    <p>Another site may have sent you to this address. <a href=''>Open it</a></p>\n";
 
 impl Guard {
     /// Creates a guard for a node with the given `names`, each a host name or `host:port`.
@@ -119,6 +127,37 @@ pub fn check_browser(method: &Method, headers: &HeaderMap, host: Option<&[u8]>) 
         ))
 }
 
+/// Returns whether another site may have made a browser send this read. Unlike [`check_browser`], this accepts a URL
+/// that the user typed, if the browser says so. `host` has the same meaning as in [`Guard::check_site`].
+pub fn may_be_foreign_read(headers: &HeaderMap, host: Option<&[u8]>) -> bool {
+    let header = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
+    match (header(FETCH_SITE), header(ORIGIN).or_else(|| header(REFERER))) {
+        (Some(site), _) => !matches!(site, b"same-origin" | b"none"),
+        (None, Some(url)) => !same_origin(url, host.and_then(|host| std::str::from_utf8(host).ok())),
+        // Many programs imitate a browser's `User-Agent`, but not the other headers that a browser always sends.
+        (None, None) => {
+            headers.contains_key(UPGRADE_INSECURE_REQUESTS)
+                || (headers.contains_key(ACCEPT_LANGUAGE) && is_browser(headers))
+        }
+    }
+}
+
+/// Builds the response to a read for which [`may_be_foreign_read`] holds. It does not depend on any key.
+pub fn refuse_read(headers: &HeaderMap) -> HttpResponse {
+    if headers.get(ACCEPT).is_some_and(|accept| accept.as_bytes().starts_with(b"text/html")) {
+        return HttpResponse::Forbidden()
+            .content_type("text/html; charset=utf-8")
+            // A sandboxed page has no origin, so its link would be refused too.
+            .insert_header((CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"))
+            .body(CONFIRMATION_PAGE);
+    }
+    error::respond(
+        &forbidden("browsers may read keys only from the node's own web page").hint(
+            "use the web page at /, curl or the catstore CLI; programs must not send a browser's headers",
+        ),
+    )
+}
+
 /// Recognizes a browser by headers that a page cannot remove or change without a CORS preflight. `Sec-Fetch-Mode` and
 /// `Accept-Language` are not among them, because Node's `fetch` sends both.
 fn is_browser(headers: &HeaderMap) -> bool {
@@ -128,10 +167,10 @@ fn is_browser(headers: &HeaderMap) -> bool {
         || [FETCH_DEST, REFERER, UPGRADE_INSECURE_REQUESTS].iter().any(|name| headers.contains_key(name))
 }
 
-fn same_origin(origin: &[u8], host: Option<&str>) -> bool {
-    let Ok(origin) = std::str::from_utf8(origin) else { return false };
-    let authority = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    match (authority, host) {
+fn same_origin(url: &[u8], host: Option<&str>) -> bool {
+    let Ok(url) = std::str::from_utf8(url) else { return false };
+    let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    match (rest.and_then(|rest| rest.split('/').next()), host) {
         (Some(authority), Some(host)) => authority.eq_ignore_ascii_case(host),
         _ => false,
     }

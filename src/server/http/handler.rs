@@ -2,7 +2,7 @@
 
 use super::call::{Call, content_length, header};
 use super::endpoint::{self, Access, Endpoint, Operation};
-use super::guard::{Guard, check_browser};
+use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
 use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role, printable};
 use crate::error::{Error, ErrorCode, Result};
@@ -135,7 +135,7 @@ impl Handler {
         caller.check_role(endpoint.role)?;
         check_condition_lengths(request)?;
 
-        let host = uri.authority().map(|host| host.as_str().as_bytes()).or_else(|| header(request, HOST));
+        let host = host(request);
         // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
         let is_admin = endpoint.role == Role::Admin;
         if endpoint.modifies() {
@@ -175,6 +175,9 @@ impl Handler {
         connection: &Connection,
         Authorized { endpoint, rest, caller }: &Authorized<'_>,
     ) -> Result<HttpResponse> {
+        if endpoint.access == Access::Read && may_be_foreign_read(request.headers(), host(request)) {
+            return Ok(refuse_read(request.headers()));
+        }
         let query = endpoint.query(request.uri().query())?;
         let call = Call { node: &self.node, request, payload, caller, rest, query };
         match endpoint.operation {
@@ -203,6 +206,11 @@ impl Handler {
             Operation::OtherMethod => Ok(other_method(request)),
         }
     }
+}
+
+/// Returns the authority of an absolute request target, or else the `Host`.
+fn host(request: &HttpRequest) -> Option<&[u8]> {
+    request.uri().authority().map(|host| host.as_str().as_bytes()).or_else(|| header(request, HOST))
 }
 
 fn check_condition_lengths(request: &HttpRequest) -> Result<()> {
