@@ -53,10 +53,12 @@ pub(super) fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcom
     }
     let mut replies = SmallVec::with_capacity(transaction.commands.len());
     for command in &transaction.commands {
-        replies.push(match txn.with_savepoint(|txn| command.execute(txn)) {
+        let reply = match txn.with_savepoint(|txn| command.execute(txn)) {
             Err(Failure::Command(error)) => Reply::Error(error),
             result => result?,
-        });
+        };
+        transaction.atomicity.check_reply(&reply)?;
+        replies.push(reply);
     }
     Ok(Outcome::Executed(replies))
 }

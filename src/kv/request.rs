@@ -70,20 +70,46 @@ pub struct Transaction {
     pub preconditions: Vec<Precondition>,
     /// The commands, in order.
     pub commands: SmallVec<[Command; 1]>,
-    /// What the router does if the keys belong to several groups.
+    /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
     pub wait: Option<super::Wait>,
 }
 
-/// Whether a transaction may be split across groups.
+/// Whether a transaction may take effect in part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Atomicity {
-    /// All keys must belong to one group.
+    /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
     #[default]
     Atomic,
     /// Each group executes its part of the transaction atomically.
     PerGroup,
+    /// All keys must belong to one group, and a command that fails rolls back the whole transaction.
+    AllOrNothing,
+}
+
+impl Atomicity {
+    /// Returns whether the transaction may be split across groups.
+    pub fn allows_split(self) -> bool {
+        match self {
+            Atomicity::PerGroup => true,
+            Atomicity::Atomic | Atomicity::AllOrNothing => false,
+        }
+    }
+
+    /// Checks that the transaction may continue after one of its commands gave `reply`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::BadRequest`], with the command's error, if the transaction must be rolled back.
+    pub fn check_reply(self, reply: &Reply) -> Result<()> {
+        match (self, reply) {
+            (Atomicity::AllOrNothing, Reply::Error(error)) => {
+                Err(Error::new(ErrorCode::BadRequest, error.0.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// A condition on the state of a key before a transaction.

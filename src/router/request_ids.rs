@@ -5,7 +5,7 @@
 //! ID, because remembering a reply costs about as much as a small write.
 
 use super::Router;
-use crate::kv::{Atomicity, Transaction};
+use crate::kv::Transaction;
 use crate::replica::Leader;
 use parking_lot::Mutex;
 
@@ -79,7 +79,7 @@ impl Router {
         let is_eligible = |transaction: &Transaction| {
             (transaction.commands.len() > 1 || transaction.has_script())
                 && transaction.id.is_none()
-                && transaction.atomicity == Atomicity::Atomic
+                && !transaction.atomicity.allows_split()
                 && !transaction.is_read_only()
         };
         if transactions.len() > MAX_PIPELINE_LEN

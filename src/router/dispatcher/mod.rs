@@ -466,7 +466,7 @@ impl Dispatcher {
     fn split(&mut self, index: usize, routes: &Routes<'_>) {
         let Transaction { id, preconditions, atomicity, .. } = &self.parts[index].transaction;
         // Shares cannot inherit a request ID, because a retry may split the transaction differently.
-        if *atomicity == Atomicity::Atomic || !preconditions.is_empty() || id.is_some() {
+        if !atomicity.allows_split() || !preconditions.is_empty() || id.is_some() {
             self.needs_route_refresh |= !self.redirects.is_empty();
             return self.finish(index, Err(cross_slot()));
         }

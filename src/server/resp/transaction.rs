@@ -1,4 +1,4 @@
-//! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
+//! `MULTI`, `EXEC`, `CATSTORE.COMMIT`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
 //! `EXEC` sends the queued key commands to the router as one transaction, with the watched keys as its
 //! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
@@ -155,7 +155,9 @@ impl TransactionState {
         match (control, self.is_open()) {
             (Control::Multi, true) => return Err(CommandError::new("ERR MULTI calls can not be nested")),
             (Control::Watch, true) => return Err(CommandError::new("ERR WATCH inside MULTI is not allowed")),
-            (Control::Exec, false) => return Err(CommandError::new("ERR EXEC without MULTI")),
+            (Control::Exec | Control::Commit, false) => {
+                return Err(CommandError::new("ERR EXEC without MULTI"));
+            }
             (Control::Discard, false) => return Err(CommandError::new("ERR DISCARD without MULTI")),
             (Control::Multi, false) => self.queue = Some(Queue::default()),
             (Control::Watch, false) => {
@@ -164,7 +166,14 @@ impl TransactionState {
                 self.release_unused_memory();
                 watched?;
             }
-            (Control::Exec, true) => return std::mem::take(self).exec(session).await,
+            (Control::Exec, true) => {
+                let splits = self.watched.is_empty() && session.node.view().split_transactions;
+                let atomicity = if splits { Atomicity::PerGroup } else { Atomicity::Atomic };
+                return std::mem::take(self).exec(session, atomicity).await;
+            }
+            (Control::Commit, true) => {
+                return std::mem::take(self).exec(session, Atomicity::AllOrNothing).await;
+            }
             (Control::Discard | Control::Unwatch, _) => *self = TransactionState::default(),
         }
         Ok(Reply::Ok)
@@ -205,7 +214,7 @@ impl TransactionState {
     }
 
     /// Executes the queued commands. If the transaction fails, commands such as `SELECT` have no effect either.
-    async fn exec(self, session: &mut Session) -> CommandResult {
+    async fn exec(self, session: &mut Session, atomicity: Atomicity) -> CommandResult {
         let Queue { commands, rejected, .. } = self.queue.unwrap_or_default();
         if rejected {
             return Err(CommandError::new("EXECABORT Transaction discarded because of previous errors."));
@@ -219,10 +228,10 @@ impl TransactionState {
             .iter()
             .try_for_each(|(spec, _)| caller.check_role(spec.role))
             .map_err(|error| from_error(&error))?;
-        let could_split = self.watched.is_empty() && !session.node.view().split_transactions;
+        let could_split = self.watched.is_empty() && atomicity == Atomicity::Atomic;
         let preconditions = self.watched.into_iter().map(|(key, expected)| Precondition { key, expected });
         let mut updated = session.clone();
-        match execute_queued(&mut updated, &commands, preconditions.collect()).await {
+        match execute_queued(&mut updated, &commands, preconditions.collect(), atomicity).await {
             Ok(Some(replies)) => {
                 *session = updated;
                 Ok(Reply::Array(replies))
@@ -248,9 +257,8 @@ async fn execute_queued(
     session: &mut Session,
     queued: &[(&'static Spec, Arguments)],
     preconditions: Vec<Precondition>,
+    atomicity: Atomicity,
 ) -> Result<Option<Vec<Reply>>> {
-    let splits = session.node.view().split_transactions && preconditions.is_empty();
-    let atomicity = if splits { Atomicity::PerGroup } else { Atomicity::Atomic };
     let mut transaction = Transaction { preconditions, atomicity, ..Transaction::default() };
 
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
@@ -287,6 +295,7 @@ async fn execute_queued(
             }
             _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
         };
+        reply.iter().try_for_each(|reply| atomicity.check_reply(reply))?;
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > MAX_TRANSACTION_BYTES {
             return Err(too_many_bytes());
