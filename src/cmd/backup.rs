@@ -4,7 +4,7 @@
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times.
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader, PartNumber};
-use super::loader::{Loader, PendingCollection, Rejection};
+use super::loader::{Loader, PendingCollection, Rejection, is_distant};
 use super::options::{ClientArgs, arg_bytes};
 use super::{get, import, output, progress, signals, text};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
@@ -15,7 +15,6 @@ use crate::codec;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::backup::{BackupRow, Export, ExportRange, Part, before_chunks, before_keys, read_chunk};
 use crate::kv::{Meta, ValueType};
-use crate::server::http::MAX_TTL_MS;
 use crate::system::{lower_thread_priority, parallel_map_while};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
@@ -505,9 +504,7 @@ impl RestoreArgs {
                 if let Some(error) = failed.get().cloned() {
                     return Err(error);
                 }
-                let ttl = entry
-                    .expires_at_ms
-                    .map(|at| Duration::from_millis(at.saturating_sub(now_ms()).min(MAX_TTL_MS)));
+                let ttl = entry.expires_at_ms.map(|at| Duration::from_millis(at.saturating_sub(now_ms())));
                 let key = self.target(&entry.key)?;
                 if ttl.is_some_and(|ttl| ttl.is_zero()) {
                     expired += u64::from(entry.completes_key());
@@ -515,6 +512,8 @@ impl RestoreArgs {
                     return verify_entry(entry, value);
                 }
                 let content_type = archive::content_type(entry);
+                // Only the loader can set such an expiry time, and only an upload can set a content type.
+                let is_distant = entry.expires_at_ms.is_some_and(is_distant);
                 if let Some(part) = entry.part {
                     let page = read_page(entry, value)?;
                     if part.number == 1 {
@@ -523,32 +522,41 @@ impl RestoreArgs {
                     pending.as_mut().map_or(Ok(()), |pending| loader.extend(pending, page.items))?;
                     let Some(pending) = pending.take_if(|_| part.is_last) else { return Ok(()) };
                     loader.finish(pending, entry.expires_at_ms)?;
-                    report_rejections(&mut loader);
-                } else if entry.size > MAX_BUFFERED_VALUE {
+                } else if entry.size > MAX_BUFFERED_VALUE || (is_distant && !entry.content_type.is_empty()) {
                     let mut file = tempfile::tempfile().map_err(read_error)?;
                     io::copy(value, &mut file).and_then(|_| file.rewind()).map_err(read_error)?;
                     value.verify(entry)?;
-                    if entry.is_block_string {
-                        loader.put_blocks(key, &mut file, entry.size, entry.expires_at_ms)?;
-                        report_rejections(&mut loader);
+                    let mut upload = |key: &[u8], ttl| {
+                        let content_type = Some(content_type.clone());
+                        let options = PutOptions { content_type, ttl, ..PutOptions::default() };
+                        client.put_file(key, &mut file, options).map(drop)
+                    };
+                    let stored = if entry.is_block_string && entry.size > MAX_BUFFERED_VALUE {
+                        loader.put_blocks(key.clone(), &mut file, entry.size, entry.expires_at_ms)
+                    } else if is_distant {
+                        loader
+                            .put_uploaded(key.clone(), entry.expires_at_ms, |key, ttl| upload(key, Some(ttl)))
                     } else {
-                        let options =
-                            PutOptions { content_type: Some(content_type), ttl, ..PutOptions::default() };
-                        match client.put_file(&key, &mut file, options) {
-                            Ok(_) => _ = done.fetch_add(1, Relaxed),
-                            Err(error) if error.code() == ErrorCode::ValueTooLarge => {
-                                reject(&key, error.detail())
-                            }
-                            Err(error) => return Err(error.context(&text::escape(&key))),
+                        upload(&key, ttl).map(|()| _ = done.fetch_add(1, Relaxed))
+                    };
+                    match stored {
+                        Err(error) if error.code() == ErrorCode::ValueTooLarge => {
+                            reject(&key, error.detail())
                         }
+                        stored => stored.map_err(|error| error.context(&text::escape(&key)))?,
                     }
                 } else {
                     let mut bytes = Vec::with_capacity(entry.size as usize);
                     value.read_to_end(&mut bytes).map_err(read_error)?;
                     value.verify(entry)?;
-                    // Sending cannot fail, because the receiver outlives the sender.
-                    let _ = sender.send(PendingPut { key, value: bytes, content_type, ttl });
+                    if is_distant {
+                        loader.put_string(key, bytes, entry.expires_at_ms)?;
+                    } else {
+                        // Sending cannot fail, because the receiver outlives the sender.
+                        let _ = sender.send(PendingPut { key, value: bytes, content_type, ttl });
+                    }
                 }
+                report_rejections(&mut loader);
                 (sent, last) = (sent + 1, entry.key.clone());
                 Ok(())
             });

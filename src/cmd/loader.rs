@@ -1,18 +1,20 @@
 //! Writes keys of any type into a cluster through the Redis protocol, for `import` and `restore`.
 //!
-//! A key is replaced atomically, never merged:
+//! A key is replaced completely or not at all. Every transaction ends with `CATSTORE.COMMIT`, so it has no effect if
+//! one of its commands fails.
 //!
-//! - Small keys that belong to the same group are written in a single `MULTI`, which is safe to retry.
+//! - Small keys that belong to the same group are written in a single transaction, which is safe to retry.
 //! - A larger key is built page by page under a *staging key* in the same slot, and then renamed. The staging
 //!   key has a TTL, so it disappears if this process is killed.
 
 use super::options::{ClientArgs, masters_or_default};
 use super::redis_connection::{Connection, Pipeline, error_text};
 use crate::client::{Client, MAX_KEY_LEN, parse_address};
-use crate::cluster::slots::{slot, split_database};
+use crate::cluster::slots::{database_prefix, slot, split_database};
 use crate::cluster::view::{ClusterView, Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{CHUNK_SIZE, wall_clock_ms};
+use crate::kv::{CHUNK_SIZE, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, wall_clock_ms};
+use crate::server::http::MAX_TTL_MS;
 use crate::tls::CaBundle;
 use redis::{Cmd, Value, cmd};
 use std::collections::BTreeMap;
@@ -26,7 +28,8 @@ const BATCH_WEIGHT: usize = 1 << 20;
 const ELEMENT_WEIGHT: usize = 1 << 10;
 /// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
-const STAGING_KEY_LOST: &str = "its staging key expired or was deleted";
+/// The greatest integer that a command accepts.
+const MAX_INTEGER: u64 = i64::MAX as u64;
 /// Maximum length of the suffix that is appended to a key to form the name of its staging key.
 const MAX_STAGING_SUFFIX_LEN: usize = 48;
 /// How long a write is retried while the cluster is unavailable.
@@ -49,40 +52,41 @@ pub struct PendingCollection {
     /// The items that have not been written yet, and their weight.
     items: Vec<Item>,
     weight: usize,
-    /// The name of the staging key, once a page has been written.
-    staging: Option<Vec<u8>>,
-    /// The number of elements that have been written.
-    length: u64,
+    /// The staging key, once a page has been written.
+    staging: Option<Staging>,
     rejection: Option<String>,
 }
 
 impl PendingCollection {
     /// Starts an empty collection that will replace the stored key `key`.
     pub fn new(key: Vec<u8>, key_type: KeyType) -> PendingCollection {
-        PendingCollection {
-            key,
-            key_type,
-            items: Vec::new(),
-            weight: 0,
-            staging: None,
-            length: 0,
-            rejection: None,
-        }
+        PendingCollection { key, key_type, items: Vec::new(), weight: 0, staging: None, rejection: None }
     }
 
     /// Returns whether the cluster has rejected a page, in which case further items are ignored.
     fn is_rejected(&self) -> bool {
         self.rejection.is_some()
     }
+}
 
-    /// Returns the command that reads the length of the staging key, or `None` if writes to this type are
-    /// idempotent.
-    fn length_command(&self, staging: &[u8]) -> Option<Cmd> {
-        match self.key_type {
-            KeyType::List => Some(command("LLEN", staging)),
-            KeyType::Stream => Some(command("XLEN", staging)),
-            KeyType::String | KeyType::Hash | KeyType::Set | KeyType::SortedSet => None,
-        }
+/// The staging key of one value.
+///
+/// Every page after the first begins by renaming the key, so a page that is sent twice fails the second time. The
+/// first page has a name of its own, and the others alternate between two.
+struct Staging {
+    names: [Vec<u8>; 3],
+    /// The number of pages that have been sent.
+    pages: usize,
+}
+
+impl Staging {
+    fn new(key: &[u8]) -> Staging {
+        Staging { names: std::array::from_fn(|_| staging_name(key)), pages: 0 }
+    }
+
+    /// Returns the name of the key after `pages` pages, which must be at least one.
+    fn name(&self, pages: usize) -> &[u8] {
+        &self.names[if pages == 1 { 0 } else { 1 + pages % 2 }]
     }
 }
 
@@ -121,8 +125,10 @@ enum Failure {
 pub struct Loader<'a> {
     client: &'a Client,
     view: ClusterView,
-    /// The addresses of the nodes to connect to. The current connection uses the first address.
+    /// The addresses that the user gave.
     addresses: Vec<String>,
+    /// The number of attempts to connect so far, which selects the next node.
+    connects: usize,
     token: Option<String>,
     ca: Option<Arc<CaBundle>>,
     connection: Option<Connection>,
@@ -144,6 +150,7 @@ impl<'a> Loader<'a> {
             client,
             view: ClusterView::clone(&client.cached_view()),
             addresses: addresses.collect::<Result<_>>()?,
+            connects: 0,
             token: args.token.read_token()?,
             ca: args.token.ca.as_deref().map(CaBundle::open).transpose()?,
             connection: None,
@@ -171,30 +178,34 @@ impl<'a> Loader<'a> {
         size: u64,
         expires_at_ms: Option<u64>,
     ) -> Result<()> {
-        let (database, staging) = (split_database(&key).0, staging_name(&key));
-        let mut pending = PendingCollection {
-            staging: Some(staging.clone()),
-            ..PendingCollection::new(key, KeyType::String)
-        };
+        let mut pending = PendingCollection::new(key, KeyType::String);
         for offset in (0..size).step_by(CHUNK_SIZE) {
             let mut piece = vec![0; (size - offset).min(CHUNK_SIZE as u64) as usize];
             let read = value.read_exact(&mut piece);
             read.map_err(|error| Error::new(ErrorCode::Io, "cannot read a large value").cause(error))?;
-            let commands = [
-                command("EXISTS", &staging),
-                command("SETRANGE", &staging).arg(offset).arg(piece).take(),
-                command("PEXPIRE", &staging).arg(STAGING_TTL_MS).take(),
-            ];
-            pending.rejection = match self.execute(database, &commands)? {
-                Ok(replies) if offset > 0 && replies[0] == Value::Int(0) => Some(STAGING_KEY_LOST.to_owned()),
-                Ok(replies) => replies.iter().find_map(error_text),
-                Err(reason) => Some(reason),
-            };
+            self.stage(&mut pending, |name, commands| {
+                commands.push(command("SETRANGE", name).arg(offset).arg(piece).take());
+            })?;
             if pending.is_rejected() {
                 break;
             }
         }
         self.finish(pending, expires_at_ms)
+    }
+
+    /// Replaces `key` with the value that `upload` stores under the given stored key, with the given TTL.
+    pub fn put_uploaded(
+        &mut self,
+        key: Vec<u8>,
+        expires_at_ms: Option<u64>,
+        upload: impl FnOnce(&[u8], Duration) -> Result<()>,
+    ) -> Result<()> {
+        let staging = Staging { pages: 1, ..Staging::new(&key) };
+        let stored = [&database_prefix(split_database(&key).0), staging.name(1)].concat();
+        // The TTL starts when the upload completes.
+        upload(&stored, Duration::from_millis(STAGING_TTL_MS))?;
+        let pending = PendingCollection::new(key, KeyType::String);
+        self.finish(PendingCollection { staging: Some(staging), ..pending }, expires_at_ms)
     }
 
     /// Adds items to a collection.
@@ -203,10 +214,16 @@ impl<'a> Loader<'a> {
             if pending.weight >= BATCH_WEIGHT {
                 self.write_page(pending)?;
             }
+            // A node closes the connection if a request is far too large, which would look like an outage.
+            let has_too_many_fields =
+                matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_TRANSACTION_KEYS);
+            if has_too_many_fields || item.size() > MAX_TRANSACTION_BYTES {
+                pending.rejection.get_or_insert_with(|| "one of its elements is too large".to_owned());
+            }
             if pending.is_rejected() {
                 break;
             }
-            pending.weight += weight(&item);
+            pending.weight += weight(&item, &pending.key);
             pending.items.push(item);
         }
         Ok(())
@@ -214,13 +231,20 @@ impl<'a> Loader<'a> {
 
     /// Replaces the key of `pending` with the items that were added.
     pub fn finish(&mut self, mut pending: PendingCollection, expires_at_ms: Option<u64>) -> Result<()> {
-        if pending.staging.is_none() {
-            let contents = Contents::Collection(pending.key_type, pending.items);
-            return self.enqueue(SmallKey { key: pending.key, contents, expires_at_ms }, pending.weight);
+        if pending.staging.is_none() && !pending.is_rejected() {
+            if !pending.items.is_empty() {
+                let contents = Contents::Collection(pending.key_type, pending.items);
+                return self.enqueue(SmallKey { key: pending.key, contents, expires_at_ms }, pending.weight);
+            }
+            // Writing it would only delete the existing key.
+            pending.rejection = Some("it has no elements".to_owned());
         }
         self.write_page(&mut pending)?;
-        if !pending.is_rejected() {
-            pending.rejection = self.publish(&pending, expires_at_ms)?.err();
+        if let Some(staging) = pending.staging.as_ref().filter(|_| !pending.is_rejected()) {
+            let (database, name) = split_database(&pending.key);
+            let rename = command("RENAME", staging.name(staging.pages)).arg(name).take();
+            let set_ttl = expires_at_ms.map_or_else(|| command("PERSIST", name), |at| expire(name, at));
+            pending.rejection = self.execute(database, &[rename, set_ttl], true)?.err();
         }
         match pending.rejection.take() {
             None => self.written += 1,
@@ -236,7 +260,8 @@ impl<'a> Loader<'a> {
     pub fn abandon(&mut self, pending: PendingCollection) {
         if let Some(staging) = &pending.staging {
             // Errors are ignored, because the staging key will expire anyway.
-            let _ = self.attempt(split_database(&pending.key).0, &[command("DEL", staging)]);
+            let _ =
+                self.attempt(split_database(&pending.key).0, &[cmd("DEL").arg(&staging.names[..]).take()]);
         }
     }
 
@@ -261,29 +286,18 @@ impl<'a> Loader<'a> {
     /// split in half and each half is retried separately.
     fn write_batch(&mut self, keys: &[SmallKey]) -> Result<()> {
         let Some(first) = keys.first() else { return Ok(()) };
-        let (database, mut commands, mut ends) = (split_database(&first.key).0, Vec::new(), Vec::new());
-        for key in keys {
-            replace(key, &mut commands);
-            ends.push(commands.len());
-        }
-        let replies = match self.attempt(database, &commands) {
+        let (database, mut commands) = (split_database(&first.key).0, Vec::new());
+        keys.iter().for_each(|key| replace(key, &mut commands));
+        let result = match self.attempt(database, &commands) {
             // Retry the batch unchanged only if it holds a single key. A larger batch may have timed out because of
             // its size, so it is split below.
-            Err(Failure::Transient(_)) if keys.len() == 1 => self.execute(database, &commands)?,
+            Err(Failure::Transient(_)) if keys.len() == 1 => self.execute(database, &commands, false)?,
             Err(Failure::Transient(reason) | Failure::Rejected(reason)) => Err(reason),
             Err(Failure::Fatal(error)) => return Err(error),
-            Ok(replies) => Ok(replies),
+            Ok(()) => Ok(()),
         };
-        match replies {
-            Ok(replies) => {
-                let starts = std::iter::once(&0).chain(&ends);
-                for (key, (start, end)) in keys.iter().zip(starts.zip(&ends)) {
-                    match replies[*start..*end].iter().find_map(error_text) {
-                        None => self.written += 1,
-                        Some(reason) => self.reject_partial(key, reason)?,
-                    }
-                }
-            }
+        match result {
+            Ok(()) => self.written += keys.len() as u64,
             Err(reason) if keys.len() == 1 => {
                 self.rejections.push(Rejection { key: first.key.clone(), reason })
             }
@@ -299,122 +313,75 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Rejects a key after one of its commands failed. `MULTI` does not roll back the other commands.
-    fn reject_partial(&mut self, key: &SmallKey, mut reason: String) -> Result<()> {
-        if let Contents::Collection(..) = key.contents {
-            let (database, name) = split_database(&key.key);
-            reason += match self.execute(database, &[command("DEL", name)])? {
-                Ok(_) => "; the key has been removed from catstore",
-                Err(_) => "; the key may have been partially written",
-            };
-        }
-        self.rejections.push(Rejection { key: key.key.clone(), reason });
-        Ok(())
-    }
-
     /// Moves the buffered items of `pending` to its staging key.
     fn write_page(&mut self, pending: &mut PendingCollection) -> Result<()> {
-        let items = std::mem::take(&mut pending.items);
+        let (items, key_type) = (std::mem::take(&mut pending.items), pending.key_type);
         pending.weight = 0;
         if pending.is_rejected() || items.is_empty() {
             return Ok(());
         }
-        let is_first = pending.staging.is_none();
-        let staging = pending.staging.get_or_insert_with(|| staging_name(&pending.key)).clone();
-        let mut commands = Vec::new();
-        match is_first {
-            true => reset(&staging, pending.key_type, &mut commands),
-            false => commands.push(command("EXISTS", &staging)),
-        }
-        add_items(&staging, pending.key_type, &items, &mut commands);
-        commands.push(command("PEXPIRE", &staging).arg(STAGING_TTL_MS).take());
-        let added = items.iter().filter(|item| item.is_element()).count() as u64;
-        pending.length += added;
+        self.stage(pending, |name, commands| add_items(name, key_type, &items, commands))
+    }
 
-        let (database, deadline) = (split_database(&pending.key).0, Instant::now() + RETRY_TIMEOUT);
-        let mut is_retry = false;
-        pending.rejection = loop {
-            match self.attempt(database, &commands) {
-                Ok(replies) if !is_first && replies.first() == Some(&Value::Int(0)) => {
-                    break Some(STAGING_KEY_LOST.to_owned());
-                }
-                Ok(replies) => {
-                    let mut errors = replies.iter().filter_map(error_text);
-                    break errors.find(|error| !(is_retry && error.starts_with("BUSYGROUP")));
-                }
-                Err(Failure::Rejected(reason)) => break Some(reason),
-                Err(Failure::Fatal(error)) => return Err(error),
-                Err(Failure::Transient(reason)) => pause(deadline, &reason)?,
-            }
-            if added > 0 && self.has_length(pending, &staging)? == Some(true) {
-                break None;
-            }
-            is_retry = true;
-        };
+    /// Applies the commands that `add` appends to the staging key of `pending`, exactly once.
+    fn stage(
+        &mut self,
+        pending: &mut PendingCollection,
+        add: impl FnOnce(&[u8], &mut Vec<Cmd>),
+    ) -> Result<()> {
+        let staging = pending.staging.get_or_insert_with(|| Staging::new(&pending.key));
+        staging.pages += 1;
+        let (name, is_first, mut commands) = (staging.name(staging.pages), staging.pages == 1, Vec::new());
+        match is_first {
+            true => reset(name, pending.key_type, &mut commands),
+            false => commands.push(command("RENAME", staging.name(staging.pages - 1)).arg(name).take()),
+        }
+        add(name, &mut commands);
+        commands.push(command("PEXPIRE", name).arg(STAGING_TTL_MS).take());
+        pending.rejection = self.execute(split_database(&pending.key).0, &commands, !is_first)?.err();
         Ok(())
     }
 
-    /// Returns whether the length of the staging key equals the number of elements sent, or `None` if writes to
-    /// this type are idempotent and need no check.
-    fn has_length(&mut self, pending: &PendingCollection, staging: &[u8]) -> Result<Option<bool>> {
-        let Some(length) = pending.length_command(staging) else { return Ok(None) };
-        // Including a write ensures that the read is ordered after any earlier attempt that is still in the log.
-        let commands = [command("PEXPIRE", staging).arg(STAGING_TTL_MS).take(), length];
-        let replies = self.execute(split_database(&pending.key).0, &commands)?;
-        Ok(Some(replies.is_ok_and(|replies| replies.last() == Some(&Value::Int(pending.length as i64)))))
-    }
-
-    /// Renames the staging key of `pending` to its final name. The inner error is the reason for a rejection.
-    fn publish(
+    /// Runs a transaction, with retries. It must be idempotent, unless it `renames_staging` first. The inner error
+    /// is the reason for a rejection.
+    fn execute(
         &mut self,
-        pending: &PendingCollection,
-        expires_at_ms: Option<u64>,
+        database: u8,
+        commands: &[Cmd],
+        renames_staging: bool,
     ) -> Result<Result<(), String>> {
-        let ((database, name), staging) =
-            (split_database(&pending.key), pending.staging.as_deref().unwrap_or_default());
-        if self.has_length(pending, staging)? == Some(false) {
-            return Ok(Err("a write was repeated during a failover; try again".to_owned()));
-        }
-        let set_ttl = match expires_at_ms {
-            Some(at) => command("PEXPIRE", staging).arg(remaining_ms(at)).take(),
-            None => command("PERSIST", staging),
-        };
-        let commands = [set_ttl, command("RENAME", staging).arg(name).take()];
-        let (deadline, mut is_retry) = (Instant::now() + RETRY_TIMEOUT, false);
-        loop {
-            match self.attempt(database, &commands) {
-                // An earlier attempt already renamed the key.
-                Ok(replies) if is_retry && replies.first() == Some(&Value::Int(0)) => return Ok(Ok(())),
-                Ok(replies) => return Ok(replies.iter().find_map(error_text).map_or(Ok(()), Err)),
-                Err(Failure::Rejected(reason)) => return Ok(Err(reason)),
-                Err(Failure::Fatal(error)) => return Err(error),
-                Err(Failure::Transient(reason)) => pause(deadline, &reason)?,
-            }
-            is_retry = true;
-        }
-    }
-
-    /// Runs an idempotent transaction, with retries. The inner error is the reason for a rejection.
-    fn execute(&mut self, database: u8, commands: &[Cmd]) -> Result<Result<Vec<Value>, String>> {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let mut first_failure: Option<Instant> = None;
         loop {
             match self.attempt(database, commands) {
-                Ok(replies) => return Ok(Ok(replies)),
+                Ok(()) => return Ok(Ok(())),
+                Err(Failure::Rejected(reason)) if renames_staging && reason.ends_with("no such key") => {
+                    return Ok(match first_failure {
+                        // An earlier attempt was applied.
+                        Some(_) => Ok(()),
+                        None => Err("its staging key expired or was deleted".to_owned()),
+                    });
+                }
                 Err(Failure::Rejected(reason)) => return Ok(Err(reason)),
                 Err(Failure::Fatal(error)) => return Err(error),
-                Err(Failure::Transient(reason)) => pause(deadline, &reason)?,
+                Err(Failure::Transient(reason)) => {
+                    if first_failure.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
+                        let detail = format!("cannot write to the cluster: {reason}");
+                        return Err(Error::new(ErrorCode::Unreachable, detail));
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                }
             }
         }
     }
 
-    /// Sends `commands` as one transaction, and returns one reply for each.
-    fn attempt(&mut self, database: u8, commands: &[Cmd]) -> Result<Vec<Value>, Failure> {
+    /// Sends `commands` as one transaction.
+    fn attempt(&mut self, database: u8, commands: &[Cmd]) -> Result<(), Failure> {
         let mut connection = self.connection.take().map_or_else(|| self.connect(), Ok)?;
         let mut pipeline = Pipeline::default();
         pipeline.push(cmd("SELECT").arg(database));
         pipeline.push(&cmd("MULTI"));
         commands.iter().for_each(|command| pipeline.push(command));
-        pipeline.push(&cmd("EXEC"));
+        pipeline.push(&cmd("CATSTORE.COMMIT"));
         let io_failure =
             |error: std::io::Error| Failure::Transient(format!("the connection failed: {error}"));
         connection.send(&pipeline).map_err(io_failure)?;
@@ -423,10 +390,12 @@ impl<'a> Loader<'a> {
             last = connection.receive().map_err(io_failure)?;
             first_error = first_error.or_else(|| error_text(&last));
         }
-        self.connection = Some(connection);
-        match (first_error, last) {
-            (Some(error), _) => Err(classify(error)),
-            (None, Value::Array(replies)) if replies.len() == commands.len() => Ok(replies),
+        let failure = first_error.map(classify);
+        // The node may be cut off from the group, so a retry goes to another one.
+        self.connection = Some(connection).filter(|_| !matches!(failure, Some(Failure::Transient(_))));
+        match (failure, last) {
+            (Some(failure), _) => Err(failure),
+            (None, Value::Array(replies)) if replies.len() == commands.len() => Ok(()),
             _ => Err(Failure::Fatal(Error::new(
                 ErrorCode::UnknownOutcome,
                 "the cluster sent an unexpected reply",
@@ -434,10 +403,17 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Connects to the next node.
+    /// Connects to the next node. The given addresses take turns with the workers, which may be the only nodes left
+    /// or may be unreachable from here.
     fn connect(&mut self) -> Result<Connection, Failure> {
-        self.addresses.rotate_left(1);
-        let address = &self.addresses[0];
+        let (turn, is_workers_turn) = (self.connects / 2, !self.connects.is_multiple_of(2));
+        self.connects += 1;
+        let view = self.client.cached_view();
+        let worker = view.groups.iter().flat_map(|group| &group.members).cycle().nth(turn);
+        // Unlike the Redis protocol, an HTTP request proves that the address still belongs to this cluster.
+        let worker =
+            worker.filter(|worker| is_workers_turn && self.client.worker_report(worker.index).is_ok());
+        let address = worker.map_or(&self.addresses[turn % self.addresses.len()], |worker| &worker.address);
         let failure = |error| Failure::Transient(format!("cannot connect to {address}: {error}"));
         let mut connection = Connection::open(address, self.ca.as_ref()).map_err(failure)?;
         if let Some(token) = &self.token {
@@ -461,32 +437,36 @@ fn classify(error: String) -> Failure {
         }
         "NOAUTH" | "WRONGPASS" => Failure::Fatal(Error::new(ErrorCode::Unauthorized, error)),
         "OOM" => Failure::Fatal(Error::new(ErrorCode::DiskFull, error)),
-        _ => Failure::Rejected(error),
+        _ => {
+            Failure::Rejected(error.trim_start_matches("EXECABORT Transaction discarded because of: ").into())
+        }
     }
 }
 
-/// Waits before a retry, or fails if `deadline` has passed.
-fn pause(deadline: Instant, reason: &str) -> Result<()> {
-    if Instant::now() > deadline {
-        return Err(Error::new(ErrorCode::Unreachable, format!("cannot write to the cluster: {reason}")));
+/// Returns whether an expiry time is beyond the longest TTL that the HTTP API accepts.
+pub fn is_distant(expires_at_ms: u64) -> bool {
+    expires_at_ms.saturating_sub(wall_clock_ms()) > MAX_TTL_MS
+}
+
+/// Returns the command that makes `name` expire.
+fn expire(name: &[u8], expires_at_ms: u64) -> Cmd {
+    match is_distant(expires_at_ms) {
+        // As a TTL, it could overflow when the node adds the current time.
+        true => command("PEXPIREAT", name).arg(expires_at_ms.min(MAX_INTEGER)).take(),
+        // A TTL does not depend on the cluster's clock agreeing with this one.
+        false => command("PEXPIRE", name).arg(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)).take(),
     }
-    std::thread::sleep(RETRY_DELAY);
-    Ok(())
 }
 
-/// Converts an expiry time to a TTL in milliseconds. The result is at least 1, so that the existing key is replaced
-/// even if the new one has already expired.
-fn remaining_ms(expires_at_ms: u64) -> u64 {
-    expires_at_ms.saturating_sub(wall_clock_ms()).max(1)
-}
-
-fn weight(item: &Item) -> usize {
-    let elements = match item {
-        Item::Entry { fields, .. } => 1 + fields.len() / 16,
-        Item::Pending { .. } => 2,
-        _ => 1,
+fn weight(item: &Item, key: &[u8]) -> usize {
+    // Each item of a stream takes commands of its own, which repeat the key.
+    let (elements, commands) = match item {
+        Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => (1, 0),
+        Item::Entry { fields, .. } => (1 + fields.len() / 16, 1),
+        Item::Pending { .. } => (2, 2),
+        Item::Group { .. } | Item::Consumer { .. } | Item::StreamState { .. } => (1, 1),
     };
-    item.size() + elements * ELEMENT_WEIGHT
+    item.size() + elements * ELEMENT_WEIGHT + commands * key.len()
 }
 
 /// Returns an unused name in the same slot and database as `key`. It starts with the name of `key`, so that a token
@@ -510,17 +490,15 @@ fn command(name: &str, key: &[u8]) -> Cmd {
 
 /// Appends the commands that replace a key.
 fn replace(key: &SmallKey, commands: &mut Vec<Cmd>) {
-    let (name, ttl_ms) = (split_database(&key.key).1, key.expires_at_ms.map(remaining_ms));
+    let name = split_database(&key.key).1;
     match &key.contents {
-        Contents::String(value) => {
-            commands.push(command("SET", name).arg(&value[..]).arg(ttl_ms.map(|ttl| ("PX", ttl))).take());
-        }
+        Contents::String(value) => commands.push(command("SET", name).arg(&value[..]).take()),
         Contents::Collection(key_type, items) => {
             reset(name, *key_type, commands);
             add_items(name, *key_type, items, commands);
-            commands.extend(ttl_ms.map(|ttl| command("PEXPIRE", name).arg(ttl).take()));
         }
     }
+    commands.extend(key.expires_at_ms.map(|at| expire(name, at)));
 }
 
 /// Appends the commands that make `name` an empty collection. Streams are the only type that can exist while empty.
@@ -572,7 +550,9 @@ fn add_items(name: &[u8], key_type: KeyType, items: &[Item], commands: &mut Vec<
                 Item::Group { group, last_delivered_id, entries_read } => {
                     let mut create = cmd("XGROUP");
                     create.arg("CREATE").arg(name).arg(&group.0).arg(last_delivered_id);
-                    commands.push(create.arg(entries_read.map(|count| ("ENTRIESREAD", count))).take());
+                    commands.push(
+                        create.arg(entries_read.map(|count| ("ENTRIESREAD", count.min(MAX_INTEGER)))).take(),
+                    );
                 }
                 Item::Consumer { group, consumer } => {
                     commands.push(
@@ -584,12 +564,12 @@ fn add_items(name: &[u8], key_type: KeyType, items: &[Item], commands: &mut Vec<
                 Item::Pending { group, consumer, id, delivered_at, deliveries } => {
                     let mut claim = command("XCLAIM", name);
                     claim.arg(&group.0).arg(&consumer.0).arg(0).arg(id).arg("TIME").arg(delivered_at);
-                    claim.arg("RETRYCOUNT").arg(deliveries).arg("FORCE").arg("JUSTID");
+                    claim.arg("RETRYCOUNT").arg(deliveries.min(&MAX_INTEGER)).arg("FORCE").arg("JUSTID");
                     commands.extend([placeholder_entry(name, id), claim]);
                 }
                 Item::StreamState { last_id, entries_added, max_deleted_id } => {
                     let mut set = command("XSETID", name);
-                    set.arg(last_id).arg("ENTRIESADDED").arg(entries_added);
+                    set.arg(last_id).arg("ENTRIESADDED").arg(entries_added.min(&MAX_INTEGER));
                     // The source's last ID may be below its greatest deleted ID, but `XSETID` rejects that
                     // combination.
                     let max_deleted_id =
@@ -608,7 +588,6 @@ fn add_items(name: &[u8], key_type: KeyType, items: &[Item], commands: &mut Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slots::database_prefix;
 
     #[test]
     fn greatest_deleted_id_does_not_exceed_the_last_id() {

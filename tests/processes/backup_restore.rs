@@ -231,3 +231,72 @@ fn backup_is_a_consistent_snapshot_of_collections() {
     assert_eq!(moved.len() as i64, (*count).min(3000));
     assert!(moved.iter().chain(rest).cloned().eq(elements.into_iter().map(|text| Value::Bulk(text.into()))));
 }
+
+#[test]
+fn keys_with_extreme_expiry_times_and_counters_are_restored() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let (max, elements) = (i64::MAX, "x ".repeat(3000));
+    cluster
+        .worker
+        .request("PUT", "/kv/typed", &[("Content-Type", "text/css")], Some(b"x"))
+        .assert_status(201);
+    cluster.worker.put("chunked", vec![7; 2 << 20]);
+    redis.pipeline(&["SET string x", "RPUSH list x", "SETBIT blocks 20000000 1", "XADD stream 1-1 f v"]);
+    redis.pipeline(&[format!("RPUSH large {elements}x"), format!("XSETID stream 1-1 ENTRIESADDED {max}")]);
+    redis.query("XADD stream * f v").unwrap();
+    let keys = ["typed", "chunked", "string", "list", "blocks", "stream", "large"];
+    redis.pipeline(&keys.map(|key| format!("PEXPIREAT {key} {max}")));
+    let archive = cluster.run(&["backup"]).assert_exit(0).stdout;
+    cluster.env.run_with_input(&cluster.master, &["restore", "--into", "copy/"], &archive).assert_exit(0);
+    for key in keys {
+        let expiry = redis.query(&format!("PEXPIRETIME copy/{key}")).unwrap();
+        assert!(matches!(expiry, Value::Integer(at) if at > max - 60_000), "{key}: {expiry:?}");
+    }
+    assert_eq!(cluster.worker.get("/kv/copy/typed").header("content-type"), Some("text/css"));
+    assert_eq!(redis.query("DBSIZE").unwrap(), Value::Integer(14));
+}
+
+#[test]
+fn key_that_cannot_be_restored_is_left_as_it_was() {
+    let source = Cluster::start();
+    let (mut redis, too_long) = (Redis::connect(source.worker.port).unwrap(), "x".repeat(5000));
+    let commands = ["SET string", "RPUSH list a", "HSET hash a b c", "XADD stream * f"].map(str::to_owned);
+    let commands = commands.into_iter().chain([format!("RPUSH large {}a", "a ".repeat(3000))]);
+    redis.pipeline(&commands.map(|command| format!("{command} {too_long}")).collect::<Vec<_>>());
+    redis.query("RPUSH good a").unwrap();
+    let archive = source.run(&["backup"]).assert_exit(0).stdout;
+
+    let target = Cluster::start_with(&["--max-value", "4000"]);
+    let keys = ["string", "list", "hash", "stream", "large"];
+    keys.iter().for_each(|key| drop(target.worker.put(key, "old")));
+    let stderr = target.env.run_with_input(&target.master, &["restore"], &archive).assert_exit(4).stderr;
+    assert!(stderr.contains("rejected 5 keys"), "{stderr}");
+    keys.iter().for_each(|key| target.worker.assert_value(key, "old"));
+    let replies = Redis::connect(target.worker.port).unwrap().pipeline(&["LLEN good", "DBSIZE"]);
+    assert_eq!(replies, [Value::Integer(1), Value::Integer(6)]);
+}
+
+#[test]
+fn restore_survives_the_failure_of_the_node_that_it_was_given() {
+    let mut group = Group::start(3, &[]);
+    let leader = group.wait_stable();
+    let mut redis = Redis::connect(group.workers[(leader + 1) % 3].port).unwrap();
+    let push =
+        |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
+    (0..20_000).step_by(1000).for_each(|start| drop(redis.query(&push(start))));
+    let archive = group.env.path("all.tar").display().to_string();
+    group.env.run_at(&group.master, &["backup", &archive]).assert_exit(0);
+    let mut restore = group.env.command(BINARY);
+    restore.args(["restore", &archive, "--into", "copy/", "--master", &group.workers[leader].address()]);
+    std::thread::scope(|scope| {
+        let restore = scope.spawn(|| run_command(restore, b""));
+        wait_until("the restore has begun", || {
+            (redis.query("DBSIZE").ok()? == Value::Integer(2)).then_some(())
+        });
+        group.workers[leader].kill();
+        restore.join().unwrap().assert_exit(0);
+    });
+    let replies = redis.pipeline(&["LRANGE queue 0 -1", "LRANGE copy/queue 0 -1", "DBSIZE"]);
+    assert!(replies[0] == replies[1] && replies[2] == Value::Integer(2));
+}
