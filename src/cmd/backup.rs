@@ -1,7 +1,8 @@
 //! `catstore backup` writes all keys to an archive while the cluster keeps serving, and `catstore restore`
 //! loads an archive into any cluster.
 //!
-//! Each group is read from a point-in-time snapshot, but different groups are read at different times.
+//! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
+//! lost with its leader. What was read from it is then discarded, so that an archive never mixes two snapshots.
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader, PartNumber};
 use super::loader::{Loader, PendingCollection, Rejection, is_distant};
@@ -29,8 +30,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Maximum number of retries over the whole backup, for example after leader changes.
-const MAX_RETRIES: usize = 5;
+/// Maximum number of snapshots that are taken of one group. Each leader change requires another.
+const MAX_SNAPSHOTS: usize = 10;
+/// How long a group may be unable to take a snapshot.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a retry, which gives the group time to elect a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum size of a value that is buffered in memory. During a restore, larger values are staged in a temporary
@@ -68,7 +71,7 @@ pub struct RestoreArgs {
     client: ClientArgs,
 }
 
-type Archive = ArchiveWriter<BufWriter<ThrottledFile>>;
+type Archive = ArchiveWriter<BufWriter<Output>>;
 
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
@@ -78,6 +81,12 @@ type Archive = ArchiveWriter<BufWriter<ThrottledFile>>;
 struct ThrottledFile {
     file: File,
     chunk_start: Instant,
+}
+
+impl ThrottledFile {
+    fn new(file: File) -> ThrottledFile {
+        ThrottledFile { file, chunk_start: Instant::now() }
+    }
 }
 
 impl Write for ThrottledFile {
@@ -91,6 +100,64 @@ impl Write for ThrottledFile {
         std::thread::sleep(self.chunk_start.elapsed().min(Duration::from_millis(50)));
         self.chunk_start = Instant::now();
         Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The destination of an archive, from which the group that is being written can be removed again.
+///
+/// A file is truncated. A stream cannot be, so the group is held back in a temporary file, the *spool*, for as long
+/// as it fits.
+struct Output {
+    target: ThrottledFile,
+    can_truncate: bool,
+    /// The offset of the group in a file.
+    group_start: u64,
+    /// The spool, and the number of bytes that it may still take.
+    spool: Option<(ThrottledFile, u64)>,
+}
+
+impl Output {
+    fn begin_group(&mut self) -> io::Result<()> {
+        if self.can_truncate {
+            self.group_start = self.target.file.stream_position()?;
+            return Ok(());
+        }
+        // Half of the free space is left to others, such as a worker on this machine.
+        self.spool = tempfile::tempfile().ok().and_then(|file| {
+            let space = rustix::fs::fstatvfs(&file).ok()?;
+            Some((ThrottledFile::new(file), space.f_bavail.saturating_mul(space.f_frsize) / 2))
+        });
+        Ok(())
+    }
+
+    /// Removes the group. Returns `false` if part of it may already have been passed on.
+    fn discard_group(&mut self) -> io::Result<bool> {
+        if self.can_truncate {
+            self.target.file.seek(SeekFrom::Start(self.group_start))?;
+            self.target.file.set_len(self.group_start)?;
+        }
+        Ok(self.can_truncate || self.spool.take().is_some())
+    }
+
+    fn drain_spool(&mut self) -> io::Result<()> {
+        let Some((ThrottledFile { mut file, .. }, _)) = self.spool.take() else { return Ok(()) };
+        file.rewind()?;
+        io::copy(&mut BufReader::with_capacity(1 << 20, file), &mut self.target).map(drop)
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Some((spool, room)) = self.spool.as_mut().filter(|(_, room)| *room >= bytes.len() as u64) {
+            *room -= bytes.len() as u64;
+            return spool.write(bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")));
+        }
+        self.drain_spool()?;
+        self.target.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -124,58 +191,44 @@ impl Args {
         dir.and_then(|dir| dir.sync_all()).map_err(write_error(&name))
     }
 
-    /// Writes all groups to `file`. If reading a group fails partway, its entries must be removed before a
-    /// retry, which is possible only if `can_truncate` is set.
+    /// Writes all groups to `file`, which is a stream unless `can_truncate` is set.
     fn write(&self, file: File, can_truncate: bool, name: &str) -> Result<File> {
         let client = self.client.connect()?;
         lower_thread_priority();
-        let file = ThrottledFile { file, chunk_start: Instant::now() };
-        let (mut archive, mut retries) = (ArchiveWriter::new(BufWriter::with_capacity(1 << 20, file)), 0);
-        let mut missing = SlotSet::all();
+        let output = Output { target: ThrottledFile::new(file), can_truncate, group_start: 0, spool: None };
+        let mut archive = ArchiveWriter::new(BufWriter::with_capacity(1 << 20, output));
+        let (mut missing, mut snapshots) = (SlotSet::all(), 0);
         while !missing.is_empty() {
             let before = archive.index;
-
-            archive.flush().map_err(write_error(name))?;
-            let offset = if can_truncate {
-                archive.writer.get_mut().file.stream_position().map_err(write_error(name))?
-            } else {
-                0
-            };
-            let written = match begin_group(&client, &missing) {
-                // The client has already retried for much longer than a failover takes.
-                Err(error) if error.code().is_unavailable() || error.code() == ErrorCode::Unreachable => {
-                    return Err(error);
-                }
-                Err(error) => Err(error),
-                Ok((group, backup)) => {
-                    self.write_group(&client, group, &backup, &mut archive, &missing, name)
-                }
-            };
+            archive.writer.get_mut().begin_group().map_err(write_error(name))?;
+            let (group, backup) = begin_group(&client, &missing)?;
+            snapshots += 1;
+            let written = self.write_group(&client, group, &backup, &mut archive, &missing, name);
+            let flushed = archive.flush().map_err(write_error(name));
+            let output = archive.writer.get_mut();
             match written {
-                Ok(slots) => missing = missing.difference(&slots),
+                Ok(slots) => {
+                    flushed.and_then(|()| output.drain_spool().map_err(write_error(name)))?;
+                    (missing, snapshots) = (missing.difference(&slots), 0);
+                }
+                Err(error) if !is_transient(&error) || snapshots == MAX_SNAPSHOTS => return Err(error),
                 Err(error) => {
-                    let can_roll_back = archive.index == before || can_truncate;
-                    let is_transient = error.code().retry_advice() != RetryAdvice::Never
-                        || error.code() == ErrorCode::NotFound;
-                    retries += 1;
-                    if !can_roll_back || !is_transient || retries > MAX_RETRIES {
-                        return Err(error);
+                    flushed?;
+                    if !output.discard_group().map_err(write_error(name))? && archive.index != before {
+                        return Err(error.hint(
+                            "the group cannot be read again, because it did not fit into $TMPDIR; \
+                             write to a file, or set TMPDIR to a directory with more free space",
+                        ));
                     }
                     log::info!("retrying the backup of a group: {error}");
-                    if can_truncate {
-                        archive.flush().map_err(write_error(name))?;
-                        let file = &mut archive.writer.get_mut().file;
-                        let truncated = file.seek(SeekFrom::Start(offset)).and(file.set_len(offset));
-                        truncated.map_err(write_error(name))?;
-                        archive.index = before;
-                    }
+                    archive.index = before;
                     std::thread::sleep(RETRY_DELAY);
                     client.cluster()?;
                 }
             }
         }
         let ArchiveIndex { keys, bytes, .. } = archive.index;
-        let file = archive.finish(now_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.file));
+        let file = archive.finish(now_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.target.file));
         let file = file.map_err(write_error(name))?;
         output::eprint_if_terminal(format!(
             "{name}: {}, {}",
@@ -275,12 +328,27 @@ impl Args {
     }
 }
 
-/// Takes a snapshot of the group that owns the first of the `missing` slots.
+/// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
 fn begin_group(client: &Client, missing: &SlotSet) -> Result<(u32, BackupView)> {
-    let view = client.cached_view();
-    let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
-    let group = owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
-    Ok((group, client.begin_backup(group)?))
+    let deadline = Instant::now() + UNAVAILABLE_TIMEOUT;
+    loop {
+        let view = client.cached_view();
+        let owner = missing.spans().first().and_then(|span| view.slots.owner(span.first));
+        let group = owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
+        match client.begin_backup(group) {
+            // The client gives up early on a node that is stopping, although it may be restarted.
+            Err(error) if is_transient(&error) && Instant::now() + RETRY_DELAY < deadline => {
+                std::thread::sleep(RETRY_DELAY);
+                client.cluster()?;
+            }
+            begun => return begun.map(|backup| (group, backup)),
+        }
+    }
+}
+
+/// Returns whether another snapshot may succeed. `NotFound` means that the node no longer has the previous one.
+fn is_transient(error: &Error) -> bool {
+    error.code().retry_advice() != RetryAdvice::Never || error.code() == ErrorCode::NotFound
 }
 
 /// Selects the keys of a group's snapshot that belong in the archive.
@@ -637,4 +705,20 @@ fn read_error(error: io::Error) -> Error {
 
 fn write_error(name: &str) -> impl Fn(io::Error) -> Error {
     get::write_error(Path::new(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_that_outgrows_the_spool_is_passed_on_in_order() {
+        let file = || ThrottledFile::new(tempfile::tempfile().unwrap());
+        let mut output =
+            Output { target: file(), can_truncate: false, group_start: 0, spool: Some((file(), 3)) };
+        [b"ab", b"cd", b"ef"].iter().for_each(|bytes| output.write_all(*bytes).unwrap());
+        assert!(!output.discard_group().unwrap());
+        output.target.file.rewind().unwrap();
+        assert_eq!(io::read_to_string(output.target.file).unwrap(), "abcdef");
+    }
 }

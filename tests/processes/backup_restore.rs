@@ -6,10 +6,10 @@ use crate::common::node_process::kv;
 use crate::common::redis_client::{Redis, Value};
 use crate::common::workload::keys_with_prefix;
 use crate::common::{
-    BINARY, Cluster, Group, Node, Rng, Session, TestEnv, fill, run_command, sleep_ms, slot_counts, wait_until,
+    BINARY, ChildGuard, Cluster, Group, Node, Rng, Session, TestEnv, fill, run_command, slot_counts,
+    wait_until,
 };
 use serde_json::json;
-use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The number of preloaded keys, which do not change during the backup.
@@ -92,38 +92,34 @@ fn backup_during_migration_restores_into_a_new_cluster() {
 }
 
 #[test]
-fn backup_survives_a_leader_failure() {
+fn backup_to_a_file_or_a_stream_survives_a_leader_failure() {
     let mut group = Group::start(3, &[]);
-    let large_value = Rng::from_env().bytes(100 << 20);
+    let large_value = Rng::from_env().bytes(60 << 20);
     let (input_file, archive) = (group.env.path("film"), group.env.path("all.tar"));
     std::fs::write(&input_file, &large_value).unwrap();
     group.env.run_at(&group.master, &["put-file", "film", &input_file.display().to_string()]).assert_exit(0);
     group.master.put("A", "happy");
-    let leader = group.wait_stable();
-    let mut command = group.env.command(BINARY);
-    command.arg("backup").arg(&archive).env("CATSTORE_MASTER", group.master.port.to_string());
-    let mut backup = command.stdout(Stdio::null()).spawn().unwrap();
-    let length = || {
-        let temp_file_size = |entry: std::io::Result<std::fs::DirEntry>| {
-            let entry = entry.ok()?;
-            entry
-                .file_name()
-                .to_string_lossy()
-                .starts_with(".catstore-")
-                .then(|| entry.metadata().ok()?.len().into())?
-        };
-        std::fs::read_dir(group.env.path("")).ok()?.find_map(temp_file_size)
-    };
-    wait_until("the backup has written 10 MiB", || length().filter(|length: &u64| *length > 10 << 20));
-    group.workers[leader].kill();
-    while backup.try_wait().unwrap().is_none() {
-        sleep_ms(10);
+    let (leader, streamed) = (group.wait_stable(), group.env.path("streamed.tar"));
+    let mut backups = [archive.as_os_str(), "-".as_ref()].map(|target| {
+        let mut command = group.env.command(BINARY);
+        command.arg("backup").arg(target).env("CATSTORE_MASTER", group.master.port.to_string());
+        ChildGuard(command.stdout(std::fs::File::create(&streamed).unwrap()).spawn().unwrap())
+    });
+    for ChildGuard(backup) in &backups {
+        wait_until("the backup has written 5 MiB to any file", || {
+            let files = std::fs::read_dir(format!("/proc/{}/fd", backup.id())).ok()?;
+            let mut sizes = files.filter_map(|file| Some(std::fs::metadata(file.ok()?.path()).ok()?.len()));
+            sizes.any(|size| size > 5 << 20).then_some(())
+        });
     }
-    assert!(backup.wait().unwrap().success());
-    let env = TestEnv::new();
-    let (_master, worker) = restore_into_new_cluster(&env, &archive.display().to_string());
-    worker.assert_value("film", &large_value);
-    worker.assert_value("A", "happy");
+    group.workers[leader].kill();
+    for (ChildGuard(backup), archive) in backups.iter_mut().zip([archive, streamed]) {
+        assert!(wait_until("the backup has ended", || backup.try_wait().unwrap()).success(), "{archive:?}");
+        let env = TestEnv::new();
+        let (_master, worker) = restore_into_new_cluster(&env, &archive.display().to_string());
+        worker.assert_value("film", &large_value);
+        worker.assert_value("A", "happy");
+    }
 }
 
 #[test]
