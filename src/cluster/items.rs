@@ -71,7 +71,7 @@ pub struct CollectionPage {
 ///
 /// A stream is backed up in this order: each group followed by its consumers and its pending entries in ID order,
 /// then the entries, then [`Item::StreamState`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum Item {
     /// An element of a list or a set.
@@ -152,11 +152,10 @@ impl Item {
             Item::Entry { id, fields } => {
                 id.len() + fields.iter().map(|(field, value)| field.0.len() + value.0.len()).sum::<usize>()
             }
-            Item::Group { group, .. } => group.0.len(),
-            Item::Consumer { group, consumer } | Item::Pending { group, consumer, .. } => {
-                group.0.len() + consumer.0.len()
-            }
-            Item::StreamState { .. } => 0,
+            Item::Group { group, last_delivered_id, .. } => group.0.len() + last_delivered_id.len(),
+            Item::Consumer { group, consumer } => group.0.len() + consumer.0.len(),
+            Item::Pending { group, consumer, id, .. } => group.0.len() + consumer.0.len() + id.len(),
+            Item::StreamState { last_id, max_deleted_id, .. } => last_id.len() + max_deleted_id.len(),
         }
     }
 }

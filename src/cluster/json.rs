@@ -31,7 +31,7 @@ pub struct Problem {
 }
 
 /// A byte string that serializes as a JSON string if it is valid UTF-8, and as `{"base64": "..."}` otherwise.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct JsonBytes(pub Vec<u8>);
 
 /// An entry in a [`ListPage`].

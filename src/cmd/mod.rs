@@ -121,7 +121,7 @@ pub enum CliCommand {
     ///
     /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces existing keys
     /// with the same names. The copy is not a snapshot, so stop all writes to the Redis server first. Keys that
-    /// cannot be imported are reported on standard error, and the exit code is then 4.
+    /// cannot be imported, and changes during the import, are reported on standard error. The exit code is then 4.
     Import(import::Args),
     /// Measure the throughput and latency of a cluster
     ///

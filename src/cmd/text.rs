@@ -26,6 +26,12 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// Like [`escape`], but keeps only the start of a long text.
+pub fn excerpt(bytes: &[u8]) -> String {
+    const MAX_BYTES: usize = 400;
+    if bytes.len() > MAX_BYTES { escape(&bytes[..MAX_BYTES]) + "..." } else { escape(bytes) }
+}
+
 /// Escapes the characters of `line` that a terminal would interpret, including line breaks. Unlike [`escape`]
 /// it leaves backslashes alone, so it can be applied to a message whose parts are already escaped.
 pub fn sanitize(line: &str) -> String {

@@ -6,7 +6,10 @@ use crate::common::redis_client::{Redis, Value};
 use crate::common::{
     BINARY, ChildGuard, Cluster, Group, TestEnv, free_port, run_command, slot_counts, wait_until,
 };
+use std::io::BufReader;
+use std::net::TcpListener;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const PASSWORD: &str = "top/secret";
 
@@ -79,7 +82,7 @@ fn reports_keys_that_cannot_be_imported() {
     source.call(&["SADD", "bad-set", "a", &too_long[..300 << 10]]);
     source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
     let mut target = Redis::connect(cluster.worker.port).unwrap();
-    target.pipeline(&["SELECT 2", "SET bad-list old"]);
+    target.pipeline(&["SELECT 2", "SET bad-list old", "SET bad-set old"]);
 
     let mut import = cluster.env.command(BINARY);
     import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.master.address()]);
@@ -89,7 +92,8 @@ fn reports_keys_that_cannot_be_imported() {
     for text in ["import \"\"", "import \"bad-set\"", "import \"bad-list\"", "3 keys could not be imported"] {
         assert!(output.stderr.contains(text), "{}", output.stderr);
     }
-    assert_eq!(target.pipeline(&["DBSIZE", "GET bad-list"]), [Value::Integer(3), Value::Bulk("old".into())]);
+    let old = Value::Array(vec![Value::Bulk("old".into()); 2]);
+    assert_eq!(target.pipeline(&["DBSIZE", "MGET bad-list bad-set"]), [Value::Integer(4), old]);
 
     for (url, code) in [
         (format!("redis://:wrong-secret@{address}"), 4),
@@ -126,4 +130,73 @@ fn large_list_survives_a_leader_failure() {
         (target.query("DBSIZE").ok()? == Value::Integer(1)).then_some(())
     });
     assert_same_keys(&mut source, &mut target, &["queue"]);
+}
+
+#[test]
+fn fails_only_if_the_imported_keys_change() {
+    let cluster = Cluster::start();
+    let (_server, address, mut source) = start_redis(&cluster.env);
+    source.pipeline(&(0..2000).map(|n| format!("SET jobs:{n} x PX {}", 1 + 3 * n)).collect::<Vec<_>>());
+    // These keys remain, so that every import takes long enough to overlap a write.
+    source.pipeline(&(0..3000).map(|n| format!("SET jobs:kept:{n} x EX 3600")).collect::<Vec<_>>());
+    assert_eq!(source.query("ACL SETUSER default -info").unwrap(), Value::ok());
+    let (url, stop) = (url(&address), AtomicBool::new(false));
+    let [filtered, accepted, changed] = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                source.pipeline(&["INCR busy", "SELECT 1", "INCR jobs:0", "SELECT 0"]);
+            }
+        });
+        let outputs = [&["--match", "jobs:*"][..], &["--allow-changes"], &[]]
+            .map(|options| cluster.run(&[&["import", &url], options].concat()));
+        stop.store(true, Ordering::Relaxed);
+        outputs
+    });
+    filtered.assert_exit(0);
+    let stderr = changed.assert_exit(4).stderr;
+    assert!(stderr.contains("1 key changed, such as \"busy\""), "{stderr}");
+    accepted.assert_exit(0);
+}
+
+/// Starts a server that answers each command with the entry for its name, or with an error. Returns its URL.
+fn start_fake_redis(replies: Vec<(&'static str, &'static str)>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let socket = listener.accept().unwrap().0;
+        socket.set_nodelay(true).unwrap();
+        let mut client = Redis(BufReader::new(socket));
+        while let Ok(Value::Array(command)) = client.read() {
+            let reply = replies.iter().find(|(name, _)| command[0] == Value::Bulk((*name).into()));
+            let reply = reply.map_or("-ERR \x1b[2J", |(_, reply)| reply).replace('|', "\r\n") + "\r\n";
+            let _ = client.send(reply.as_bytes());
+        }
+    });
+    url
+}
+
+#[test]
+fn hostile_source_cannot_harm_existing_keys_or_run_forever() {
+    let cluster = Cluster::start();
+    ["admin", "jobs:1"].iter().for_each(|key| drop(cluster.worker.put(key, "good")));
+    let common = [("PING", "+PONG"), ("PTTL", ":-1"), ("SCARD", ":1"), ("SCAN", "*2|$1|0|*1|$6|jobs:1")];
+    let cases: [(&[_], i32, &str); 7] = [
+        (
+            &[("SCAN", "*2|$1|0|*1|$5|admin"), ("TYPE", "+string"), ("GETRANGE", "$4|evil")],
+            4,
+            "does not match",
+        ),
+        (&[("SCAN", "*2|$1|7|*0")], 4, "does not end"),
+        (&[("SCAN", "*4000000000")], 3, "endless"),
+        (&[("TYPE", "+string"), ("GET", "$90000000000")], 3, "512 MiB"),
+        (&[("TYPE", "+set"), ("SSCAN", "*2|$1|0|*0")], 4, "kept changing"),
+        (&[("TYPE", "+zset"), ("ZSCAN", "*2|$1|0|*2|$1|a|$3|nan")], 4, "not a valid float"),
+        (&[], 4, "\\x1B[2J"),
+    ];
+    for (replies, code, text) in cases {
+        let url = start_fake_redis([replies, &common].concat());
+        let stderr = cluster.run(&["import", &url, "--match", "jobs:*"]).assert_exit(code).stderr;
+        assert!(stderr.contains(text) && !stderr.contains('\x1b'), "{text}: {stderr}");
+        ["admin", "jobs:1"].iter().for_each(|key| cluster.worker.assert_value(key, "good"));
+    }
 }

@@ -1,8 +1,10 @@
 //! `catstore import redis://HOST:PORT`: copies the keys of a running Redis server.
 //!
 //! The keys are read with ordinary commands rather than `DUMP` or `SYNC`. This works with Redis 6.2 and later,
-//! including hosted services, but it means that the copy is not a point-in-time snapshot.
+//! including hosted services, but it means that the copy is not a point-in-time snapshot. The keys are therefore
+//! read a second time, to check that they have not changed.
 
+mod ledger;
 mod source;
 
 use super::loader::{Loader, PendingCollection, Rejection};
@@ -12,8 +14,11 @@ use crate::client::MAX_KEY_LEN;
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix, split_database};
 use crate::cluster::view::{Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::glob::Matcher;
+use crate::kv::wall_clock_ms;
 use indicatif::ProgressBar;
-use source::{Contents, Location, ReadError, Source};
+use ledger::{Digest, Ledger};
+use source::{Contents, Expiry, Location, Quota, ReadError, SCAN_KEYS, Source};
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
@@ -23,6 +28,8 @@ use std::time::Instant;
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// Maximum number of attempts to read a key that keeps changing.
 const MAX_ATTEMPTS: usize = 3;
+/// Maximum number of steps for matching one name against the pattern.
+const MAX_MATCH_STEPS: usize = 16 << 20;
 /// Redis stores a HyperLogLog as a string that starts with these bytes.
 const HYPERLOGLOG_MAGIC: &[u8] = b"HYLL";
 
@@ -39,6 +46,9 @@ pub struct Args {
     /// Database to write to [default: the database in the URL]
     #[arg(long, value_name = "N", value_parser = parse_database)]
     db: Option<u8>,
+    /// Do not check whether the keys changed during the import, which can lose or duplicate data
+    #[arg(long)]
+    allow_changes: bool,
     /// Read and count the keys without contacting a cluster
     #[arg(long)]
     dry_run: bool,
@@ -73,15 +83,20 @@ impl Args {
         let client = if self.dry_run { None } else { Some(self.client.connect()?) };
         let loader = client.as_ref().map(|client| Loader::new(client, &self.client)).transpose()?;
         source.notes(location.database)?.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
-        // With a pattern, the number of keys is not known in advance.
-        let bar = progress::keys_bar(if self.pattern.is_some() { None } else { source.key_count()? });
-
-        let (started, prefix) = (Instant::now(), database_prefix(database));
-        let mut import = Import { loader, prefix, bar, read: 0, failed: 0, has_hyperloglog: false };
-        let result = import.copy_all(&mut source, self.pattern.as_deref().map(arg_bytes));
-        import.report_rejections();
-        import.bar.finish_and_clear();
-        let (verb, count) = match &import.loader {
+        let (started, pattern) = (Instant::now(), self.pattern.as_deref().map(arg_bytes));
+        let mut import = Import {
+            loader,
+            prefix: database_prefix(database),
+            pattern,
+            ledger: Ledger::default(),
+            bar: ProgressBar::hidden(),
+            read: 0,
+            failed: 0,
+            has_hyperloglog: false,
+        };
+        let result = import.read_all(&mut source);
+        // Without a loader, another pass only reads.
+        let (verb, count) = match import.loader.take() {
             Some(loader) => ("imported", loader.written),
             None => ("would import", import.read),
         };
@@ -89,11 +104,12 @@ impl Args {
         let printed =
             output::write(format!("{verb} {count} into database {database} in {seconds:.1}s\n").as_bytes());
         result.map_err(|error| error.context("the import is incomplete"))?;
-        if import.failed > 0 {
-            let detail = format!("{} could not be imported", text::pluralize(import.failed, "key"));
-            return Err(Error::new(ErrorCode::Conflict, detail));
+        let failed = format!("{} could not be imported", text::pluralize(import.failed, "key"));
+        if !self.dry_run && !self.allow_changes {
+            let checked = import.check_unchanged(&mut source);
+            checked.map_err(|error| if import.failed > 0 { error.context(&failed) } else { error })?;
         }
-        printed
+        if import.failed > 0 { Err(Error::new(ErrorCode::Conflict, failed)) } else { printed }
     }
 }
 
@@ -105,10 +121,12 @@ pub(super) fn rdb_error() -> Error {
 
 /// The state of a running import.
 struct Import<'a> {
-    /// `None` in a dry run.
+    /// `None` in a dry run, and in the second pass.
     loader: Option<Loader<'a>>,
     /// The prefix of the destination database.
     prefix: Vec<u8>,
+    pattern: Option<&'a [u8]>,
+    ledger: Ledger,
     bar: ProgressBar,
     /// The number of keys that were read completely.
     read: u64,
@@ -118,19 +136,34 @@ struct Import<'a> {
 }
 
 impl Import<'_> {
-    fn copy_all(&mut self, source: &mut Source, pattern: Option<&[u8]>) -> Result<()> {
+    /// Reads every key once.
+    fn read_all(&mut self, source: &mut Source) -> Result<()> {
+        let key_count = source.key_count()?;
+        // With a pattern, the number of keys is not known in advance.
+        self.bar = progress::keys_bar(key_count.filter(|_| self.pattern.is_none()));
+        let result = self.scan(source, Quota::new(key_count));
+        self.report_rejections();
+        self.bar.finish_and_clear();
+        result
+    }
+
+    fn scan(&mut self, source: &mut Source, mut quota: Quota) -> Result<()> {
         let mut cursor = 0;
         loop {
-            let (next, mut names) = source.scan(cursor, pattern)?;
-            let count = names.len() as u64;
+            let (next, mut names) = source.scan(cursor, self.pattern)?;
+            names.retain(|name| self.ledger.list(name));
+            let count = names.len();
+            quota.charge(count).map_err(|reason| Error::new(ErrorCode::Io, reason))?;
             names.retain(|name| self.check_name(name));
-            let remaining =
-                source.read_small(names, |name, contents, expires| self.store(name, contents, expires))?;
-            for name in remaining {
-                self.copy_large(source, &name)?;
+            for names in names.chunks(2 * SCAN_KEYS) {
+                for name in
+                    source.read_small(names, |name, contents, expiry| self.store(name, contents, expiry))?
+                {
+                    self.copy_large(source, &name)?;
+                }
             }
             self.report_rejections();
-            self.bar.inc(count);
+            self.bar.inc(count as u64);
             cursor = next;
             if cursor == 0 {
                 return self.loader.as_mut().map_or(Ok(()), Loader::flush);
@@ -138,13 +171,37 @@ impl Import<'_> {
         }
     }
 
-    /// Returns whether catstore can store a key with this name. If it cannot, the key is reported as failed.
+    /// Reads the keys again, and fails if they differ from those that were copied.
+    fn check_unchanged(&mut self, source: &mut Source) -> Result<()> {
+        output::eprint_if_terminal("checking that the source has not changed");
+        self.ledger.begin_second_pass();
+        self.read_all(source).map_err(|error| error.context("cannot check whether the source changed"))?;
+        let changes = self.ledger.changes(wall_clock_ms());
+        if changes == 0 {
+            return Ok(());
+        }
+        let example =
+            self.ledger.example.as_ref().map(|name| format!(", such as \"{}\"", text::excerpt(name)));
+        let detail = format!(
+            "the source changed during the import, so the copy may lack or repeat data: {} changed{}",
+            text::pluralize(changes, "key"),
+            example.unwrap_or_default()
+        );
+        Err(Error::new(ErrorCode::Conflict, detail).hint(
+            "stop the applications, delete the imported keys and import again, or accept this with --allow-changes",
+        ))
+    }
+
+    /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
     fn check_name(&mut self, name: &[u8]) -> bool {
         let max_length = MAX_KEY_LEN - self.prefix.len();
+        let matches = |pattern| Matcher::new(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
         if !(1..=max_length).contains(&name.len()) {
             self.report(name, &format!("keys must be 1 to {max_length} bytes long"));
         } else if self.prefix.is_empty() && split_database(name).0 != 0 {
             self.report(name, "it starts with a prefix that is reserved for other databases");
+        } else if !self.pattern.is_none_or(matches) {
+            self.report(name, "Redis listed it although it does not match the pattern");
         } else {
             return true;
         }
@@ -155,7 +212,7 @@ impl Import<'_> {
         [&self.prefix, name].concat()
     }
 
-    fn store(&mut self, name: &[u8], contents: Contents, expires_at_ms: Option<u64>) -> Result<()> {
+    fn store(&mut self, name: &[u8], contents: Contents, expiry: Option<Expiry>) -> Result<()> {
         let key = self.key(name);
         match contents {
             Contents::String(value) => {
@@ -168,15 +225,27 @@ impl Import<'_> {
                     );
                     self.bar.suspend(|| output::eprint_line(note));
                 }
-                self.read += 1;
+                let mut digest = Digest::new(KeyType::String);
+                digest.add(&value);
+                let expires_at_ms = self.record(name, digest, expiry);
                 self.loader.as_mut().map_or(Ok(()), |loader| loader.put_string(key, value, expires_at_ms))
             }
             Contents::Collection(key_type, items) => {
-                let mut pending = PendingCollection::new(key, key_type);
+                let (mut pending, mut digest) =
+                    (PendingCollection::new(key, key_type), Digest::new(key_type));
+                digest.extend(&items);
                 self.extend(&mut pending, items)?;
+                let expires_at_ms = self.record(name, digest, expiry);
                 self.finish(pending, expires_at_ms)
             }
         }
+    }
+
+    /// Records that a key has been read completely. Returns the expiry time of its copy.
+    fn record(&mut self, name: &[u8], digest: Digest, expiry: Option<Expiry>) -> Option<u64> {
+        self.read += 1;
+        self.ledger.read(name, digest, expiry);
+        expiry.map(|expiry| expiry.earliest)
     }
 
     fn extend(&mut self, pending: &mut PendingCollection, items: Vec<Item>) -> Result<()> {
@@ -184,7 +253,6 @@ impl Import<'_> {
     }
 
     fn finish(&mut self, pending: PendingCollection, expires_at_ms: Option<u64>) -> Result<()> {
-        self.read += 1;
         self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(pending, expires_at_ms))
     }
 
@@ -210,18 +278,25 @@ impl Import<'_> {
     fn try_copy(&mut self, source: &mut Source, name: &[u8]) -> Result<(), ReadError> {
         let key_type = source.key_type(name)?;
         if key_type == KeyType::String {
-            let (value, expires_at_ms) = (source.read_string(name)?, source.expiry(name)?);
-            return Ok(self.store(name, Contents::String(value), expires_at_ms)?);
+            let (value, expiry) = (source.read_string(name)?, source.expiry(name)?);
+            return Ok(self.store(name, Contents::String(value), expiry)?);
         }
-        let (mut pending, mut count) = (PendingCollection::new(self.key(name), key_type), 0);
+        let (mut pending, mut digest) =
+            (PendingCollection::new(self.key(name), key_type), Digest::new(key_type));
         let read = source.read_collection(name, key_type, &mut |items| {
-            count += items.len();
+            digest.extend(&items);
+            let count = digest.items;
             self.bar.set_message(format!("{}: {count} elements", text::escape(&name[..name.len().min(24)])));
             self.extend(&mut pending, items)
         });
         self.bar.set_message("");
+        // A key without elements did not exist when they were read.
+        let read = read.and(if digest.items == 0 { Err(ReadError::Changed) } else { Ok(()) });
         match read.and_then(|()| source.expiry(name)) {
-            Ok(expires_at_ms) => Ok(self.finish(pending, expires_at_ms)?),
+            Ok(expiry) => {
+                let expires_at_ms = self.record(name, digest, expiry);
+                Ok(self.finish(pending, expires_at_ms)?)
+            }
             Err(error) => {
                 if let Some(loader) = &mut self.loader {
                     loader.abandon(pending);
@@ -239,8 +314,11 @@ impl Import<'_> {
     }
 
     fn report(&mut self, name: &[u8], reason: &str) {
+        if !self.ledger.fail(name) {
+            return;
+        }
         self.failed += 1;
         self.bar
-            .suspend(|| output::eprint_line(format!("cannot import \"{}\": {reason}", text::escape(name))));
+            .suspend(|| output::eprint_line(format!("cannot import \"{}\": {reason}", text::excerpt(name))));
     }
 }

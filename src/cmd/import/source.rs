@@ -1,7 +1,8 @@
-//! Reads keys from a Redis server.
+//! Reads keys from a Redis server, without trusting it: a read takes bounded memory, and must make progress.
 
 use crate::cluster::view::{Item, JsonBytes, KeyType};
-use crate::cmd::redis_connection::{Connection, Pipeline, error_text};
+use crate::cmd::redis_connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
+use crate::cmd::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::wall_clock_ms;
 use crate::tls::CaBundle;
@@ -12,7 +13,7 @@ use std::path::Path;
 
 const DEFAULT_PORT: u16 = 6379;
 /// The number of keys that are read in one pipeline.
-const SCAN_KEYS: usize = 500;
+pub const SCAN_KEYS: usize = 500;
 /// Size limits for the strings and collections that are read in a pipeline.
 const SMALL_STRING_BYTES: usize = 64 << 10;
 const SMALL_COLLECTION_LEN: usize = 128;
@@ -20,6 +21,12 @@ const SMALL_COLLECTION_LEN: usize = 128;
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_PAGE_LEN: usize = 32;
 const MAX_PAGE_LEN: usize = 2000;
+/// A scan may return this many more items than twice the announced number, and this many empty pages in a row.
+const SCAN_SLACK: u64 = 50_000;
+/// Every consumer and pending entry repeats the name of its group, so a huge name is refused early.
+const MAX_GROUP_NAME_BYTES: usize = 1 << 20;
+/// Maximum number of other databases that are mentioned.
+const MAX_DATABASE_NOTES: usize = 32;
 
 /// A parsed `redis://` URL. It does not implement `Debug`, because it holds a password.
 pub struct Location {
@@ -85,6 +92,44 @@ impl From<Error> for ReadError {
     }
 }
 
+/// Ends a scan that does not finish.
+pub struct Quota {
+    items_left: u64,
+    empty_pages: u64,
+    max_empty_pages: u64,
+}
+
+impl Quota {
+    /// Creates the quota for a scan of `length` items, if the server has announced their number.
+    pub fn new(length: Option<u64>) -> Quota {
+        // No database or collection of Redis has more items.
+        let length = length.map(|length| length.min(u32::MAX.into()));
+        Quota {
+            items_left: 2 * length.unwrap_or(u32::MAX.into()) + SCAN_SLACK,
+            empty_pages: 0,
+            // With a pattern, most pages can be empty.
+            max_empty_pages: SCAN_SLACK + length.unwrap_or(0) / SCAN_KEYS as u64,
+        }
+    }
+
+    /// Counts a page with `items` new items. The error is the reason to give up.
+    pub fn charge(&mut self, items: usize) -> Result<(), String> {
+        self.empty_pages = if items == 0 { self.empty_pages + 1 } else { 0 };
+        let items_left = self.items_left.checked_sub(items as u64);
+        self.items_left = items_left.ok_or("the scan returned far more than Redis announced")?;
+        if self.empty_pages > self.max_empty_pages { Err("the scan does not end".to_owned()) } else { Ok(()) }
+    }
+}
+
+/// When a key expires, on this machine's clock. A TTL counts from some moment between its request and its reply.
+#[derive(Debug, Clone, Copy)]
+pub struct Expiry {
+    /// The lower bound, in milliseconds since the Unix epoch.
+    pub earliest: u64,
+    /// The upper bound.
+    pub latest: u64,
+}
+
 /// Receives the pages of a collection.
 pub type Sink<'a> = dyn FnMut(Vec<Item>) -> Result<()> + 'a;
 
@@ -130,9 +175,12 @@ impl Source {
         if info.lines().any(|line| line == "cluster_enabled:1") {
             notes.push("this server is part of a Redis Cluster; import each of its primaries".to_owned());
         }
+        if info.lines().any(|line| line == "master_link_status:down") {
+            notes.push("this replica has lost its primary, so its keys may be outdated".to_owned());
+        }
         let numbers =
             info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(":keys=")?.0.parse().ok());
-        for other in numbers.filter(|number: &u32| *number != database) {
+        for other in numbers.filter(|number: &u32| *number != database).take(MAX_DATABASE_NOTES) {
             notes.push(format!("database {other} also has keys; to import them, end the URL with /{other}"));
         }
         Ok(notes)
@@ -155,14 +203,14 @@ impl Source {
     /// Returns the names of the keys that must be read individually, including those that caused an error.
     pub fn read_small(
         &mut self,
-        names: Vec<Vec<u8>>,
-        mut visit: impl FnMut(&[u8], Contents, Option<u64>) -> Result<()>,
+        names: &[Vec<u8>],
+        mut visit: impl FnMut(&[u8], Contents, Option<Expiry>) -> Result<()>,
     ) -> Result<Vec<Vec<u8>>> {
         let mut types = Pipeline::default();
         names.iter().for_each(|name| types.push(cmd("TYPE").arg(name)));
         self.send(&types)?;
         let (mut reads, mut requested, mut remaining) = (Pipeline::default(), Vec::new(), Vec::new());
-        for name in names {
+        for name in names.iter().cloned() {
             let key_type = decode::<String>(self.receive()?).ok().and_then(|text| KeyType::from_name(&text));
             match key_type {
                 None | Some(KeyType::Stream) => remaining.push(name),
@@ -178,10 +226,8 @@ impl Source {
                 }
             }
         }
+        let sent = wall_clock_ms();
         self.send(&reads)?;
-        // Redis executes the commands immediately, even if their replies are read later, so all TTLs are relative
-        // to this time.
-        let now = wall_clock_ms();
         for (name, key_type) in requested {
             let (reply, ttl) = (self.receive()?, self.receive()?);
             let contents = match key_type {
@@ -194,8 +240,8 @@ impl Source {
                     _ => None,
                 },
             };
-            match (contents, decode_expiry(ttl, now)) {
-                (Some(contents), Ok(expires_at_ms)) => visit(&name, contents, expires_at_ms)?,
+            match (contents, decode_expiry(ttl, sent)) {
+                (Some(contents), Ok(expiry)) => visit(&name, contents, expiry)?,
                 _ => remaining.push(name),
             }
         }
@@ -206,19 +252,31 @@ impl Source {
     pub fn key_type(&mut self, name: &[u8]) -> Result<KeyType, ReadError> {
         match self.query::<String>(cmd("TYPE").arg(name))?.as_str() {
             "none" => Err(ReadError::Deleted),
-            text => KeyType::from_name(text)
-                .ok_or_else(|| ReadError::Unreadable(format!("the type {text} is not supported"))),
+            other => KeyType::from_name(other).ok_or_else(|| {
+                ReadError::Unreadable(format!(
+                    "the type {} is not supported",
+                    text::excerpt(other.as_bytes())
+                ))
+            }),
         }
     }
 
     /// Returns the expiry time of a key on this machine's clock.
-    pub fn expiry(&mut self, name: &[u8]) -> Result<Option<u64>, ReadError> {
-        decode_expiry(self.call(cmd("PTTL").arg(name))?, wall_clock_ms())
+    pub fn expiry(&mut self, name: &[u8]) -> Result<Option<Expiry>, ReadError> {
+        let sent = wall_clock_ms();
+        decode_expiry(self.call(cmd("PTTL").arg(name))?, sent)
     }
 
     /// Reads a string with one command, so that the result cannot mix two values. Redis limits strings to 512 MiB.
     pub fn read_string(&mut self, name: &[u8]) -> Result<Vec<u8>, ReadError> {
-        self.query::<Option<Vec<u8>>>(cmd("GET").arg(name))?.ok_or(ReadError::Deleted)
+        let mut get = Pipeline::default();
+        get.push(cmd("GET").arg(name));
+        self.send(&get)?;
+        match self.connection.receive_string().map_err(|error| self.connection_error(&error))? {
+            Value::BulkString(value) => Ok(value),
+            Value::Nil => Err(ReadError::Deleted),
+            reply => Err(reply_error(&reply)),
+        }
     }
 
     /// Reads a collection in pages. Every element that exists throughout the read is returned.
@@ -244,10 +302,18 @@ impl Source {
     }
 
     fn read_pages(&mut self, name: &[u8], key_type: KeyType, sink: &mut Sink<'_>) -> Result<(), ReadError> {
+        let length = match key_type {
+            KeyType::List => "LLEN",
+            KeyType::Hash => "HLEN",
+            KeyType::Set => "SCARD",
+            _ => "ZCARD",
+        };
+        let mut quota = Quota::new(Some(self.query(cmd(length).arg(name))?));
         let (mut cursor, mut limit) = (0, FIRST_PAGE_LEN);
         loop {
-            let reply = self.call(&page_command(name, key_type, cursor, limit))?;
+            let reply = self.read_page(&mut limit, |limit| page_command(name, key_type, cursor, limit))?;
             let (next, items) = decode_page(reply, key_type, cursor, limit)?;
+            quota.charge(items.len()).map_err(ReadError::Unreadable)?;
             (cursor, limit) = (next, next_page_len(&items));
             sink(items)?;
             if cursor == 0 {
@@ -256,30 +322,44 @@ impl Source {
         }
     }
 
+    /// Runs the command that reads `limit` elements, and lowers `limit` until the reply is small enough.
+    fn read_page(&mut self, limit: &mut usize, command: impl Fn(usize) -> Cmd) -> Result<Value> {
+        loop {
+            let reply = self.call(&command(*limit))?;
+            if *limit == 1 || error_text(&reply).is_none_or(|error| error != REPLY_TOO_LARGE) {
+                return Ok(reply);
+            }
+            *limit = limit.div_ceil(16);
+        }
+    }
+
     /// Reads a stream. Consumer groups are read before the entries, so that entries consumed during the import are
     /// redelivered rather than lost.
     fn read_stream(&mut self, name: &[u8], sink: &mut Sink<'_>) -> Result<(), ReadError> {
         for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("GROUPS").arg(name))? {
             let group = JsonBytes(field(&mut info, "name")?);
+            if group.0.len() > MAX_GROUP_NAME_BYTES {
+                return Err(ReadError::Unreadable("the name of a consumer group is too long".to_owned()));
+            }
             let last_delivered_id = field(&mut info, "last-delivered-id")?;
             let entries_read = field(&mut info, "entries-read")?;
-            let mut items = vec![Item::Group { group: group.clone(), last_delivered_id, entries_read }];
+            sink(vec![Item::Group { group: group.clone(), last_delivered_id, entries_read }])?;
             for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("CONSUMERS").arg(name).arg(&group.0))? {
-                items.push(Item::Consumer {
-                    group: group.clone(),
-                    consumer: JsonBytes(field(&mut info, "name")?),
-                });
+                let consumer = JsonBytes(field(&mut info, "name")?);
+                sink(vec![Item::Consumer { group: group.clone(), consumer }])?;
             }
-            sink(items)?;
-            self.read_pending(name, &group, sink)?;
+            self.read_pending(name, &group, Quota::new(Some(field(&mut info, "pending")?)), sink)?;
         }
         let (mut start, mut limit, mut length) = ("-".to_owned(), FIRST_PAGE_LEN, 0);
         // Entries that are added from now on are left out, so that reading a busy stream terminates.
         let mut info: Info = self.query(cmd("XINFO").arg("STREAM").arg(name))?;
         let last_id: String = field(&mut info, "last-generated-id")?;
+        let mut quota = Quota::new(Some(field(&mut info, "length")?));
         loop {
-            let entries: Vec<Value> =
-                self.query(cmd("XRANGE").arg(name).arg(&start).arg(&last_id).arg("COUNT").arg(limit))?;
+            let range =
+                |limit| cmd("XRANGE").arg(name).arg(&start).arg(&last_id).arg("COUNT").arg(limit).take();
+            let entries: Vec<Value> = decode(self.read_page(&mut limit, range)?)?;
+            quota.charge(entries.len()).map_err(ReadError::Unreadable)?;
             let (mut items, mut is_last) = (Vec::new(), entries.len() < limit);
             for entry in entries {
                 let (id, fields): (String, Vec<Vec<u8>>) = decode(entry)?;
@@ -299,25 +379,27 @@ impl Source {
         Ok(sink(vec![Item::StreamState { last_id, entries_added, max_deleted_id }])?)
     }
 
-    fn read_pending(&mut self, name: &[u8], group: &JsonBytes, sink: &mut Sink<'_>) -> Result<(), ReadError> {
-        let mut start = "-".to_owned();
+    fn read_pending(
+        &mut self,
+        name: &[u8],
+        group: &JsonBytes,
+        mut quota: Quota,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), ReadError> {
+        let (mut start, mut limit) = ("-".to_owned(), MAX_PAGE_LEN);
         loop {
-            let entries: Vec<Value> =
-                self.query(cmd("XPENDING").arg(name).arg(&group.0).arg(&start).arg("+").arg(MAX_PAGE_LEN))?;
-            let (mut items, is_last, now) = (Vec::new(), entries.len() < MAX_PAGE_LEN, wall_clock_ms());
+            let range =
+                |limit| cmd("XPENDING").arg(name).arg(&group.0).arg(&start).arg("+").arg(limit).take();
+            let entries: Vec<Value> = decode(self.read_page(&mut limit, range)?)?;
+            quota.charge(entries.len()).map_err(ReadError::Unreadable)?;
+            let (is_last, now) = (entries.len() < limit, wall_clock_ms());
             for entry in entries {
                 let (id, consumer, idle_ms, deliveries): (String, Vec<u8>, u64, u64) = decode(entry)?;
                 start = format!("({id}");
-                let (group, consumer) = (group.clone(), JsonBytes(consumer));
-                items.push(Item::Pending {
-                    group,
-                    consumer,
-                    id,
-                    delivered_at: now.saturating_sub(idle_ms),
-                    deliveries,
-                });
+                let (group, consumer, delivered_at) =
+                    (group.clone(), JsonBytes(consumer), now.saturating_sub(idle_ms));
+                sink(vec![Item::Pending { group, consumer, id, delivered_at, deliveries }])?;
             }
-            sink(items)?;
             if is_last {
                 return Ok(());
             }
@@ -358,16 +440,23 @@ impl Source {
 }
 
 fn decode<T: FromRedisValue>(reply: Value) -> Result<T, ReadError> {
-    match error_text(&reply) {
+    match reply {
+        Value::ServerError(_) => Err(reply_error(&reply)),
+        // Discard the parser's error, because it would include the value.
+        _ => T::from_redis_value(reply).map_err(|_| reply_error(&Value::Nil)),
+    }
+}
+
+/// Returns the error for a reply that does not have the expected form.
+fn reply_error(reply: &Value) -> ReadError {
+    match error_text(reply) {
         Some(error)
             if ["WRONGTYPE", "NOGROUP", "ERR no such key"].iter().any(|text| error.starts_with(text)) =>
         {
-            Err(ReadError::Changed)
+            ReadError::Changed
         }
-        Some(error) => Err(ReadError::Unreadable(format!("Redis replied {error}"))),
-        // Discard the parser's error, because it would include the value.
-        None => T::from_redis_value(reply)
-            .map_err(|_| ReadError::Unreadable("Redis sent an unexpected reply".into())),
+        Some(error) => ReadError::Unreadable(format!("Redis replied {error}")),
+        None => ReadError::Unreadable("Redis sent an unexpected reply".into()),
     }
 }
 
@@ -375,11 +464,14 @@ fn field<T: FromRedisValue>(info: &mut Info, name: &str) -> Result<T, ReadError>
     decode(info.remove(name).unwrap_or_default())
 }
 
-/// Converts a `PTTL` reply, which is relative to `now`, into an absolute expiry time.
-fn decode_expiry(reply: Value, now: u64) -> Result<Option<u64>, ReadError> {
+/// Converts the reply to a `PTTL` that was sent at the time `sent`.
+fn decode_expiry(reply: Value, sent: u64) -> Result<Option<Expiry>, ReadError> {
     match decode::<i64>(reply)? {
         -2 => Err(ReadError::Deleted),
-        ttl_ms => Ok(u64::try_from(ttl_ms).ok().map(|ttl_ms| now.saturating_add(ttl_ms))),
+        ttl_ms => Ok(u64::try_from(ttl_ms).ok().map(|ttl_ms| Expiry {
+            earliest: sent.saturating_add(ttl_ms),
+            latest: wall_clock_ms().saturating_add(ttl_ms),
+        })),
     }
 }
 
