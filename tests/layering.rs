@@ -34,7 +34,7 @@ const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("leveldb", &["store/leveldb"]),
     ("leveldb_sys", &["store/leveldb"]),
-    ("quick_cache", &["store/leveldb"]),
+    ("quick_cache", &["store/leveldb", "kv/script/compiler"]),
     ("tikv_jemallocator", &["main"]),
     ("raft", &["store", "replica", "node/bootstrap"]),
     ("protobuf", &["store", "replica"]),
@@ -45,6 +45,9 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("ureq", &["client", "tls"]),
     ("clap", &["cmd", "main"]),
 ];
+
+/// The modules that may use `unsafe`.
+const UNSAFE_MODULES: &[&str] = &["store", "kv/script/compiler/child"];
 
 /// The Redis protocol adapter, and the only module that may refer to it.
 const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
@@ -222,8 +225,8 @@ fn check(name: &str, source: &str) -> Vec<String> {
     let is_deterministic = within(DETERMINISTIC) && !within(NONDETERMINISTIC);
     for path in paths_in(name, source) {
         let text = path.join("::");
-        if path[0] == "unsafe" && layer != "store" {
-            violations.push(format!("src/{name}: `unsafe` is allowed only in src/store"));
+        if path[0] == "unsafe" && !within(UNSAFE_MODULES) {
+            violations.push(format!("src/{name}: `unsafe` is allowed only in {UNSAFE_MODULES:?}"));
         }
         if let Some(target) = path.get(1).filter(|_| path[0] == "crate")
             && target != layer

@@ -38,6 +38,8 @@ pub mod token;
 pub mod verify;
 pub mod watch;
 
+use crate::error::{Error, ErrorCode};
+use crate::kv;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use logging::LogFormat;
@@ -144,6 +146,9 @@ pub enum CliCommand {
         /// Output directory
         dir: std::path::PathBuf,
     },
+    /// Compile scripts for the node that started this process
+    #[command(hide = true, name = kv::COMPILER_SUBCOMMAND)]
+    ScriptCompiler,
 }
 
 impl Cli {
@@ -196,6 +201,8 @@ impl Cli {
             CliCommand::Manual { dir } => {
                 clap_mangen::generate_to(Cli::command(), &dir).map_err(get::write_error(&dir))
             }
+            CliCommand::ScriptCompiler => kv::run_compiler()
+                .map_err(|error| Error::new(ErrorCode::Io, "cannot run the script compiler").cause(error)),
             CliCommand::Completions { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Cli::command(), "catstore", &mut script);

@@ -85,7 +85,8 @@ pub use request::{
     SMALL_REPLY_BYTES, Transaction, check_value_size, too_many_bytes, too_many_keys,
 };
 pub use script::{
-    SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptConfig, ScriptDigest, ScriptParser,
+    COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptConfig, ScriptDigest,
+    ScriptParser, run_compiler,
 };
 pub use txn::Txn;
 pub use types::bitmap::BitmapCommand;

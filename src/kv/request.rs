@@ -1,6 +1,6 @@
 //! Requests and transactions, and the limits that can be checked without reading any data.
 
-use super::{Command, Key, Reply};
+use super::{Command, Key, Reply, Script};
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
@@ -184,7 +184,15 @@ impl Transaction {
 
     /// Returns whether any command runs a script.
     pub fn has_script(&self) -> bool {
-        self.commands.iter().any(|command| matches!(command, Command::Script(_)))
+        self.scripts().next().is_some()
+    }
+
+    /// Returns the scripts that the commands run.
+    pub fn scripts(&self) -> impl Iterator<Item = &Script> {
+        self.commands.iter().filter_map(|command| match command {
+            Command::Script(command) => Some(command.script()),
+            _ => None,
+        })
     }
 
     /// Returns whether it is safe to send the transaction again after an unknown outcome.

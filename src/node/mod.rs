@@ -118,7 +118,11 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, parser: kv::ScriptPars
         reserve,
         history,
     };
-    let scripts = kv::ScriptConfig { parser: (!options.node.no_scripts).then_some(parser), real_time: true };
+    let scripts = kv::ScriptConfig {
+        parser: (!options.node.no_scripts).then_some(parser),
+        real_time: true,
+        isolates_compiler: true,
+    };
     let reply_memory = Arc::<MemoryBudget>::default();
     let replies = Arc::clone(&reply_memory);
     let config = move |dir: &DataDir| kv::Config {

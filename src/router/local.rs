@@ -4,6 +4,7 @@
 //! scripts have [dedicated threads](super::script_threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
+use super::compile::needs_compiler;
 use super::dispatcher::result_size;
 use super::{Router, UNCHARGED_BYTES};
 use crate::error::{Error, ErrorCode, Result};
@@ -57,6 +58,13 @@ impl Router {
     /// Executes a prefix of `request`. This node must be the leader, unless the request allows stale reads.
     pub(super) async fn execute_locally(&self, mut request: Request, deadline: Instant) -> Result<Response> {
         let replica = self.replica()?;
+        // The reason to stop after the last transaction of `request`.
+        let mut final_stop = None;
+        if needs_compiler(&request) {
+            let ready = Box::pin(self.compile_scripts(&replica, &request, deadline)).await?;
+            final_stop = (ready < request.transactions.len()).then_some(Stop::Yield);
+            request.transactions.truncate(ready);
+        }
         // Blocking commands must be queued in the order in which they arrive.
         if self.should_prefetch() && request.as_blocking().is_none() {
             let timeout = deadline.saturating_duration_since(Instant::now());
@@ -75,7 +83,7 @@ impl Router {
                     Box::pin(self.read_large(&replica, request, deadline)).await?;
             }
             match progress {
-                ReadProgress::Done => return Ok(response),
+                ReadProgress::Done => return Ok(Response { stop: response.stop.or(final_stop), ..response }),
                 ReadProgress::OutOfBudget => return Ok(Response { stop: Some(Stop::Yield), ..response }),
                 ReadProgress::NeedsLog => drop(request.transactions.drain(..response.results.len())),
             }
@@ -88,7 +96,7 @@ impl Router {
             Box::pin(self.publish_committed(&mut committed)).await;
         }
         committed.results.splice(..0, response.results);
-        Ok(Response { lag_ms: response.lag_ms.or(Some(0)), ..committed })
+        Ok(Response { lag_ms: response.lag_ms.or(Some(0)), stop: committed.stop.or(final_stop), ..committed })
     }
 
     async fn read_large(

@@ -17,6 +17,7 @@
 
 mod blocking;
 mod chunks;
+mod compile;
 mod cursors;
 mod delete_prefix;
 mod dispatcher;
@@ -78,6 +79,9 @@ const MAX_LARGE_READS: usize = 4;
 const MAX_PREFETCHES: usize = 16;
 /// The number of threads for read-only scripts, on a node with plenty of memory.
 const SCRIPT_THREADS: usize = 2;
+/// Maximum number of scripts that are compiled ahead of their execution at once, on a node with plenty of memory.
+/// Each needs a process.
+const MAX_COMPILERS: usize = 4;
 /// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`Config::replies`].
 const MAX_UNBUFFERED_READS: usize = 8;
 /// Requests and replies of up to this many bytes are never rejected for lack of memory.
@@ -187,6 +191,7 @@ pub struct Router {
     large_reads: FairSemaphore,
     prefetches: FairSemaphore,
     script_threads: script_threads::ScriptThreads,
+    compilers: FairSemaphore,
     unbuffered_reads: FairSemaphore,
     leases: Mutex<leases::Leases>,
     cursors: Mutex<cursors::Cursors>,
@@ -215,6 +220,7 @@ impl Router {
             large_reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)),
             prefetches: FairSemaphore::new(scale_to_memory(MAX_PREFETCHES)),
             script_threads: script_threads::ScriptThreads::new(scale_to_memory(SCRIPT_THREADS)),
+            compilers: FairSemaphore::new(scale_to_memory(MAX_COMPILERS)),
             unbuffered_reads: FairSemaphore::new(MAX_UNBUFFERED_READS),
             leases: Mutex::default(),
             cursors: Mutex::default(),

@@ -2,8 +2,10 @@
 //! cover the sandbox itself.
 
 use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{BYSTANDER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
-use crate::common::{Cluster, Node, slot_counts, wait_until};
+use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
+use crate::common::{Cluster, Node, TestEnv, free_port, slot_counts, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -13,6 +15,41 @@ fn connect(node: &Node) -> Redis {
 
 fn bulk(text: &str) -> Value {
     Value::Bulk(text.into())
+}
+
+/// Overflows the compiler's stack.
+const RECURSIVE_TYPE: &str = "type A = A | A @native local function f(x: A) end";
+
+/// Returns a script for which the compiler would allocate several GiB.
+fn expanding_script() -> String {
+    let uses: Vec<String> = (0..300).map(|number| format!("c..'{number}'")).collect();
+    let calls: String = (0..20_000).map(|number| format!("f('{number}') ")).collect();
+    let (long, uses) = ("x".repeat(4080), uses.join(" and "));
+    format!(
+        "@native local function n() end local a = '{long}' \
+         local function f(b) local c = a .. b local _ = {uses} end {calls}"
+    )
+}
+
+/// Returns the state and the parent of a process.
+fn process_status(pid: i32) -> Option<(String, u32)> {
+    let status = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = status.rsplit_once(") ")?.1.split(' ');
+    Some((fields.next()?.to_owned(), fields.next()?.parse().ok()?))
+}
+
+fn children_of(node: &Node) -> Vec<i32> {
+    let pids =
+        fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| process_status(*pid).is_some_and(|(_, parent)| parent == node.pid())).collect()
+}
+
+fn wait_for_exit(pid: i32) {
+    wait_until("the compiler has exited", || {
+        let is_zombie = process_status(pid).is_some_and(|(state, _)| state == "Z");
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+        (threads == usize::from(is_zombie)).then_some(())
+    });
 }
 
 #[test]
@@ -71,6 +108,59 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
 }
 
 #[test]
+fn a_script_that_breaks_the_compiler_fails_alone() {
+    let cluster = Cluster::start();
+    for node in [&cluster.master, &cluster.worker] {
+        let mut redis = connect(node);
+        for source in [RECURSIVE_TYPE, &expanding_script()] {
+            redis.call(&["SCRIPT", "LOAD", source]).assert_error("too complex");
+            for command in ["EVAL", "EVAL_RO"] {
+                redis.call(&[command, source, "0"]).assert_error("too complex");
+                redis
+                    .call(&[command, "pcall(loadstring, ARGV[1])", "0", source])
+                    .assert_error("nothing was written");
+            }
+        }
+        let hostile = format!("EVAL {} 0", RECURSIVE_TYPE.replace(' ', "\t"));
+        redis.transaction(&["SET k 1", &hostile]).assert_error("EXECABORT");
+        let replies = redis.pipeline(&["EXISTS k", &hostile, "EVAL return(loadstring'return(7)'()) 0"]);
+        replies[1].assert_error("too complex");
+        assert_eq!([&replies[0], &replies[2]], [&Value::Integer(0), &Value::Integer(7)]);
+    }
+}
+
+#[test]
+fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
+    let (env, dir) = (TestEnv::new(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let (master, program) = (env.master(), dir.path().join("catstore"));
+    let mut spec = env.node_spec("worker", free_port(), &["--master", &master.address()]).env("SECRET", "1");
+    fs::hard_link(&spec.program, &program).unwrap();
+    spec.program = program.display().to_string();
+    let mut worker = spec.spawn();
+    fs::remove_file(program).unwrap();
+
+    // Returns the one child that compiles a pipeline of new scripts.
+    let compile = |numbers: std::ops::Range<i64>| {
+        let commands: Vec<String> =
+            numbers.clone().map(|number| format!("EVAL return({number}) 0")).collect();
+        assert_eq!(connect(&worker).pipeline(&commands), numbers.map(Value::Integer).collect::<Vec<_>>());
+        children_of(&worker)
+    };
+    let [first] = compile(0..1)[..] else { panic!("the worker must have one child") };
+    // The standard streams, and a copy of standard output.
+    assert_eq!(fs::read_dir(format!("/proc/{first}/fd")).unwrap().count(), 4);
+    assert!(!fs::read_to_string(format!("/proc/{first}/environ")).unwrap().contains("SECRET"));
+    assert_eq!(compile(1..2), [first]);
+
+    kill_process(Pid::from_raw(first).unwrap(), Signal::KILL).unwrap();
+    wait_for_exit(first);
+    let replacements = compile(2..500);
+    assert!((1..=4).contains(&replacements.len()) && !replacements.contains(&first));
+    worker.kill();
+    replacements.into_iter().for_each(wait_for_exit);
+}
+
+#[test]
 fn looping_scripts_cause_no_election_and_no_errors_for_others() {
     let cluster = TenantCluster::start(3);
     let log_in = |token: Token| {
@@ -92,6 +182,20 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
                 }
             });
         }
+        for _ in 0..8 {
+            let (mut redis, source) = (log_in(PREFIX_READER), expanding_script());
+            scope.spawn(move || {
+                while Instant::now() < until {
+                    assert!(matches!(redis.call(&["EVAL_RO", &source, "0"]), Value::Error(_)));
+                }
+            });
+        }
+        let mut redis = log_in(BYSTANDER);
+        scope.spawn(move || {
+            for number in (0..).take_while(|_| Instant::now() < until) {
+                assert_eq!(redis.call(&["EVAL", &format!("return {number}"), "0"]), Value::Integer(number));
+            }
+        });
         // Commands are served even for a token whose scripts are looping.
         let (large, script) = ("x".repeat(100_000), "return redis.call('set', 'b/k', 1)");
         for (token, command) in [

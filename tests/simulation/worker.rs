@@ -53,7 +53,7 @@ struct ChunkReader {
 pub fn random_config(sys: &mut System) -> kv::Config {
     let parser =
         if sys.bug == Bug::ScriptWriteLost { crate::bug_hooks::parse_without_sets } else { SCRIPT_PARSER };
-    let scripts = kv::ScriptConfig { parser: Some(parser), real_time: false };
+    let scripts = kv::ScriptConfig { parser: Some(parser), real_time: false, isolates_compiler: false };
     let defaults = kv::Config { scripts, ..kv::Config::default() };
     if sys.one_in(4) {
         return defaults;

@@ -17,6 +17,10 @@ const MAX_STRINGS: usize = 8192;
 /// Longer concatenations are split, because each operand may invoke a metamethod.
 const MAX_CONCAT_OPERANDS: u8 = 8;
 
+/// The flags of a function that was compiled for native execution. `@native` makes the compiler optimize the whole
+/// script, whatever its options are.
+const NATIVE_FLAGS: u8 = 0b101;
+
 const JUMPBACK: u8 = 24;
 const CONCAT: u8 = 49;
 const JUMPX: u8 = 67;
@@ -64,7 +68,7 @@ impl Opcode {
     }
 }
 
-/// Returns `bytecode` with checkpoints, or `None` if it is too large or has an unknown format.
+/// Returns `bytecode` with checkpoints, or `None` if it is too large, is optimized or has an unknown format.
 pub(super) fn add_checkpoints(bytecode: &[u8]) -> Option<Vec<u8>> {
     let (mut input, mut output) = (Reader(bytecode), Vec::with_capacity(2 * bytecode.len()));
     let function_count = input.copy_to(&mut output, |input| {
@@ -84,8 +88,12 @@ pub(super) fn add_checkpoints(bytecode: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn rewrite_function(input: &mut Reader<'_>, output: &mut Vec<u8>) -> Option<()> {
-    // The stack size, the numbers of parameters and upvalues, two bytes of flags, and type information.
-    input.copy_to(output, |input| input.take(5).and_then(|_| input.skip_string()))?;
+    input.copy_to(output, |input| {
+        // The stack size, the numbers of parameters and upvalues, and whether the function is variadic.
+        input.take(4)?;
+        input.byte().filter(|flags| flags & NATIVE_FLAGS == 0)?;
+        input.expect(0) // No type information.
+    })?;
     let code = (0..input.varint()?).map(|_| input.word()).collect::<Option<Vec<u32>>>()?;
     let rewritten = rewrite_code(&code)?;
     let mut length = rewritten.len();

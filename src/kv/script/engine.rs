@@ -17,8 +17,8 @@ use std::rc::Rc;
 const MEMORY_BYTES: usize = 64 << 20;
 /// The memory limit under a reduced budget. It bounds the time that a single instruction can take.
 const LIGHT_MEMORY_BYTES: usize = 4 << 20;
-/// Scripts longer than this are compiled only when the transaction has the full budget.
-const LIGHT_SOURCE_BYTES: usize = 8 << 10;
+/// Larger bytecode is loaded only when the transaction has the full budget.
+const LIGHT_BYTECODE_BYTES: usize = 256 << 10;
 /// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
 const MAX_LOADED_SCRIPTS: usize = 1024;
 const MAX_LOADED_BYTES: usize = 2 << 20;
@@ -92,6 +92,8 @@ impl Engine {
     ) -> Result<Reply, Failure> {
         let context = Rc::clone(&self.context);
         context.reset(txn.random());
+        context.isolates_compiler.set(txn.config().scripts.isolates_compiler);
+        context.has_full_budget.set(!txn.budget.is_reduced());
         context.meter.start(txn.budget.remaining_us(), txn.config().scripts.real_time);
         let memory = if txn.budget.is_reduced() { LIGHT_MEMORY_BYTES } else { MEMORY_BYTES };
         context.low_memory_mark.set(self.lua.used_memory() + memory / 2);
@@ -119,15 +121,23 @@ impl Engine {
         if let Some(function) = self.loaded.get(&script.digest) {
             return Ok(Ok(function.clone()));
         }
-        if script.size() > LIGHT_SOURCE_BYTES {
+        let compiled = match compiler::cached(script, self.context.token_id) {
+            Some(compiled) => compiled,
+            None => {
+                // On a node, this means that the result was evicted after the router had compiled the script.
+                if txn.config().scripts.isolates_compiler {
+                    txn.require_full_budget()?;
+                }
+                self.context.compile(script.code())
+            }
+        };
+        let bytecode = compiled.map_err(|error| match error {
+            CompileError::Syntax(message) => Failure::Command(compiler::syntax_error(&message)),
+            CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
+        })?;
+        if bytecode.len() > LIGHT_BYTECODE_BYTES {
             txn.require_full_budget()?;
         }
-        let bytecode =
-            match compiler::compile(script.code(), self.context.token_id, self.context.compile_timeout()) {
-                Ok(bytecode) => bytecode,
-                Err(CompileError::Timeout) => return Err(exceeded(Stopped::Time, txn)),
-                Err(error) => return Err(Failure::Command(error.into())),
-            };
         if self.loaded.len() >= MAX_LOADED_SCRIPTS || self.loaded_bytes + script.size() > MAX_LOADED_BYTES {
             self.loaded.clear();
             self.loaded_bytes = 0;
@@ -181,6 +191,7 @@ impl Engine {
 fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
     let limit = match reason {
         Stopped::Size(limit) => limit.to_owned(),
+        Stopped::Compiler(reason) => return Failure::Abort(reason.into()),
         _ if txn.budget.is_reduced() => return Failure::NeedsFullBudget,
         Stopped::Memory => format!("a script may use at most {} MiB of memory", MEMORY_BYTES >> 20),
         Stopped::Time | Stopped::Aborted => {

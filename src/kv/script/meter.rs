@@ -1,5 +1,6 @@
 //! Enforces the time limit of a running script and records why it was stopped.
 
+use super::compiler::Unfinished;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,8 @@ pub(super) enum Stopped {
     Memory,
     /// An operation is too large. The text describes the limit.
     Size(&'static str),
+    /// The compiler has failed.
+    Compiler(Unfinished),
     /// A command has aborted the transaction.
     Aborted,
 }

@@ -8,7 +8,7 @@
 //!   [`meter`] checks the deadline there. The memory limit bounds the cost of one instruction.
 //! - [`library`] exposes only functions whose cost is linear in the size of their arguments, or that check the
 //!   deadline themselves.
-//! - The [`compiler`] cannot be interrupted, so it runs on a thread that is abandoned after a timeout.
+//! - The [`compiler`] cannot be interrupted, so it runs in a child process.
 //!
 //! Each token has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
 //!
@@ -23,9 +23,13 @@ mod engine;
 mod library;
 mod meter;
 
+pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
+
+use self::compiler::CompileError;
 use super::{Command, CommandError, Failure, Key, Keys, Reply, Txn};
 use crate::cluster::slots::database_slot;
 use crate::codec::Blob;
+use crate::error::Error;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
@@ -50,6 +54,9 @@ pub struct ScriptConfig {
     /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
     /// executed steps, which is deterministic.
     pub real_time: bool,
+    /// Whether scripts are compiled in a child process; see [`COMPILER_SUBCOMMAND`]. Otherwise they are compiled in
+    /// this process and without limits, which is deterministic, but safe only for trusted scripts.
+    pub isolates_compiler: bool,
 }
 
 /// A parsed `redis.call`.
@@ -100,13 +107,23 @@ impl Script {
         self.source.len()
     }
 
-    /// Compiles the script on behalf of a token, and discards the result.
+    /// Compiles the script in a child process, and keeps the result for the token's next calls. Blocks for up to
+    /// 500 ms. Returns the syntax error, if there is one.
     ///
     /// # Errors
     ///
-    /// Fails if the script has a syntax error or is too complex.
-    pub fn check_syntax(&self, token_id: Option<u64>) -> Result<(), CommandError> {
-        compiler::compile(self.code(), token_id, Some(compiler::TIMEOUT)).map(drop).map_err(Into::into)
+    /// Returns `RequestTooLarge` if the compiler exceeds a limit, or `Overloaded` if it cannot be started.
+    pub fn compile(&self, token_id: Option<u64>) -> Result<Option<CommandError>, Error> {
+        match compiler::precompile(self, token_id) {
+            Ok(_) => Ok(None),
+            Err(CompileError::Syntax(message)) => Ok(Some(compiler::syntax_error(&message))),
+            Err(CompileError::Unfinished(reason)) => Err(reason.into()),
+        }
+    }
+
+    /// Returns whether [`Script::compile`] would return without running the compiler.
+    pub fn is_compiled(&self, token_id: Option<u64>) -> bool {
+        compiler::settled(self, token_id).is_some()
     }
 
     /// Returns the source without the shebang. The newline after the shebang is kept to preserve line numbers.
@@ -179,6 +196,10 @@ impl ScriptCommand {
         let keys = key_names.iter().filter_map(|name| Key::new(database, name.clone()).ok()).collect();
         let read_only = read_only || script.no_writes;
         ScriptCommand { script, database, key_names, keys, arguments, read_only }
+    }
+
+    pub(super) fn script(&self) -> &Script {
+        &self.script
     }
 
     pub(super) fn keys(&self) -> Keys<'_> {

@@ -5,8 +5,10 @@ use crate::server::resp::parse_script_call;
 use std::time::{Duration, Instant};
 
 fn group_with(real_time: bool, time_us: u64) -> Group {
-    let (defaults, scripts) =
-        (Config::default(), ScriptConfig { parser: Some(parse_script_call), real_time });
+    let (defaults, scripts) = (
+        Config::default(),
+        ScriptConfig { parser: Some(parse_script_call), real_time, isolates_compiler: false },
+    );
     Group::with_config(Config { scripts, full: Limits { time_us, ..defaults.full }, ..defaults })
 }
 
@@ -75,6 +77,13 @@ fn checkpoints_preserve_control_flow_and_line_numbers() {
         (&format!("local x = 0 for i = 1, 2 do {long_block} end return x"), "6000"),
         (&format!("local x = 0 for i = 1, 2 do {} end", long_block.repeat(4)), "~blocks is too long"),
         (&format!("local x = 1{}x = x + {{}}", "\n".repeat(700)), "~on @user_script:701."),
+        // Optimized code would call built-in functions without a checkpoint.
+        ("@native local function f() end", "~uses @native"),
+        (
+            "return select(2, loadstring('if false then local f = @[native] function() end end'))",
+            "~uses @native",
+        ),
+        ("--!native\n--!optimize 2\nreturn math.abs(-1)", "1"),
         ("return (", "~-ERR Error compiling script (new function): user_script:1:"),
     ]);
 }
@@ -136,6 +145,7 @@ fn an_expensive_script_is_deferred_until_it_has_the_full_budget() {
         ("for i = 1, 100 do redis.call('incr', 'k') end", true),
         ("pcall(function() for i = 1, 5000 do redis.call('incr', 'k') end end)", false),
         ("pcall(string.rep, 'x', 1e7)", false),
+        ("pcall(loadstring, '')", false),
         ("local function f(...) return f(unpack({}, 1, 7000)) end pcall(f)", false),
     ] {
         let request = pipeline([script(source)]);

@@ -6,14 +6,13 @@ mod cjson;
 mod cmsgpack;
 mod structs;
 
-use super::compiler::{self, CompileError};
+use super::compiler::{self, CompileError, Compiled, Unfinished};
 use super::meter::{Meter, Stopped};
 use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
 /// The name of a script in error messages. The `=` makes Luau use it verbatim.
 pub(super) const SCRIPT_NAME: &str = "=user_script";
@@ -23,9 +22,6 @@ const MAX_ENCODED_BYTES: usize = 16 << 20;
 const MAX_DEPTH: usize = 128;
 /// Maximum number of values that a function can return, as in Lua 5.1.
 const MAX_RESULTS: usize = 8000;
-/// How long the compiler may run past the script's deadline. This allows a small script to compile on the first
-/// attempt even if the machine is busy.
-const COMPILE_GRACE: Duration = Duration::from_millis(100);
 
 /// The state of a virtual machine that is kept outside the Lua heap.
 #[derive(Default)]
@@ -36,6 +32,9 @@ pub(super) struct Context {
     pub(super) resp3: Cell<bool>,
     /// The heap size above which the stack may be unable to grow.
     pub(super) low_memory_mark: Cell<usize>,
+    /// See [`super::ScriptConfig::isolates_compiler`].
+    pub(super) isolates_compiler: Cell<bool>,
+    pub(super) has_full_budget: Cell<bool>,
     random_state: Cell<u64>,
     json: Cell<cjson::Settings>,
 }
@@ -52,8 +51,9 @@ impl Context {
         self.json.take();
     }
 
-    pub(super) fn compile_timeout(&self) -> Option<Duration> {
-        self.meter.remaining().map(|remaining| (remaining + COMPILE_GRACE).min(compiler::TIMEOUT))
+    /// Compiles `source` within the time that the script has left.
+    pub(super) fn compile(&self, source: &[u8]) -> Compiled {
+        compiler::compile(source, self.isolates_compiler.get(), self.meter.remaining())
     }
 
     /// Checks that an encoder may append `length` bytes to `output`.
@@ -188,10 +188,15 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         if source.len() > MAX_SOURCE_BYTES {
             return Err(context.meter.stop(Stopped::Size("loadstring accepts at most 256 KiB")));
         }
-        match compiler::compile(&source, context.token_id, context.compile_timeout()) {
+        // A reduced budget is too short to wait for another process.
+        if !context.has_full_budget.get() {
+            return Err(context.meter.stop(Stopped::Time));
+        }
+        match context.compile(&source) {
             Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
             Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
-            Err(CompileError::Timeout | CompileError::Busy) => Err(context.meter.stop(Stopped::Time)),
+            Err(CompileError::Unfinished(Unfinished::Timeout)) => Err(context.meter.stop(Stopped::Time)),
+            Err(CompileError::Unfinished(reason)) => Err(context.meter.stop(Stopped::Compiler(reason))),
         }
     })?;
     host.define("random", |_, context, bounds: (Option<f64>, Option<f64>)| {

@@ -9,14 +9,13 @@ use super::{
 use crate::kv::{
     Command, CommandError, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
 };
-use crate::limits::{FairSemaphore, blocking};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
@@ -40,9 +39,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 const MAX_CACHED_SCRIPTS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
 
-/// Limits the number of scripts that `SCRIPT LOAD` compiles concurrently.
-static COMPILERS: LazyLock<FairSemaphore> = LazyLock::new(|| FairSemaphore::new(2));
-const COMPILER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `SCRIPT LOAD` may take, including its wait for a compiler.
+const LOAD_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The cache of each token. Caches are isolated from each other, except that all admins share one.
 static CACHES: LazyLock<Mutex<HashMap<Option<u64>, ScriptCache>>> = LazyLock::new(Mutex::default);
@@ -141,7 +139,11 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
             if cached(args.token_id, script.digest().as_bytes()).is_none() {
-                check_syntax(session, script.clone()).await?;
+                let (router, deadline) = (&session.node.router, Instant::now() + LOAD_TIMEOUT);
+                let compiled = router.compile_script(session.caller()?, &script, deadline).await;
+                if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
+                    return Err(syntax_error);
+                }
                 with_cache(args.token_id, |cache| cache.insert(&script));
             }
             Ok(bulk(script.digest().as_bytes()))
@@ -157,19 +159,6 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         }
         _ => Err(args.unknown_subcommand()),
     }
-}
-
-/// Compiles `script` without occupying the network thread.
-async fn check_syntax(session: &Session, script: Script) -> Result<(), CommandError> {
-    let caller = session.caller()?;
-    let permit = tokio::time::timeout(COMPILER_WAIT_TIMEOUT, COMPILERS.acquire_for(caller.tenant())).await;
-    let permit = permit.map_err(|_| CommandError::new("TRYAGAIN too many scripts are being compiled"))?;
-    let token_id = caller.token_id;
-    let checked = blocking(move || {
-        let _permit = permit;
-        Ok(script.check_syntax(token_id))
-    });
-    checked.await.map_err(|error| from_error(&error))?
 }
 
 /// Redis functions are not supported, so `FUNCTION FLUSH` succeeds as a no-op.
