@@ -1,5 +1,6 @@
 //! Accounting against [`Limits`]. Work is charged before it is done.
 
+use super::glob::{self, Matcher};
 use super::publish::{MAX_CHANNEL_BYTES, MIN_CHANNEL_COST};
 use super::{Failure, Limits, Message};
 use crate::error::{Error, ErrorCode};
@@ -33,11 +34,12 @@ pub(super) struct Budget<'a> {
     work_bytes: Cell<u64>,
     reply_bytes: Cell<u64>,
     channel_bytes: Cell<u64>,
+    match_steps: Cell<u64>,
 }
 
 impl<'a> Budget<'a> {
     pub(super) fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
-        let (rows, work_bytes, reply_bytes, channel_bytes) = Default::default();
+        let (rows, work_bytes, reply_bytes, channel_bytes, match_steps) = Default::default();
         let (started_us, max_remaining_us) = (elapsed_us(), Cell::new(limits.time_us));
         Budget {
             limits,
@@ -49,6 +51,7 @@ impl<'a> Budget<'a> {
             work_bytes,
             reply_bytes,
             channel_bytes,
+            match_steps,
         }
     }
 
@@ -80,8 +83,9 @@ impl<'a> Budget<'a> {
         self.max_remaining_us.set(remaining_us);
     }
 
+    /// Returns the work so far. A step of pattern matching counts as a byte.
     pub(super) fn work_bytes(&self) -> u64 {
-        self.work_bytes.get()
+        self.work_bytes.get() + self.match_steps.get()
     }
 
     pub(super) fn is_half_spent(&self, written_bytes: u64) -> bool {
@@ -129,6 +133,23 @@ impl<'a> Budget<'a> {
         self.check_work(bytes)?;
         self.work_bytes.set(self.work_bytes.get() + bytes);
         if self.work_bytes.get() > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
+    }
+
+    /// Returns a matcher that charges this budget. All matchers together may take as many steps as the budget has
+    /// bytes of work.
+    pub(super) fn matcher(&self) -> Matcher<impl FnMut(u64) -> Result<(), Failure>> {
+        Matcher::new(|steps| {
+            let total = self.match_steps.get() + steps;
+            if total > self.limits.work_bytes {
+                return Err(if self.reduced {
+                    Failure::NeedsFullBudget
+                } else {
+                    glob::too_expensive().into()
+                });
+            }
+            self.match_steps.set(total);
+            if total > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
+        })
     }
 
     pub(super) fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 pub struct Limits {
     /// Rows that may be looked up or scanned.
     pub rows: u64,
-    /// Bytes of values that may be read or written, including values that are later overwritten.
+    /// Bytes of values that may be read or written, including values that are later overwritten. Pattern matching may
+    /// take the same number of steps.
     pub work_bytes: u64,
     /// Bytes that may be added to the log entry.
     pub written_bytes: u64,

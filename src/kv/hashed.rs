@@ -6,7 +6,6 @@
 //! position.
 
 use super::collection::{Collection, Order, Row, Space, State};
-use super::glob::Matcher;
 use super::{Failure, Reply, Txn};
 use crate::codec::Blob;
 use serde::{Deserialize, Serialize};
@@ -19,8 +18,6 @@ const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
-/// The budget for pattern matching on one page.
-const MAX_MATCH_STEPS: usize = 8 << 20;
 /// Bounds on the number of extra rows, beyond the requested count, from which random members are picked. Always
 /// taking the first row after a random position would favor members that follow a large gap.
 const MIN_EXTRA_CANDIDATES: u64 = 15;
@@ -46,13 +43,12 @@ impl ScanOptions {
         member: impl Fn(&T) -> Blob,
     ) -> Result<Vec<T>, Failure> {
         let Some(pattern) = &self.pattern else { return Ok(items) };
-        let (mut matcher, mut matching) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+        let (mut matcher, mut matching) = (txn.budget.matcher(), Vec::new());
         for item in items {
             if matcher.matches(pattern, &member(&item))? {
                 matching.push(item);
             }
         }
-        txn.budget.charge_work((MAX_MATCH_STEPS - matcher.steps_left()) as u64)?;
         Ok(matching)
     }
 }

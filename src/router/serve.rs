@@ -35,7 +35,7 @@ impl Router {
                 Ok(rpc::Reply::new::<Cursor>(&self.look_up_cursor(&request.decode::<Cursor>()?)?))
             }
             Method::Changes => Box::pin(self.serve_changes(request)).await,
-            Method::PubSub => self.serve_pubsub(&request),
+            Method::PubSub => Box::pin(self.serve_pubsub(request, deadline)).await,
             method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
         }
     }

@@ -58,6 +58,44 @@ fn messages_reach_every_node_in_order_and_only_after_the_commit() {
     assert_eq!(subscribers[0].pipeline(&["RESET", "GET key"])[1], bulk("1"));
 }
 
+/// Returns the CPU time, in clock ticks, that the network threads of `node` have used, and that all threads have.
+fn cpu_ticks(node: &Node) -> (u64, u64) {
+    let read = |path: std::path::PathBuf| {
+        let status = std::fs::read_to_string(path.join("stat")).unwrap_or_default();
+        let fields = status.rsplit_once(") ").unwrap_or_default().1.split(' ');
+        (status.contains("(actix-"), fields.skip(11).take(2).flat_map(str::parse::<u64>).sum::<u64>())
+    };
+    let process = std::path::Path::new("/proc").join(node.pid().to_string());
+    let threads = std::fs::read_dir(process.join("task")).unwrap().map(|entry| read(entry.unwrap().path()));
+    (threads.filter(|(is_network, _)| *is_network).map(|(_, ticks)| ticks).sum(), read(process).1)
+}
+
+#[test]
+fn expensive_patterns_are_not_matched_on_network_threads() {
+    let cluster = Cluster::start();
+    let channel = |number: usize| format!("{}{number}", "a".repeat(1000));
+    let pattern = |number: usize| format!("*[{}]{number}", "b".repeat(240));
+    let _idle: Vec<Redis> = (0..30)
+        .flat_map(|number| {
+            [format!("SUBSCRIBE {}", channel(100 + number)), format!("PSUBSCRIBE {}", pattern(number))]
+        })
+        .map(|command| subscribe(&cluster.worker, &command))
+        .collect();
+    let mut subscriber = subscribe(&cluster.worker, "PSUBSCRIBE *");
+    let publish: Vec<String> =
+        (0..20).map(|number| format!("PUBLISH {} {number}", channel(number))).collect();
+    let list = vec![format!("PUBSUB CHANNELS {}", pattern(0)); 20];
+    for node in [&cluster.worker, &cluster.master] {
+        for commands in [&publish, &list] {
+            let before = cpu_ticks(&cluster.worker);
+            connect(node).pipeline(commands);
+            let after = cpu_ticks(&cluster.worker);
+            assert!(2 * (after.0 - before.0) <= after.1 - before.1, "{before:?} {after:?}");
+        }
+        (0..20).for_each(|number| assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string())));
+    }
+}
+
 #[test]
 fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
     let mut group = Group::start(3, &[]);

@@ -14,7 +14,7 @@ use crate::client::MAX_KEY_LEN;
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix, split_database};
 use crate::cluster::view::{Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::glob::Matcher;
+use crate::kv::glob;
 use crate::kv::wall_clock_ms;
 use indicatif::ProgressBar;
 use ledger::{Digest, Ledger};
@@ -29,7 +29,7 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// Maximum number of attempts to read a key that keeps changing.
 const MAX_ATTEMPTS: usize = 3;
 /// Maximum number of steps for matching one name against the pattern.
-const MAX_MATCH_STEPS: usize = 16 << 20;
+const MAX_MATCH_STEPS: u64 = 16 << 20;
 /// Redis stores a HyperLogLog as a string that starts with these bytes.
 const HYPERLOGLOG_MAGIC: &[u8] = b"HYLL";
 
@@ -195,7 +195,7 @@ impl Import<'_> {
     /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
     fn check_name(&mut self, name: &[u8]) -> bool {
         let max_length = MAX_KEY_LEN - self.prefix.len();
-        let matches = |pattern| Matcher::new(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
+        let matches = |pattern| glob::limited_to(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
         if !(1..=max_length).contains(&name.len()) {
             self.report(name, &format!("keys must be 1 to {max_length} bytes long"));
         } else if self.prefix.is_empty() && split_database(name).0 != 0 {

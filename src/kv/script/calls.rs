@@ -5,16 +5,13 @@ use super::meter::Stopped;
 use super::{ScriptCall, ScriptCommand, ScriptParser, convert};
 use crate::cluster::slots::{SLOT_COUNT, database_prefix, database_slot};
 use crate::error::{Error, ErrorCode};
-use crate::kv::glob::{Matcher, fixed_prefix};
+use crate::kv::glob::fixed_prefix;
 use crate::kv::{
     Command, CommandError, Failure, KeyspaceCommand, ListQuery, MAX_KEY_LEN, MAX_TRANSACTION_BYTES,
     MAX_TRANSACTION_KEYS, Reply, Txn, check_value_size, too_many_bytes, too_many_keys,
 };
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
-
-/// Maximum number of pattern matching steps in one `KEYS` call.
-const MAX_MATCH_STEPS: usize = 16 << 20;
 
 /// The connection between a running script and its transaction.
 pub(super) struct Calls<'a, 't> {
@@ -108,7 +105,7 @@ impl<'a, 't> Calls<'a, 't> {
         }
         let database = database_prefix(self.database);
         let prefix = [&database[..], self.txn.caller().narrow(fixed_prefix(pattern))?].concat();
-        let (mut matcher, mut found) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+        let (mut matcher, mut found) = (self.txn.budget.matcher(), Vec::new());
         if prefix.len() > MAX_KEY_LEN {
             return Ok(Reply::Array(found));
         }

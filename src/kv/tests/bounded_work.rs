@@ -73,6 +73,22 @@ fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
 }
 
 #[test]
+fn pattern_matching_is_charged_as_it_proceeds() {
+    let (mut group, member) = (group_with_work_limit(3 << 20), "a".repeat(900));
+    for (write, scan) in [("HSET h $ v", "HSCAN h"), ("SADD s $", "SSCAN s"), ("ZADD z 1 $", "ZSCAN z")] {
+        group.run(command(&write.replace('$', &member)));
+        let scan = |set_len| command(&format!("{scan} 0 MATCH *[{}]", "b".repeat(set_len)));
+        for scan in [scan(2000), scan(10_000)] {
+            assert_eq!(group.read(scan.clone(), ReadBudget::Small).0, ReadProgress::OutOfBudget);
+            let request = pipeline([Transaction::single(scan)]);
+            assert!(group.evaluate_on(&*group.snapshot().view, &request, Effort::Light).is_none());
+        }
+        assert!(group.multi([scan(2000)]).is_ok());
+        assert_too_large(&mut group, [scan(2000), scan(2000)]);
+    }
+}
+
+#[test]
 fn pagination_resumes_correctly_with_long_names() {
     let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
     group.run(command("XGROUP CREATE stream small 0 MKSTREAM"));

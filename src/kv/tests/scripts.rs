@@ -350,6 +350,17 @@ fn the_scripts_of_a_transaction_share_one_time_limit() {
 }
 
 #[test]
+fn the_keys_calls_of_a_script_share_one_matching_limit() {
+    let keys = |count| {
+        format!(
+            "redis.call('set', ('a'):rep(4000), 1) \
+             for i = 1, {count} do redis.pcall('keys', '*[' .. ('b'):rep(2000) .. ']') end"
+        )
+    };
+    check(&[(&keys(1), "Nil"), (&keys(5), "~too expensive to match")]);
+}
+
+#[test]
 fn a_read_only_script_runs_on_a_snapshot() {
     let mut group = group();
     group.run(set("k", "v"));

@@ -1,10 +1,10 @@
 //! The subscriptions of this node's clients.
 
 use super::mailbox::{Delivery, Mailbox, SharedDelivery, Usage};
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::glob::{Matcher, fixed_prefix};
+use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, check_channel};
 use crate::limits::{Quota, QuotaShare};
 use crate::system::scale_to_memory;
@@ -32,7 +32,9 @@ const MAX_PATTERN_WEIGHT: usize = 8192;
 const MAX_PATTERN_LEN: usize = 256;
 /// The limits of a [`Listing`].
 const MAX_LISTING_BYTES: usize = 8 << 20;
-const MAX_LISTING_STEPS: usize = 8 << 20;
+const MAX_LISTING_STEPS: u64 = 16 << 20;
+/// The number of names that a listing copies each time it takes the lock.
+const LISTING_PAGE_LEN: usize = 1024;
 
 /// The target of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +51,7 @@ pub(super) struct Listing {
     pub topic: Topic,
     pub prefix: Blob,
     pub filter: Option<Blob>,
+    pub tenant: Tenant,
 }
 
 /// The subscribers of one channel or pattern.
@@ -63,7 +66,7 @@ struct SubscriberSet {
 
 /// Delivers messages to the subscribers on this node.
 pub(super) struct Hub {
-    /// Indexed by [`Topic`].
+    /// Indexed by [`Topic`]. Network threads wait for this lock, so it is never held while a pattern is matched.
     topics: RwLock<[BTreeMap<Blob, SubscriberSet>; 2]>,
     mailboxes: Mutex<BTreeMap<u64, Arc<Mailbox>>>,
     next_id: AtomicU64,
@@ -84,36 +87,50 @@ impl Hub {
         }
     }
 
-    /// Queues each message for its subscribers, and returns the number of receivers per message.
-    pub(super) fn publish(&self, messages: &[Message]) -> Vec<u64> {
+    /// Queues each message for its subscribers, and returns the number of receivers per message. Stops before the
+    /// message for which pattern matching would exceed `max_steps`.
+    pub(super) fn publish(&self, messages: &[Message], max_steps: u64) -> Vec<u64> {
+        let mut matcher = glob::limited_to(max_steps);
+        let publish = |message: &Message| {
+            let mut matching = Vec::new();
+            for (pattern, literal_len) in self.candidate_patterns(&message.channel) {
+                if matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]).ok()? {
+                    matching.push(pattern);
+                }
+            }
+            Some(self.deliver(message, matching))
+        };
+        messages.iter().map_while(publish).collect()
+    }
+
+    /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
+    fn candidate_patterns(&self, channel: &[u8]) -> Vec<(Blob, usize)> {
+        let [_, patterns] = &*self.topics.read();
+        let candidates =
+            patterns.iter().filter(|(pattern, set)| channel.starts_with(&pattern[..set.literal_len]));
+        candidates.map(|(pattern, set)| (pattern.clone(), set.literal_len)).collect()
+    }
+
+    /// Queues `message` for the subscribers of its channel and of the `matching` patterns, and counts them.
+    fn deliver(&self, message: &Message, matching: Vec<Blob>) -> u64 {
         let [channels, patterns] = &*self.topics.read();
         let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
-        // The weight quota already bounds the work, and a failed match would drop a message silently.
-        let mut matcher = Matcher::new(usize::MAX);
-        let publish = |message: &Message| {
-            let channel = &message.channel[..];
-            let matching = patterns.iter().filter(|(pattern, set)| {
-                let (literal, rest) = pattern.split_at(set.literal_len);
-                channel.strip_prefix(literal).is_some_and(|text| matcher.matches(rest, text).unwrap_or(false))
+        let exact = channels.get(&message.channel).map(|set| (None, set));
+        let matching =
+            matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
+        let (mut copy, mut receivers) = (None, 0);
+        for (pattern, set) in exact.into_iter().chain(matching) {
+            // The original is a slice of a connection's buffer, and would keep all of it alive.
+            let message = copy.get_or_insert_with(|| Message {
+                channel: message.channel.to_vec().into(),
+                payload: message.payload.to_vec().into(),
             });
-            let exact = channels.get(channel).map(|set| (None, set));
-            let sets = exact.into_iter().chain(matching.map(|(name, set)| (Some(name), set)));
-            let (mut copy, mut receivers) = (None, 0);
-            for (pattern, set) in sets {
-                // The original is a slice of a connection's buffer, and would keep all of it alive.
-                let message = copy.get_or_insert_with(|| Message {
-                    channel: channel.to_vec().into(),
-                    payload: message.payload.to_vec().into(),
-                });
-                let delivery = Delivery { pattern: pattern.cloned(), message: message.clone() };
-                let shared = SharedDelivery::new(delivery, &self.usage);
-                let mailboxes = set.mailboxes.values();
-                receivers += mailboxes.filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
-            }
-            self.limit_backlogs();
-            receivers
-        };
-        messages.iter().map(publish).collect()
+            let shared = SharedDelivery::new(Delivery { pattern, message: message.clone() }, &self.usage);
+            let mailboxes = set.mailboxes.values();
+            receivers += mailboxes.filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
+        }
+        self.limit_backlogs();
+        receivers
     }
 
     fn limit_backlogs(&self) {
@@ -135,22 +152,29 @@ impl Hub {
         names.iter().map(count).collect()
     }
 
-    pub(super) fn list(&self, Listing { topic, prefix, filter }: &Listing) -> Result<Vec<Blob>> {
-        let topics = self.topics.read();
-        let from_prefix =
-            topics[*topic as usize].range::<Blob, _>((Bound::Included(prefix), Bound::Unbounded));
-        let (mut matcher, mut names, mut bytes) = (Matcher::new(MAX_LISTING_STEPS), Vec::new(), 0);
-        for (name, _) in from_prefix.take_while(|(name, _)| name.starts_with(prefix)) {
-            if filter.as_ref().map_or(Ok(true), |filter| matcher.matches(filter, name))? {
-                bytes += size_of::<Blob>() + name.len();
-                names.push(name.clone());
+    /// Returns the selected names. This is too slow for a network thread.
+    pub(super) fn list(&self, Listing { topic, prefix, filter, .. }: &Listing) -> Result<Vec<Blob>> {
+        let (mut matcher, mut names, mut bytes) = (glob::limited_to(MAX_LISTING_STEPS), Vec::new(), 0);
+        let mut from = Bound::Included(prefix.clone());
+        loop {
+            let page: Vec<Blob> = {
+                let sets = &self.topics.read()[*topic as usize];
+                let rest = sets.range((from, Bound::Unbounded)).map(|(name, _)| name);
+                rest.take_while(|name| name.starts_with(prefix)).take(LISTING_PAGE_LEN).cloned().collect()
+            };
+            let Some(last) = page.last() else { return Ok(names) };
+            from = Bound::Excluded(last.clone());
+            for name in page {
+                if filter.as_ref().map_or(Ok(true), |filter| matcher.matches(filter, &name))? {
+                    bytes += size_of::<Blob>() + name.len();
+                    names.push(name);
+                }
             }
             if bytes > MAX_LISTING_BYTES {
                 let error = Error::new(ErrorCode::RequestTooLarge, "there are too many channels to list");
                 return Err(error.hint("use a more specific pattern"));
             }
         }
-        Ok(names)
     }
 
     fn remove(&self, topic: Topic, name: &[u8], id: u64) {
@@ -284,11 +308,11 @@ mod tests {
 
         let messages = [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into() }];
         for _ in 0..40 {
-            hub.publish(&messages);
+            hub.publish(&messages, u64::MAX);
             fast.mailbox().acknowledge();
         }
         assert!(slow.mailbox().is_closed() && !fast.mailbox().is_closed());
-        assert_eq!(hub.publish(&messages), [1]);
+        assert_eq!(hub.publish(&messages, u64::MAX), [1]);
         drop((slow, fast));
         let held =
             [hub.usage.load(Ordering::Relaxed), hub.subscription_bytes.held(), hub.pattern_weight.held()];

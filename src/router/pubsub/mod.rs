@@ -18,8 +18,9 @@ use super::{Router, UNCHARGED_BYTES};
 use crate::access::Caller;
 use crate::cluster::view::ClusterView;
 use crate::codec::Blob;
-use crate::error::Result;
-use crate::kv::{Message, Outcome, Publications, Reply, Response, check_channel};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, check_channel};
+use crate::limits::blocking;
 use crate::rpc::{self, CallError, Channel, Endpoint, Method, Observer};
 use foldhash::HashMap;
 use futures_util::future::join_all;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// How long a publisher waits for a node.
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -38,6 +40,10 @@ const PENALTY_FACTOR: u32 = 20;
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_CHANNEL_BYTES: usize = 2048;
 const MAX_BATCH_BYTES: usize = 5 << 20;
+/// The pattern matching steps that a batch may take on a network thread. The rest of it moves to the blocking pool.
+const MAX_INLINE_STEPS: u64 = 64 << 10;
+/// Maximum length of a listing's filter. This is enough to escape every byte of the longest channel name.
+const MAX_FILTER_LEN: usize = 2 * MAX_CHANNEL_LEN;
 /// Maximum number of senders whose epoch is remembered.
 const MAX_SENDERS: usize = 4096;
 
@@ -110,22 +116,34 @@ pub(super) struct PubSub {
     links: Mutex<HashMap<String, Arc<Mutex<Link>>>>,
     /// The latest epoch of each sender that has had a failure.
     epochs: Mutex<HashMap<u64, u64>>,
+    /// Held while a batch from another node is delivered, so that later ones cannot overtake it.
+    arrival_order: Arc<AsyncMutex<()>>,
+    /// Held while a batch is delivered on the blocking pool.
+    slow_delivery: Arc<AsyncMutex<()>>,
 }
 
 impl PubSub {
     /// Creates the pub/sub state. `id` must be unique to this process.
     pub(super) fn new(id: u64) -> PubSub {
-        PubSub { id, hub: Arc::new(Hub::new()), links: Mutex::default(), epochs: Mutex::default() }
+        let (links, epochs, arrival_order, slow_delivery) = Default::default();
+        PubSub { id, hub: Arc::new(Hub::new()), links, epochs, arrival_order, slow_delivery }
     }
 
-    fn run(&self, operation: &Operation) -> Result<Answer> {
-        Ok(match operation {
-            Operation::Publish(messages) => Answer { counts: self.hub.publish(messages), names: Vec::new() },
-            Operation::CountSubscribers(channels) => {
-                Answer { counts: self.hub.count_subscribers(channels), names: Vec::new() }
-            }
-            Operation::List(listing) => Answer { counts: Vec::new(), names: self.hub.list(listing)? },
-        })
+    /// Delivers a batch to this node's subscribers, and returns the number of receivers per message. `turn` is held
+    /// until then, even if the future is dropped.
+    async fn deliver(&self, messages: &[Message], turn: Option<OwnedMutexGuard<()>>) -> Result<Vec<u64>> {
+        let mut counts = self.hub.publish(messages, MAX_INLINE_STEPS);
+        if counts.len() < messages.len() {
+            let guards = (turn, Arc::clone(&self.slow_delivery).lock_owned().await);
+            let (hub, rest) = (Arc::clone(&self.hub), messages[counts.len()..].to_vec());
+            let deliver = move || {
+                let _guards = guards;
+                // The limits on patterns and batches bound the work, and a lower limit would drop messages.
+                Ok(hub.publish(&rest, u64::MAX))
+            };
+            counts.extend(blocking(deliver).await?);
+        }
+        Ok(counts)
     }
 
     /// Records the epoch of a request, and returns whether a later one has been seen.
@@ -182,14 +200,20 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Returns `RequestTooLarge` if there are too many results, or if the filter is too expensive.
+    /// Returns `RequestTooLarge` if there are too many results, or if the filter is too long or too
+    /// expensive. Returns `Overloaded` if a node is busy with other listings.
     pub async fn list_topics(
         &self,
         caller: &Caller,
         topic: Topic,
         filter: Option<Blob>,
     ) -> Result<BTreeSet<Blob>> {
-        let listing = Listing { topic, prefix: caller.prefix().to_vec().into(), filter };
+        if filter.as_ref().is_some_and(|filter| filter.len() > MAX_FILTER_LEN) {
+            let detail = format!("the pattern exceeds {MAX_FILTER_LEN} bytes");
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
+        }
+        let listing =
+            Listing { topic, prefix: caller.prefix().to_vec().into(), filter, tenant: caller.tenant() };
         let mut names = BTreeSet::new();
         for answer in self.broadcast(Operation::List(listing)).await {
             names.extend(answer?.names);
@@ -212,17 +236,55 @@ impl Router {
         }
     }
 
-    pub(super) fn serve_pubsub(&self, request: &rpc::Request) -> Result<rpc::Reply> {
+    pub(super) async fn serve_pubsub(&self, request: rpc::Request, deadline: Instant) -> Result<rpc::Reply> {
         let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
+        let turn = match request.operation {
+            Operation::Publish(_) => Some(Arc::clone(&self.pubsub.arrival_order).lock_owned().await),
+            Operation::CountSubscribers(_) | Operation::List(_) => None,
+        };
         let mut response = BroadcastResponse::default();
         // A node may send a request to itself, because it does not know all of its own addresses.
         if request.sender != self.pubsub.id && !self.pubsub.is_superseded(&request) {
-            response.answer = self.pubsub.run(&request.operation)?;
+            response.answer = self.answer(&request.operation, turn, deadline).await?;
         }
         if view.version() > request.view_version {
             response.nodes = nodes_of(&view).cloned().collect();
         }
         Ok(rpc::Reply::new::<Broadcast>(&response))
+    }
+
+    /// Runs `operation` on this node. `deadline` applies to listings.
+    async fn answer(
+        &self,
+        operation: &Operation,
+        turn: Option<OwnedMutexGuard<()>>,
+        deadline: Instant,
+    ) -> Result<Answer> {
+        let (counts, names) = match operation {
+            Operation::Publish(messages) => (self.pubsub.deliver(messages, turn).await?, Vec::new()),
+            Operation::CountSubscribers(channels) => {
+                (self.pubsub.hub.count_subscribers(channels), Vec::new())
+            }
+            Operation::List(listing) => {
+                (Vec::new(), Box::pin(self.list_local_topics(listing, deadline)).await?)
+            }
+        };
+        Ok(Answer { counts, names })
+    }
+
+    /// Fails rather than answer late, because the sender would then treat this node as suspect.
+    async fn list_local_topics(&self, listing: &Listing, deadline: Instant) -> Result<Vec<Blob>> {
+        let list = async {
+            let permit = self.pages.acquire_for(listing.tenant).await;
+            let (hub, listing) = (Arc::clone(&self.pubsub.hub), listing.clone());
+            blocking(move || {
+                let _permit = permit;
+                hub.list(&listing)
+            })
+            .await
+        };
+        let busy = |_| Error::new(ErrorCode::Overloaded, "too many listings are in progress");
+        tokio::time::timeout_at(deadline.into(), list).await.map_err(busy)?
     }
 
     async fn send_messages(&self, messages: Vec<Message>) -> Vec<u64> {
@@ -256,7 +318,7 @@ impl Router {
     /// Runs `operation` on every node, and returns the answers of those that replied.
     async fn broadcast(&self, operation: Operation) -> Vec<Result<Answer>> {
         let view = self.host.view();
-        let mut answers = vec![self.pubsub.run(&operation)];
+        let mut answers = vec![self.answer(&operation, None, Instant::now() + PEER_TIMEOUT).await];
         let mut asked = BTreeSet::from([self.host.address().to_owned()]);
         let mut addresses: Vec<String> = nodes_of(&view).cloned().collect();
         // A node that has just joined is missing from the view, but the masters include it in their replies.

@@ -18,7 +18,7 @@ use crate::limits::Reservation;
 use crate::router::Options;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Clients retry after about two seconds without a reply, so a command must be answered sooner.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
@@ -26,8 +26,8 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
 const OVERHEAD_BYTES: usize = 64;
 /// Maximum total number of arguments across all queued commands.
 const MAX_QUEUED_ARGUMENTS: usize = 6 * MAX_TRANSACTION_KEYS;
-/// Number of commands that `EXEC` parses before yielding to other connections.
-const COMMANDS_PER_TURN: usize = 256;
+/// How long `EXEC` parses and answers commands before it yields to other connections.
+const TURN: Duration = Duration::from_millis(1);
 
 /// A connection's queued commands and watched keys.
 #[derive(Default)]
@@ -280,7 +280,8 @@ async fn execute_queued(
     let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
     // A command such as `FLUSHALL` cannot be undone, so it runs only when the transaction can no longer abort.
     let mut deferred = None;
-    for (index, (spec, arguments)) in queued.iter().enumerate() {
+    let mut turn_started = Instant::now();
+    for (spec, arguments) in queued {
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
                 Ok(command) => {
@@ -301,8 +302,9 @@ async fn execute_queued(
             return Err(too_many_bytes());
         }
         replies.push(reply);
-        if (index + 1).is_multiple_of(COMMANDS_PER_TURN) {
+        if turn_started.elapsed() > TURN {
             tokio::task::yield_now().await;
+            turn_started = Instant::now();
         }
     }
     let executed = match deferred {

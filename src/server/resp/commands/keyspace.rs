@@ -4,7 +4,7 @@ use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
 use crate::access::Caller;
 use crate::cluster::slots::database_prefix;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::glob::{Matcher, fixed_prefix};
+use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::blocking;
 use crate::node::Node;
@@ -43,7 +43,7 @@ const MAX_PAGE_KEYS: usize = 10_000;
 /// Maximum length of a pattern. This is enough to escape every byte of the longest key.
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_LEN;
 /// Maximum number of pattern matching steps per page. A page holds at most 1 MiB of keys.
-const MAX_MATCH_STEPS: usize = 16 << 20;
+const MAX_MATCH_STEPS: u64 = 16 << 20;
 /// How long a command may keep fetching pages.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -197,7 +197,7 @@ impl<'a> Listing<'a> {
             (self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?, pattern.to_vec());
         blocking(move || {
             let _permit = permit;
-            let (mut matcher, mut keys) = (Matcher::new(MAX_MATCH_STEPS), Vec::new());
+            let (mut matcher, mut keys) = (glob::limited_to(MAX_MATCH_STEPS), Vec::new());
             for key in page.keys {
                 if matcher.matches(&pattern, &key)? {
                     keys.push(key);

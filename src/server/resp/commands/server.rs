@@ -5,7 +5,7 @@ use super::connection::VERSION;
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::kv::Reply;
-use crate::kv::glob::Matcher;
+use crate::kv::glob;
 use crate::kv::wall_clock_ms;
 use crate::node::Node;
 use crate::node::metrics::{peak_resident_bytes, resident_bytes};
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// Maximum length of a `CONFIG GET` pattern, and maximum number of pattern matching steps per command.
 const MAX_CONFIG_PATTERN_BYTES: usize = 256;
-const MAX_CONFIG_MATCH_STEPS: usize = 1 << 18;
+const MAX_CONFIG_MATCH_STEPS: u64 = 1 << 18;
 /// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must reply quickly.
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -118,7 +118,7 @@ fn config(_: &mut Session, args: &Args<'_>) -> CommandResult {
         return Err(format!("ERR a CONFIG GET pattern is limited to {MAX_CONFIG_PATTERN_BYTES} bytes").into());
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let (mut matcher, mut found) = (Matcher::new(MAX_CONFIG_MATCH_STEPS), Vec::new());
+    let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
     for (name, value) in SETTINGS.split(' ').filter_map(|setting| setting.split_once('=')) {
         for pattern in &patterns {
             if matcher.matches(pattern, name.as_bytes()).map_err(|error| from_error(&error))? {
