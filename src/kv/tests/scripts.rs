@@ -201,6 +201,45 @@ fn sandbox_escape_attempts_fail() {
 }
 
 #[test]
+fn objects_are_printed_without_their_addresses() {
+    let disguised = "setmetatable({}, {__metatable = {__tostring = type}})";
+    for (object, kind) in [
+        ("{}", "table"),
+        (disguised, "table"),
+        ("function() end", "function"),
+        ("string.len", "function"),
+        ("cjson.encode", "function"),
+        ("cjson.null", "userdata"),
+    ] {
+        let name = format!("~{kind}: 0x0000000000000001");
+        for expression in [
+            "tostring(x)",
+            "`{x}`",
+            "('%%%*'):format(x)",
+            "_G[x]",
+            "tostring(setmetatable({}, {__tostring = function() return tostring(x) end}))",
+        ] {
+            check(&[(&format!("local x = {object} return {expression}"), &name)]);
+        }
+    }
+    check(&[
+        ("local a, b = {}, {} return {tostring(a) == tostring(a), tostring(a) ~= tostring(b)}", "[1 1]"),
+        ("return tostring({})", "table: 0x0000000000000001"),
+        ("return {tostring(nil), tostring(1.5), tostring(false), (pcall(tostring))}", "[nil 1.5 false Nil]"),
+        // No function puts an address into its result or its error message.
+        (
+            "for _, library in {_G, string, table, math, redis, cjson, cmsgpack, struct, bit} do \
+             for name, f in library do for _, x in {{}, function() end, cjson.null} do \
+             for _, arguments in {{x}, {x, x}, {'%s', x}, {'%p', x}, {'%q', x}, {{x}, x}, {{[x] = x}}} do \
+             for _, result in {pcall(f, unpack(arguments))} do \
+             assert(type(result) ~= 'string' or not result:find('0x0*[1-9a-f]%x%x%x%x'), name) \
+             end end end end end return 1",
+            "1",
+        ),
+    ]);
+}
+
+#[test]
 fn known_crash_inputs_are_handled_safely() {
     let nested = |open: &str, close: &str| format!("return {}1{}", open.repeat(20_000), close.repeat(20_000));
     check(&[

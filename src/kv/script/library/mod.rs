@@ -168,6 +168,11 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         Value::Error(error) => lua.create_string(message_of(&error)).map(Value::String),
         other => Ok(other),
     })?;
+    // Unlike `getmetatable`, this cannot be misled by a `__metatable` field.
+    host.define("has_tostring", |_, _, table: Table| match table.metatable() {
+        Some(metatable) => Ok(!metatable.raw_get::<Value>("__tostring")?.is_nil()),
+        None => Ok(false),
+    })?;
     host.define("current_line", |lua, _, ()| {
         let line_at = |level| {
             lua.inspect_stack(level, |frame| {

@@ -27,7 +27,7 @@ local function pick(source, names)
 end
 
 local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable "
-    .. "tonumber tostring type")
+    .. "tonumber type")
 globals._G, globals._VERSION, globals.loadstring = _G, "Lua 5.1", host.loadstring
 globals.bit, globals.cjson, globals.cmsgpack, globals.struct = bit, cjson, cmsgpack, struct
 
@@ -82,6 +82,29 @@ end
 
 -- Strings and numbers
 
+-- Luau prints an object as its address, which would help to exploit a memory bug. Each call of a script numbers its
+-- objects instead. The built-in `tostring` and `%*` must never see an object that has no `__tostring` metamethod.
+local PRIMITIVE = { ["nil"] = true, boolean = true, number = true, string = true }
+local WEAK_KEYS, format_name = { __mode = "k" }, string.format
+local names, name_count
+
+local function display(...)
+    local value = ...
+    local kind = type(value)
+    if PRIMITIVE[kind] or kind == "table" and host.has_tostring(value) then
+        return tostring(...)
+    end
+    names = names or setmetatable({}, WEAK_KEYS)
+    local name = names[value]
+    if not name then
+        name_count = name_count + 1
+        name = format_name("%s: 0x%016x", kind, name_count)
+        names[value] = name
+    end
+    return name
+end
+globals.tostring = display
+
 -- Wraps a function that may parse each of its arguments, all of which could be the same long string.
 local function variadic(body)
     return function(...)
@@ -114,16 +137,16 @@ strings.gfind = strings.gmatch
 
 local format = variadic(string.format)
 
--- Luau's `%*`, which string interpolation also uses, calls the `__tostring` metamethod of its argument. Convert the
--- tables here instead, so that each of these calls reaches a checkpoint.
+-- Luau's `%*`, which string interpolation also uses, works like the built-in `tostring`. Convert the objects here
+-- instead, which also makes each call of a `__tostring` metamethod reach a checkpoint.
 function strings.format(template, ...)
     if type(template) ~= "string" or not find(template, "%*", 1, true) then
         return format(template, ...)
     end
     local count, arguments = select("#", ...), { ... }
     for index = 1, count do
-        if type(arguments[index]) == "table" then
-            arguments[index] = tostring(arguments[index])
+        if not PRIMITIVE[type(arguments[index])] then
+            arguments[index] = display(arguments[index])
         end
     end
     return format(template, unpack(arguments, 1, count))
@@ -318,7 +341,7 @@ for name, value in next, globals do
 end
 freeze(setmetatable(environment, freeze({
     __index = function(_, name)
-        error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+        error("Script attempted to access nonexistent global variable '" .. display(name) .. "'", 2)
     end,
 })))
 
@@ -331,7 +354,7 @@ end
 
 -- Runs a script. Returns true and its result, or false, an error message and a line number.
 return function(script, executor)
-    execute, line = executor, nil
+    execute, line, names, name_count = executor, nil, nil, 0
     local succeeded, result = xpcall(script, locate)
     if succeeded then
         return true, result
