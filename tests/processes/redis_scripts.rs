@@ -130,6 +130,26 @@ fn a_script_that_breaks_the_compiler_fails_alone() {
 }
 
 #[test]
+fn hostile_scripts_need_at_most_half_of_the_native_stack() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let spec = env.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let worker = spec.env("RUST_MIN_STACK", "1048576").spawn();
+    let mut redis = connect(&worker);
+    for source in include_str!("../hostile-scripts.txt").lines() {
+        for command in ["EVAL", "EVAL_RO"] {
+            let reply = format!("{:?}", redis.call(&[command, source, "0"]));
+            println!("{source:.70} => {reply:.130}");
+            assert!(
+                !reply.contains("engine failed") && !reply.contains("(new function)"),
+                "{source}: {reply}"
+            );
+        }
+    }
+    assert_eq!(redis.query("SET k 1").unwrap(), Value::ok());
+}
+
+#[test]
 fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
     let (env, dir) = (TestEnv::new(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
     let (master, program) = (env.master(), dir.path().join("catstore"));

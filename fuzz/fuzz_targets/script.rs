@@ -1,0 +1,53 @@
+//! Runs arbitrary text as a script, in the way that a leader does: it is compiled in a child process, loaded into the
+//! virtual machine, and may call commands. Nothing may crash this process or cause an internal error.
+#![no_main]
+
+#[allow(dead_code, unused_imports)]
+#[path = "../../tests/common/doubles/mod.rs"]
+mod doubles;
+
+use catstore::access::Caller;
+use catstore::cluster::slots::SlotTable;
+use catstore::error::ErrorCode;
+use catstore::kv::{self, Command, Keyspace, Request, Script, ScriptCommand, ScriptConfig, Transaction};
+use catstore::replica::{BatchContext, Effort, Evaluator as _, StateMachine as _};
+use catstore::server::resp::parse_script_call;
+use catstore::store::state::{Generations as _, State};
+use libfuzzer_sys::fuzz_target;
+use std::sync::{Arc, LazyLock};
+
+/// An empty keyspace. The effects of scripts are never applied to it.
+static STATE: LazyLock<Arc<dyn State>> = LazyLock::new(|| {
+    let rows = kv::initial_rows(&SlotTable::with_single_owner(0)).unwrap();
+    doubles::SimDisk::new(1, Default::default(), &rows).open().1.live()
+});
+
+fn run(script: Script) {
+    let mut config = kv::Config::default();
+    config.scripts =
+        ScriptConfig { parser: Some(parse_script_call), real_time: true, isolates_compiler: true };
+    config.full.time_us = 100_000;
+    let (mut keyspace, view) = (Keyspace::load(&**STATE, &config).unwrap(), STATE.view().unwrap());
+    let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);
+    let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
+    let context =
+        BatchContext { term: 1, clock: 1, wall_clock: 1, space: Default::default(), elapsed_us: &|| 0 };
+    let response = keyspace.begin_batch(&*view, context).evaluate(&request, Effort::Full).unwrap();
+    if let Err(error) = response.into_reply() {
+        assert_ne!(error.code(), ErrorCode::Internal, "{error}");
+    }
+}
+
+fuzz_target!(
+    init: {
+        if std::env::args().nth(1).as_deref() == Some(kv::COMPILER_SUBCOMMAND) {
+            std::process::exit(kv::run_compiler().is_err().into());
+        }
+        assert_eq!(Script::new(b"return 1").unwrap().compile(None).unwrap(), None, "the compiler must work");
+    },
+    |source: &[u8]| {
+        if let Ok(script) = Script::new(source) {
+            run(script);
+        }
+    }
+);
