@@ -260,9 +260,10 @@ impl Client {
 
     /// Looks up the address of worker `index` in the cached topology.
     fn worker_address(&self, index: u32) -> Result<String> {
-        let address = self.cached_view().worker(index).map(|(_, member)| member.address.clone());
-        address.ok_or_else(|| {
-            Error::new(ErrorCode::NotFound, format!("worker {index} does not exist"))
+        let view = self.cached_view();
+        view.worker(index).map(|(_, member)| member.address.clone()).ok_or_else(|| {
+            let problem = if view.is_removed(index) { "was removed" } else { "does not exist" };
+            Error::new(ErrorCode::NotFound, format!("worker {index} {problem}"))
                 .hint("run `catstore status` to list the workers")
         })
     }

@@ -70,8 +70,8 @@ pub struct WorkerArgs {
     /// Comma-separated master addresses [default: $MASTER, or 127.0.0.1:3000]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
     master: Vec<String>,
-    /// Join the group of this worker as a replica. In an empty cluster, --clone 0 creates worker 0 [default:
-    /// $CLONE]
+    /// Join the group of this worker as a replica, even if that worker has since been removed. In an empty cluster,
+    /// --clone 0 creates worker 0 [default: $CLONE]
     #[arg(long, value_name = "IDX", env = "CATSTORE_CLONE", value_parser = parse_index)]
     clone: Option<Index>,
     /// Replace this lost worker in its group; the new worker gets its own index

@@ -254,13 +254,21 @@ impl Topology {
         ))
     }
 
-    /// Assigns a new worker to the group of worker `source`.
+    /// Assigns a new worker to the group of worker `source`. That worker may have been removed: `--clone 0` stays in
+    /// scripts and unit files for as long as the group exists.
     fn clone_assignment(&self, source: u32) -> Result<GroupAssignment, TopologyReply> {
         if source == 0 && self.workers.is_empty() {
             let note = "there is no worker to clone yet: creating group 0 with this node as worker 0";
             return Ok(GroupAssignment { note: Some(note.into()), ..GroupAssignment::default() });
         }
-        let group = self.require_member_group(source, "clone")?;
+        let group = self.require_worker(source, "clone")?.group;
+        if self.group(group).dissolved {
+            let groups = format_ids(self.active_groups());
+            return reject(format!(
+                "group {group} of worker {source} was dissolved; pass one of the remaining groups to --clone: \
+                 {groups}"
+            ));
+        }
         if self.group(group).draining {
             return reject(format!(
                 "group {group} of worker {source} is draining; clone a worker of another group, or run \

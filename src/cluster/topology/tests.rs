@@ -238,7 +238,7 @@ fn lost_worker_is_replaced_while_the_group_has_a_quorum() {
     let group = view.group(0).unwrap();
     assert_eq!((group.removed.as_slice(), group.incarnation), (&[1][..], 1));
     assert_eq!(group.members.iter().map(|member| member.index).collect::<Vec<_>>(), [0, 2, 3]);
-    // The replaced worker cannot return, be replaced again or be cloned.
+    // The replaced worker cannot return or be replaced again, but its index still names its group.
     assert_rejected(
         register(&mut topology, request("b", 3002, 2), &[]),
         "worker 1 was removed: replaced by worker 3",
@@ -247,7 +247,7 @@ fn lost_worker_is_replaced_while_the_group_has_a_quorum() {
         join(&mut topology, replace("e", 3005, 1), &[0, 2], &majority),
         "members of its group: 0, 2, 3",
     );
-    assert_rejected(register(&mut topology, clone("e", 3005, 1), &[]), "members of its group: 0, 2, 3");
+    assert_eq!(register(&mut topology, clone("e", 3005, 1), &[]), Ok((4, 0, 0, false)));
     // Restarting the replacement with the same arguments is idempotent.
     let again = RegisterRequest { start_count: 2, ..replace("d", 3002, 1) };
     assert_eq!(register(&mut topology, again, &[]), Ok((3, 0, 0, false)));

@@ -114,7 +114,7 @@ fn group_is_drained_and_dissolved() {
     assert!(topology.group(0).dissolved && topology.view().group(0).unwrap().members.is_empty());
     assert_rejected(run_done(&mut topology, drain(0, true)), "group 0 was dissolved");
     assert_rejected(start(&mut topology, 1, 0, set(0, 9)), "group 0 was dissolved");
-    assert_rejected(register(&mut topology, clone("d", 3004, 0), &[]), "worker 0 was removed: drained");
+    assert_rejected(register(&mut topology, clone("d", 3004, 0), &[]), "group 0 of worker 0 was dissolved");
     assert_rejected(register(&mut topology, replace("d", 3004, 0), &[]), "group 0 was dissolved");
     assert_rejected(
         register(&mut topology, request("a", 3001, 2), &[]),
