@@ -119,7 +119,7 @@ pub struct MasterStatusEntry {
     pub dead: bool,
     /// The command that restarts the master, if it is or may be down.
     pub restart_command: Option<String>,
-    /// `open`, `starting`, `joining`, `stalled`, `closed`, `failed` or `unreachable`.
+    /// `open`, `starting`, `stalled`, `closed`, `failed` or `unreachable`.
     pub state: Option<String>,
     /// `leader`, `follower`, `candidate` or `learner`. `None` unless the master is open.
     pub role: Option<String>,

@@ -108,8 +108,7 @@ fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
 pub fn fetch(client: &Client) -> Result<MasterStatus> {
     let addresses = client.cluster()?.masters;
     let replies = client.master_statuses(&addresses);
-    // A master that is still joining has no topology.
-    let known = replies.iter().flatten().filter(|reply| !reply.cluster.is_empty());
+    let known = replies.iter().flatten();
     let is_leader = |reply: &MasterStatus| reply.leader.is_some() && reply.leader == reply.index;
     let Some(mut status) = known.max_by_key(|reply| (is_leader(reply), reply.epoch)).cloned() else {
         let mut errors = replies.into_iter().filter_map(Result::err);
@@ -128,7 +127,7 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
             Some(Ok(reply)) => {
                 master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
                 master.software_version = Some(reply.software_version.clone());
-                if reply.cluster.is_empty() { "joining" } else { reply.state.as_str() }
+                reply.state.as_str()
             }
             Some(Err(error)) => match error.code() {
                 ErrorCode::Closed => "closed",

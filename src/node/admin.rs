@@ -90,6 +90,7 @@ async fn relay(
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
+    node.check_routes()?;
     // The call carries this node's admin token, so it must never go to an address chosen by the client.
     let view = node.current_view();
     let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
@@ -118,7 +119,10 @@ async fn execute(
         AdminRequest::WorkerStatus { index } => worker_status(node, role, index).await,
         AdminRequest::MasterStatus => master_status(node, role).await,
         AdminRequest::Close { index } => close(node, index).await,
-        AdminRequest::Cluster => json(&ClusterDocument { view: node.current_view(), info: node.info() }),
+        AdminRequest::Cluster => {
+            node.check_routes()?;
+            json(&ClusterDocument { view: node.current_view(), info: node.info() })
+        }
         AdminRequest::Health => {
             health::check(node)?;
             json(&serde_json::json!({
@@ -180,6 +184,7 @@ struct WorkerDocument<'a> {
 
 async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Result<AdminResponse> {
     let worker = expect_worker(node, index)?;
+    worker.assignment().ok_or_else(starting_error)?;
     reopen(node, role).await?;
     pretty_json(&WorkerDocument {
         report: worker.report(node),
@@ -191,11 +196,9 @@ async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Resu
 
 async fn master_status(node: &Arc<Node>, role: Role) -> Result<AdminResponse> {
     let master = node.master()?;
+    master.check_started()?;
     reopen(node, role).await?;
-    match master.store.replica() {
-        Err(starting) if starting.code().is_unavailable() => Err(starting),
-        _ => pretty_json(&master.status(node)),
-    }
+    pretty_json(&master.status(node))
 }
 
 /// Reopens a closed store if the caller is an administrator. A store that is starting or has failed is not an
@@ -255,6 +258,7 @@ async fn close(node: &Arc<Node>, index: Option<u32>) -> Result<AdminResponse> {
 
 /// Starts a backup on the leader of `group`, trying its members until `deadline`.
 async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant) -> Result<AdminResponse> {
+    node.check_routes()?;
     if node.view().group(group).is_none_or(|group| group.members.is_empty()) {
         return Err(Error::new(ErrorCode::Moved, format!("group {group} has no known members"))
             .hint("refresh your routes from /cluster"));

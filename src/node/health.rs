@@ -34,6 +34,9 @@ pub fn check(node: &Node) -> Result<()> {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
     node.store().check_health()?;
+    if !node.is_worker() {
+        node.check_routes()?;
+    }
     if let Some(worker) = node.as_worker() {
         let replica = worker.store.replica()?;
         if replica.is_catching_up() || awaits_slots(&replica)? {

@@ -246,12 +246,12 @@ impl router::Host for RoutingState {
     }
 
     fn no_workers(&self) -> Error {
-        let master = match self.as_worker() {
-            Some(worker) => worker.masters.first().map_or("", String::as_str),
-            None => self.address(),
-        };
-        Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet")
-            .hint(format!("start one: catstore worker 3001 --master {master}"))
+        // A cluster with a registered worker always has slots.
+        let NodeRole::Master(master) = &self.role else { return router::no_routes() };
+        master.confirm_no_workers().err().unwrap_or_else(|| {
+            Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet")
+                .hint(format!("start one: catstore worker 3001 --master {}", self.address()))
+        })
     }
 
     fn is_stopping(&self) -> bool {
@@ -400,6 +400,19 @@ impl Node {
         router::Host::view(&*self.state)
     }
 
+    /// Checks that this node knows the topology. Until then, its routes are empty, which says nothing about the
+    /// cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Starting`].
+    pub fn check_routes(&self) -> Result<()> {
+        if let NodeRole::Master(master) = &self.state.role {
+            master.check_started()?;
+        }
+        if self.view().cluster.is_empty() { Err(router::no_routes()) } else { Ok(()) }
+    }
+
     /// Returns the routes with the most recent leaders and voters that this node knows.
     pub fn current_view(&self) -> ClusterView {
         let reported = self.master().ok().map(Master::view).filter(|view| !view.cluster.is_empty());
@@ -484,7 +497,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`Node::check_open`], or with [`ErrorCode::NoWorkers`] on a master.
+    /// Fails under the same conditions as [`Node::check_open`], or with [`ErrorCode::Moved`] on a master.
     pub fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
         self.worker()?.store.replica()
     }
@@ -505,7 +518,8 @@ impl Node {
         }
     }
 
-    /// Returns the error for a cluster in which no group owns slots yet.
+    /// Returns the error for routes in which no group owns slots: [`ErrorCode::NoWorkers`] if that is known to be
+    /// true of the cluster, and a transient error otherwise.
     pub fn no_workers_error(&self) -> Error {
         router::Host::no_workers(&*self.state)
     }
@@ -515,7 +529,8 @@ impl Node {
     }
 
     fn worker(&self) -> Result<&Worker> {
-        self.as_worker().ok_or_else(|| self.no_workers_error())
+        self.as_worker()
+            .ok_or_else(|| Error::new(ErrorCode::Moved, "this node is a master and stores no keys"))
     }
 
     fn master(&self) -> Result<&Master> {

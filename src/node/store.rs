@@ -14,9 +14,18 @@ use std::time::{Duration, Instant};
 /// How long a replica may take to replay its log and become ready.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A replica that lags behind by more than this many milliseconds has lost contact with its leader.
+const MAX_CURRENT_LAG_MS: u64 = 3000;
+
 pub type Handle<M> = Arc<Replica<M>>;
 
 type ConfigFactory<M> = Box<dyn Fn(&DataDir) -> <M as StateMachine>::Config + Send + Sync>;
+
+/// Returns whether `replica` leads a quorum, or has recently caught up with a leader. Knowing a leader is not enough:
+/// a learner never campaigns, so it remembers its last leader indefinitely.
+pub fn has_current_state<M: StateMachine>(replica: &Replica<M>) -> bool {
+    replica.stale_snapshot().is_ok_and(|(_, lag)| lag.is_some_and(|lag| lag <= MAX_CURRENT_LAG_MS))
+}
 
 /// A data directory and, while it is open, its replica.
 pub struct Store<M: StateMachine> {

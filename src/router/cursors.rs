@@ -198,6 +198,7 @@ impl Router {
         if let Some(after) = self.cursors.lock().resume(caller.token_id, cursor, self.now()) {
             return Ok(after);
         }
+        self.check_routes()?;
         let view = self.host.view();
         let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
         let others = workers.chain(&view.masters).filter(|address| *address != self.host.address());

@@ -30,3 +30,9 @@ pub(super) fn unexpected_reply() -> Error {
     Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
         .hint("check that the Catstore-Request-Id was not used for another request")
 }
+
+/// Returns the error for a request that needs a routing table which this node does not have yet.
+pub fn no_routes() -> Error {
+    Error::new(ErrorCode::Starting, "this node has not loaded the routing table yet")
+        .hint("retry in a moment, or use another node")
+}

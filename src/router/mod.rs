@@ -43,7 +43,7 @@ pub use delete_prefix::PrefixDeletion;
 pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
-pub use errors::{NO_QUORUM_HINT, no_leader};
+pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
 pub use pipeline::Pipeline;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use routes::{LocalMember, PeerHints, Routes};
@@ -103,7 +103,8 @@ pub trait Host: Send + Sync + 'static {
     fn request_route_refresh(&self);
     /// Returns whether the routing table is at least as recent as the one that a master had at time `since`.
     fn has_routes_since(&self, since: Instant) -> bool;
-    /// Returns the error for a cluster in which no group owns slots.
+    /// Returns the error for routes in which no group owns slots. It is transient unless the cluster is known to have
+    /// no workers.
     fn no_workers(&self) -> Error;
     /// Returns whether the node is shutting down.
     fn is_stopping(&self) -> bool;
@@ -279,6 +280,11 @@ impl Router {
             }
             peers
         })
+    }
+
+    /// Fails with `Starting` if this node does not know the other nodes yet.
+    fn check_routes(&self) -> Result<()> {
+        if self.host.view().cluster.is_empty() { Err(no_routes()) } else { Ok(()) }
     }
 
     /// Returns the time since the router was created.

@@ -213,7 +213,7 @@ impl Pipeline<'_> {
                         reservation.grow_unchecked(dispatcher.buffered_bytes());
                         self.reservations.push(reservation);
                     }
-                    // The host's error includes a hint on how to start a worker.
+                    // Only the host knows whether an empty routing table means that there are no workers.
                     for error in results.iter_mut().filter_map(|result| result.as_mut().err()) {
                         if error.code() == ErrorCode::NoWorkers {
                             *error = router.host.no_workers();

@@ -1,8 +1,18 @@
 //! `catstore status` reports the same cluster state through every node, and shows how to restart nodes that
 //! are down.
 
-use crate::common::{Fleet, wait_until};
+use crate::common::fleet::try_get;
+use crate::common::redis_client::{self, Redis};
+use crate::common::{ChildGuard, Fleet, TestEnv, free_port, wait_until};
 use serde_json::{Value, json};
+use std::process::Stdio;
+
+fn redis_text(port: u16, command: &str) -> String {
+    match Redis::connect(port).unwrap().query(command).unwrap() {
+        redis_client::Value::Bulk(text) => String::from_utf8(text).unwrap(),
+        reply => panic!("{command}: {reply:?}"),
+    }
+}
 
 /// Returns the indexes of the masters that are reported as the leader.
 fn master_leaders(status: &Value) -> Vec<usize> {
@@ -53,4 +63,21 @@ fn status_reports_failed_nodes_with_restart_commands() {
     }
     assert!(fleet.workers[2].ready_line.starts_with("ready worker 2 at "), "{}", fleet.workers[2].ready_line);
     fleet.wait_for_writes(&fleet.ports());
+}
+
+#[test]
+fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
+    // This master stays in the state that a restarting one passes through, because nobody answers at `--join`.
+    let (env, port) = (TestEnv::new(), free_port());
+    let spec = env.node_spec("master", port, &["--join", &free_port().to_string()]);
+    let _master = ChildGuard(spec.command().stderr(Stdio::null()).spawn().unwrap());
+    let mut redis = wait_until("the master listens", || Redis::connect(port).ok());
+    for command in ["GET a", "BLPOP a 1", "DBSIZE", "SCAN 0", "CLUSTER INFO", "CLUSTER SLOTS", "PUBLISH a b"]
+    {
+        redis.query(command).unwrap().assert_error("LOADING");
+    }
+    assert!(redis_text(port, "INFO persistence").contains("loading:1"));
+    for path in ["/cluster", "/master", "/kv/a", "/kv", "/watch", "/clear/0"] {
+        try_get(port, path).unwrap().assert_problem(503, "starting");
+    }
 }

@@ -11,7 +11,7 @@ pub mod requests;
 pub mod start;
 
 use super::options::shell_quote;
-use super::store::{Lifecycle, Store};
+use super::store::{Lifecycle, Store, has_current_state};
 use super::topology::TopologyMachine;
 use super::{Node, SOFTWARE_VERSION, address};
 use crate::cluster::membership::raft_id;
@@ -26,6 +26,7 @@ use crate::cluster::view::{
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaStats};
+use crate::router::{NO_QUORUM_HINT, no_routes};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -55,8 +56,8 @@ pub struct Master {
     liveness: Mutex<Option<Arc<Liveness>>>,
     /// When this master started to collect heartbeats.
     collecting_since: Mutex<Instant>,
-    /// Whether the startup check for a stale topology has passed.
-    checked_with_workers: AtomicBool,
+    /// Set at the end of startup. Until then, the topology may be empty, stale or only partly replayed.
+    has_started: AtomicBool,
     /// Set when a node claims to have a newer topology, so that the check runs again.
     suspected_stale: AtomicBool,
     index: OnceLock<u32>,
@@ -95,7 +96,7 @@ impl Master {
             heartbeats: Mutex::default(),
             liveness: Mutex::default(),
             collecting_since: Mutex::new(Instant::now()),
-            checked_with_workers: AtomicBool::new(false),
+            has_started: AtomicBool::new(false),
             suspected_stale: AtomicBool::new(false),
             index: OnceLock::new(),
         }
@@ -148,6 +149,29 @@ impl Master {
             ErrorCode::StaleMaster,
             "this master's topology may be stale; checking with the workers",
         ))
+    }
+
+    /// Fails with `Starting` until startup has finished.
+    pub fn check_started(&self) -> Result<()> {
+        if self.has_started.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment"))
+    }
+
+    /// Fails unless the cluster is known to have no workers with slots. A master that is not in contact with a
+    /// quorum may have missed their registration.
+    pub fn confirm_no_workers(&self) -> Result<()> {
+        self.check_started()?;
+        let replica = self.store.replica()?;
+        if !has_current_state(&replica) {
+            let detail = "this master knows of no workers, but cannot confirm that with the other masters";
+            return Err(Error::new(ErrorCode::NoQuorum, detail).hint(NO_QUORUM_HINT));
+        }
+        if !applied_topology(&replica)?.slots.ranges().is_empty() {
+            return Err(no_routes());
+        }
+        Ok(())
     }
 
     fn is_leader(&self) -> bool {

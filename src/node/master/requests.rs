@@ -22,7 +22,6 @@ use crate::node::{Node, address};
 use crate::replica::Leader;
 use crate::store::identity::Role;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a reply from a node's previous address.
@@ -37,12 +36,14 @@ struct LeadingMaster<'a> {
 }
 
 impl<'a> LeadingMaster<'a> {
-    /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader.
+    /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader, and with `Starting` during startup.
     fn new(node: &'a Node, deadline: Instant) -> Result<LeadingMaster<'a>> {
         let master = node.master()?;
         let replica = master.store.replica()?;
         match replica.leader() {
-            Leader::Local => Ok(LeadingMaster { node, master, replica, deadline }),
+            Leader::Local => {
+                master.check_started().map(|()| LeadingMaster { node, master, replica, deadline })
+            }
             Leader::Remote(leader) => {
                 let error = Error::new(
                     ErrorCode::NotLeader,
@@ -143,9 +144,6 @@ fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Resu
     let topology = master.topology();
     if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
         return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
-    }
-    if !master.checked_with_workers.load(Ordering::Relaxed) {
-        return Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment"));
     }
     master.check_not_stale(request.topology_version)?;
     if request.accept_data_loss {

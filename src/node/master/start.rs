@@ -11,6 +11,7 @@ use crate::node::bootstrap::{bootstrap_master, join_master, recover_master};
 use crate::node::endpoints::Identification;
 use crate::node::options::MasterOptions;
 use crate::node::registration::{is_rejection, register_new, register_request};
+use crate::node::store::has_current_state;
 use crate::node::{Node, spawn_thread};
 use crate::store::data_dir::DataDir;
 use crate::store::identity::Role;
@@ -65,11 +66,12 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     master.store.start(dir)?;
     master.refresh(node);
     check_with_workers(node, master)?;
-    master.checked_with_workers.store(true, Ordering::Relaxed);
     let start_count = master.store.start_count.load(Ordering::Relaxed);
     let request = RegisterRequest { start_count, ..register_request(node, run_id, &identity) };
     let mut control = ControlLoop::new(Arc::clone(node), request, options.clone());
     await_registration(node, master, &mut control)?;
+    master.refresh(node);
+    master.has_started.store(true, Ordering::Release);
     spawn_thread("master", move || control.run())?;
     Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
 }
@@ -122,12 +124,13 @@ fn check_cluster(node: &Node, join: &[String], dir: &DataDir) -> Result<()> {
 /// Registers this master before it starts serving requests.
 ///
 /// A single master registers with itself. If there are several, it waits briefly for the leader, so that a stale
-/// copy of a data directory is rejected before it serves requests. A joining master waits until it has the
-/// topology.
+/// copy of a data directory is rejected, and missed changes are applied, before it serves requests. A joining master
+/// waits until it has the current topology.
 fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -> Result<()> {
     let replica = master.store.replica()?;
     let is_joining = applied_topology(&replica)?.epoch == 0;
     let deadline = Instant::now() + if is_joining { JOIN_TIMEOUT } else { LEADER_TIMEOUT };
+    let mut is_registered = false;
     loop {
         if let Some(error) = replica.failure() {
             return Err(error);
@@ -138,12 +141,15 @@ fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -
         master.refresh(node);
         let topology = applied_topology(&replica)?;
         let is_alone = topology.master_indices().count() <= 1 && !is_joining;
-        if topology.epoch > 0 {
+        if topology.epoch > 0 && !is_registered {
             match control.register(master, &replica) {
-                Ok(()) => return Ok(()),
+                Ok(()) => is_registered = true,
                 Err(error) if is_rejection(&error) => return Err(error),
                 Err(error) => log::debug!("registration failed: {error}"),
             }
+        }
+        if is_registered && has_current_state(&replica) {
+            return Ok(());
         }
         if Instant::now() > deadline && !is_alone {
             let timeout = Error::new(

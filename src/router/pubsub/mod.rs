@@ -169,6 +169,9 @@ impl Router {
     /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with
     /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent.
     pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
+        if let Err(error) = self.check_routes() {
+            return vec![Err(error); messages.len()];
+        }
         // Reserve memory for one copy of the messages per peer connection.
         let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
         let mut reservation = None;
@@ -192,6 +195,7 @@ impl Router {
     /// Returns the same errors as [`check_channel`].
     pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
+        self.check_routes()?;
         Ok(self.broadcast_and_sum(channels.len(), Operation::CountSubscribers(channels)).await)
     }
 
@@ -208,6 +212,7 @@ impl Router {
         topic: Topic,
         filter: Option<Blob>,
     ) -> Result<BTreeSet<Blob>> {
+        self.check_routes()?;
         if filter.as_ref().is_some_and(|filter| filter.len() > MAX_FILTER_LEN) {
             let detail = format!("the pattern exceeds {MAX_FILTER_LEN} bytes");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));

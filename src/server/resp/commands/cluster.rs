@@ -4,6 +4,7 @@ use super::{Args, CommandResult, Spec, bulk, fields, session};
 use crate::cluster::slots::{SLOT_COUNT, slot};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::kv::Reply;
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 use std::collections::BTreeSet;
 
@@ -65,6 +66,9 @@ fn cluster_info(view: &ClusterView, down: &BTreeSet<u32>) -> String {
 
 fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let node = &session.node;
+    if args.option(1) != "KEYSLOT" {
+        node.check_routes().map_err(|error| from_error(&error))?;
+    }
     let (view, down) = (&node.current_view(), &node.workers_down());
     let members = shard_members(view, down);
     let last_slot = i64::from(SLOT_COUNT - 1);

@@ -4,6 +4,7 @@ use super::cluster::host_and_port;
 use super::connection::VERSION;
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
+use crate::error::ErrorCode;
 use crate::kv::Reply;
 use crate::kv::glob;
 use crate::kv::wall_clock_ms;
@@ -79,6 +80,7 @@ fn replication_info(node: &Node) -> String {
 /// which is the quorum size of the smallest group minus one for the leader.
 fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
     args.integer(1).and(args.integer(2))?;
+    session.node.check_routes().map_err(|error| from_error(&error))?;
     let view = session.node.current_view();
     let owners = view.groups.iter().filter(|group| view.slots.count(group.group) > 0);
     let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
@@ -205,7 +207,10 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
                 "{used} {peak} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
             )
         }
-        "Persistence" => "loading:0 aof_enabled:1 aof_rewrite_in_progress:0".into(),
+        "Persistence" => {
+            let is_loading = node.check_health().is_err_and(|error| error.code() == ErrorCode::Starting);
+            format!("loading:{} aof_enabled:1 aof_rewrite_in_progress:0", u8::from(is_loading))
+        }
         "Stats" => format!(
             "total_connections_received:{} total_commands_processed:{} evicted_keys:0",
             load(&node.metrics.redis_connections_total),
