@@ -197,6 +197,7 @@ mod tests {
             index,
             address: format!("w{index}:1"),
             voter: true,
+            alive: None,
             vote_eligible: true,
             data: String::new(),
         }

@@ -164,6 +164,7 @@ fn view(cluster: &str, masters: &[&str], workers: &[&str]) -> ClusterView {
             index,
             address: (*address).to_owned(),
             voter: true,
+            alive: None,
             vote_eligible: true,
             data: "/d".into(),
         };

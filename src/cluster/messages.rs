@@ -29,10 +29,11 @@ pub struct WorkerReport {
     pub role: String,
     /// The current Raft term.
     pub term: u64,
-    /// The number of stored keys, including expired keys that have not been deleted yet.
-    pub keys: u64,
-    /// The total size of keys and values, in bytes.
-    pub bytes: u64,
+    /// The number of stored keys, including expired keys that have not been deleted yet. `None` unless the
+    /// worker is open and has a replica.
+    pub keys: Option<u64>,
+    /// The total size of keys and values in bytes, if `keys` is known.
+    pub bytes: Option<u64>,
     /// The group's version counter.
     pub version: u64,
     /// The index of the last applied log entry.
@@ -144,6 +145,18 @@ pub(super) fn reported_leader<'a>(reports: impl IntoIterator<Item = &'a WorkerRe
     if is_leader(latest) { Some(latest.index) } else { latest.leader }
 }
 
+/// Like [`reported_leader`], but only if that leader is alive and does not deny it. Followers keep naming a failed
+/// leader until the next election, and learners do so indefinitely.
+pub(super) fn confirmed_leader<'a>(reports: impl Iterator<Item = &'a WorkerReport> + Clone) -> Option<u32> {
+    let leader = reported_leader(reports.clone())?;
+    let own = reports.clone().find(|report| report.index == leader)?;
+    // A closed or stalled member has no such role.
+    let may_be_elected = ["follower", "candidate"].contains(&own.role.as_str());
+    let was_just_elected =
+        reports.into_iter().any(|other| other.leader == Some(leader) && other.term > own.term);
+    (own.role == "leader" || may_be_elected && was_just_elected).then_some(leader)
+}
+
 /// Progress of a snapshot transfer to a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotProgress {
@@ -244,7 +257,7 @@ pub struct HeartbeatRequest {
     /// Whether the reply may carry a [`TopologyDelta`] instead of the whole topology.
     #[serde(default)]
     pub accepts_delta: bool,
-    /// The [`HeartbeatReply::liveness_tag`] that identifies the worker's cached lists of leaders and down workers.
+    /// The [`HeartbeatReply::liveness_tag`] that identifies the worker's cached lists of leaders and live workers.
     #[serde(default)]
     pub liveness_tag: Option<u64>,
 }
@@ -252,7 +265,7 @@ pub struct HeartbeatRequest {
 /// A master's reply to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// Identifies the contents of `leaders`, `voters` and `down`. If it equals the tag in the request, these fields
+    /// Identifies the contents of `leaders`, `voters` and `alive`. If it equals the tag in the request, these fields
     /// are left empty.
     #[serde(default)]
     pub liveness_tag: Option<u64>,
@@ -268,9 +281,9 @@ pub struct HeartbeatReply {
     /// The workers that are known to be voters in their groups.
     #[serde(default)]
     pub voters: BTreeSet<u32>,
-    /// The workers that have not sent this master a heartbeat recently.
+    /// Whether each worker is running. Workers about which this master cannot tell are omitted.
     #[serde(default)]
-    pub down: BTreeSet<u32>,
+    pub alive: BTreeMap<u32, bool>,
     /// Set if the worker was permanently removed. The worker reports this reason and exits.
     pub rejection: Option<String>,
     /// Whether this master is the leader. `must_register` and `rejection` are authoritative only if it is.

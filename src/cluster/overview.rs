@@ -1,6 +1,6 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
-use super::messages::{latest_config_report, reported_leader};
+use super::messages::{confirmed_leader, latest_config_report};
 use super::slot_migration::MigrationStatus;
 use super::slots::SlotTable;
 use super::topology::NodeEntry;
@@ -15,8 +15,9 @@ pub struct WorkerStatus {
     /// The worker's entry in the topology.
     #[serde(flatten)]
     pub entry: NodeEntry,
-    /// Whether a heartbeat arrived within the last 3 seconds.
-    pub alive: bool,
+    /// Whether a heartbeat arrived within the last 3 seconds. `None` if none did, but the master has just started
+    /// or may be cut off.
+    pub alive: Option<bool>,
     /// Milliseconds since the last heartbeat, or `None` if none has arrived since this master started.
     pub heartbeat_age_ms: Option<u64>,
     /// The report from the last heartbeat.
@@ -34,7 +35,7 @@ pub struct GroupStatus {
     pub members: Vec<u32>,
     /// The number of slots that the group owns.
     pub slots: u16,
-    /// The number of keys, as reported by the leader or else by the most up-to-date member.
+    /// The number of keys, as reported by the leader or else by the most up-to-date member that is alive.
     pub keys: Option<u64>,
     /// The total size of keys and values in bytes, from the same report as `keys`.
     pub bytes: Option<u64>,
@@ -128,8 +129,13 @@ pub struct MasterStatusEntry {
 }
 
 impl WorkerStatus {
+    /// Returns the report from the last heartbeat, if that is recent.
+    pub fn live_report(&self) -> Option<&WorkerReport> {
+        self.report.as_ref().filter(|_| self.alive == Some(true))
+    }
+
     fn has_live_replica(&self) -> bool {
-        self.alive && self.report.as_ref().is_some_and(WorkerReport::has_replica)
+        self.live_report().is_some_and(WorkerReport::has_replica)
     }
 
     /// Returns the term and index of the last log entry, as of the last heartbeat.
@@ -140,7 +146,8 @@ impl WorkerStatus {
     /// Describes why the worker has no live replica, such as `worker 1 is down`.
     fn describe_problem(&self) -> String {
         let problem = match self.report.as_ref().map(|report| report.state.as_str()) {
-            _ if !self.alive => "is down",
+            _ if self.alive == Some(false) => "is down",
+            _ if self.live_report().is_none() => "has not reported",
             Some("open") => "is receiving a snapshot",
             Some("closed") => "is closed",
             Some("stalled") => "is stalled; check its disk",
@@ -157,28 +164,24 @@ impl GroupStatus {
         let members: Vec<&WorkerStatus> =
             group.members.iter().filter_map(|member| find(member.index)).collect();
         let reports = |live_only: bool| {
-            let members = members.iter().filter(move |member| member.alive || !live_only);
+            let members = members.iter().filter(move |member| member.alive == Some(true) || !live_only);
             let reports = members.filter_map(|member| member.report.as_ref());
             reports.filter(|report| report.belongs_to(group.group, group.incarnation))
         };
-        // Followers keep reporting a stalled leader until a new one is elected, and learners keep reporting it
-        // indefinitely.
-        let is_stalled =
-            |index| reports(true).any(|report| report.index == index && report.state == "stalled");
-        let leader = reported_leader(reports(true))
-            .filter(|index| group.member(*index).is_some() && !is_stalled(*index));
+        let leader = confirmed_leader(reports(true));
         let latest = latest_config_report(reports(false));
         let voters = match (latest, members.as_slice()) {
             (Some(report), _) => sorted(&report.voters),
             (None, [only]) => vec![only.index],
             (None, _) => Vec::new(),
         };
-        let size_report = reports(false).max_by_key(|report| (Some(report.index) == leader, report.applied));
+        let with_size = reports(true).filter(|report| report.keys.is_some());
+        let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
         GroupStatus {
             group: group.group,
             slots,
-            keys: size_report.map(|report| report.keys),
-            bytes: size_report.map(|report| report.bytes),
+            keys: size_report.and_then(|report| report.keys),
+            bytes: size_report.and_then(|report| report.bytes),
             leader,
             learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
             incarnation: group.incarnation,
@@ -186,7 +189,7 @@ impl GroupStatus {
                 0 => "no slots assigned".to_owned(),
                 _ => {
                     let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
-                    describe_fault_tolerance(group.group, &members, &voters, is_joint)
+                    describe_fault_tolerance(group.group, &members, &voters, is_joint, leader.is_some())
                 }
             },
             voters,
@@ -207,7 +210,13 @@ fn sorted(indices: &[u32]) -> Vec<u32> {
 /// Describes the failures that `group` can survive and any problems with its members.
 ///
 /// `members` excludes removed workers. `voters` is empty if the configuration is unknown.
-fn describe_fault_tolerance(group: u32, members: &[&WorkerStatus], voters: &[u32], is_joint: bool) -> String {
+fn describe_fault_tolerance(
+    group: u32,
+    members: &[&WorkerStatus],
+    voters: &[u32],
+    is_joint: bool,
+    has_leader: bool,
+) -> String {
     let is_live =
         |index: &&u32| members.iter().any(|member| member.index == **index && member.has_live_replica());
     let live_voters = voters.iter().filter(is_live).count();
@@ -218,8 +227,14 @@ fn describe_fault_tolerance(group: u32, members: &[&WorkerStatus], voters: &[u32
     let problems = unhealthy.map(|member| member.describe_problem()).collect::<Vec<_>>().join(", ");
 
     let summary = match (spare_voters, voters, candidate) {
-        _ if is_joint => "membership change in progress; a failure may make the group unavailable".to_owned(),
-        (None, [], _) => "unknown: voters not reported yet".to_owned(),
+        _ if members.iter().any(|member| member.alive.is_none()) => "unknown".to_owned(),
+        (Some(_), _, _) if !has_leader => "unavailable: no leader".to_owned(),
+        (Some(_), _, _) if is_joint => {
+            "membership change in progress; a failure may make the group unavailable".to_owned()
+        }
+        (None, [], _) if members.iter().any(|member| member.has_live_replica()) => {
+            "unknown: voters not reported yet".to_owned()
+        }
         (None, _, Some(candidate)) => {
             format!("unavailable: no quorum; restart the other members or run `catstore promote {candidate}`")
         }
@@ -264,7 +279,7 @@ mod tests {
     use super::*;
     use crate::cluster::view::{MemberView, SnapshotProgress};
 
-    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `new`, `copying` or a
+    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying` or a
     /// worker state such as `closed`.
     fn member(index: u32, condition: &str, last_index: u64) -> WorkerStatus {
         let state = if ["copying", "new", "down", "up"].contains(&condition) { "open" } else { condition };
@@ -281,7 +296,7 @@ mod tests {
         WorkerStatus {
             index,
             entry: NodeEntry::default(),
-            alive: condition != "down",
+            alive: (condition != "silent").then_some(condition != "down"),
             heartbeat_age_ms: Some(1),
             report: Some(report),
             restart_command: (condition == "down").then(|| format!("restart {index}")),
@@ -311,6 +326,7 @@ mod tests {
                 "unavailable: no quorum; restart the other members or run `catstore promote 1` \
                  (worker 0 is down)",
             ),
+            (&["up", "silent", "up"], &[0, 1, 2], "unknown (worker 1 has not reported)"),
             (&["up", "up", "up"], &[], "unknown: voters not reported yet"),
             (&["up", "up", "up"], &[0, 1, 2], "tolerates 1 failure among 3 voters"),
             (&["up"; 5], &[0, 1, 2, 3, 4], "tolerates 2 failures among 5 voters"),
@@ -339,7 +355,11 @@ mod tests {
                 .map(|(index, condition)| member(index, condition, 10 + u64::from(index)))
                 .collect();
             let members: Vec<&WorkerStatus> = members.iter().collect();
-            assert_eq!(describe_fault_tolerance(0, &members, voters, false), *expected, "{conditions:?}");
+            assert_eq!(
+                describe_fault_tolerance(0, &members, voters, false, true),
+                *expected,
+                "{conditions:?}"
+            );
         }
     }
 
@@ -350,7 +370,7 @@ mod tests {
             if let Some(report) = &mut workers[index].report {
                 (report.role, report.term, report.applied, report.leader) =
                     (role.into(), term, applied, leader);
-                (report.voters, report.learners, report.keys) = (voters.to_vec(), vec![3], applied);
+                (report.voters, report.learners, report.keys) = (voters.to_vec(), vec![3], Some(applied));
             }
         };
         set_report(0, "leader", 4, 5, Some(0), &[0]);
@@ -363,6 +383,7 @@ mod tests {
             index,
             address: String::new(),
             voter: false,
+            alive: None,
             vote_eligible: true,
             data: String::new(),
         };
@@ -376,11 +397,12 @@ mod tests {
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
         // After the leader fails, a follower still reports it as the leader, and the last configuration that the
         // failed leader reported is still the most recent one.
-        workers[1].alive = false;
-        assert_eq!(GroupStatus::new(&group, 16384, &workers).leader, Some(1));
-        workers[2].report.as_mut().unwrap().leader = None;
+        workers[1].alive = Some(false);
         let status = GroupStatus::new(&group, 16384, &workers);
-        assert_eq!((status.leader, status.voters.len(), status.keys), (Some(0), 3, Some(5)));
+        assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
+        assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
+        workers.iter_mut().for_each(|worker| worker.alive = Some(false));
+        assert_eq!(GroupStatus::new(&group, 16384, &workers).keys, None);
     }
 
     #[test]

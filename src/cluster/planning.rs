@@ -378,7 +378,7 @@ pub fn plan(
         let owned = topology.slots.count(*from).max(slots.count());
         let fraction = f64::from(slots.count()) / f64::from(owned);
         [*keys, *bytes] = report
-            .map_or([0; 2], |report| [report.keys, report.bytes])
+            .map_or([0; 2], |report| [report.keys, report.bytes].map(Option::unwrap_or_default))
             .map(|total| (total as f64 * fraction) as u64);
     }
     plan.running = active_migrations(topology, reports);

@@ -61,7 +61,8 @@ pub struct ClusterView {
 pub struct GroupView {
     /// The group ID, which is the index of the worker that created the group.
     pub group: u32,
-    /// The index of the last known leader.
+    /// The index of the leader. `GET /cluster` reports only a leader of which the node has recent news. In cached
+    /// routes, this is the last known one.
     pub leader: Option<u32>,
     /// The members, sorted by index.
     pub members: Vec<MemberView>,
@@ -87,6 +88,9 @@ pub struct MemberView {
     pub address: String,
     /// Whether the member is known to be a voter. False for learners and when the role is unknown.
     pub voter: bool,
+    /// Whether the worker is running, or `None` if the node that supplied the view does not know.
+    #[serde(default)]
+    pub alive: Option<bool>,
     /// False if the member has been down for longer than `--dead-after`.
     pub vote_eligible: bool,
     /// The path of the worker's data directory on its host.
@@ -144,22 +148,20 @@ impl ClusterView {
         })
     }
 
-    /// Updates leaders and voters, which the topology does not record, from the reports of live workers.
-    /// Anything that the reports do not cover is left unchanged.
+    /// Updates leaders and voters, which the topology does not record, from the reports of live workers. A group
+    /// without reports has no known leader, and keeps its voters.
     pub fn apply_reports(&mut self, reports: &[&WorkerReport]) {
         let mut by_group: BTreeMap<u32, Vec<&WorkerReport>> = BTreeMap::new();
         for report in reports {
             by_group.entry(report.group).or_default().push(report);
         }
         for group in &mut self.groups {
-            let Some(reports) = by_group.get_mut(&group.group) else { continue };
+            let reports = by_group.entry(group.group).or_default();
             reports.retain(|report| {
                 report.belongs_to(group.group, group.incarnation) && group.member(report.index).is_some()
             });
             let member_reports = || reports.iter().copied();
-            if let Some(leader) = reported_leader(member_reports()) {
-                group.set_leader(leader);
-            }
+            group.leader = confirmed_leader(member_reports());
             if let Some(latest) = latest_config_report(member_reports()) {
                 for member in &mut group.members {
                     member.voter = latest.voters.contains(&member.index);
@@ -224,6 +226,7 @@ mod tests {
             index: *index,
             address: format!("w{index}:1"),
             voter: false,
+            alive: None,
             vote_eligible: true,
             data: String::new(),
         };
@@ -251,16 +254,20 @@ mod tests {
         assert!(view.groups[0].members.iter().all(|member| !member.voter));
         assert_eq!(view.leaders(), BTreeMap::new());
         assert_eq!(view.groups[1], before.groups[1]);
-        view.apply_reports(&[&report(0, 0, "leader", 4), &report(2, 0, "follower", 5)]);
+        view.apply_reports(&[
+            &report(0, 0, "leader", 4),
+            &report(1, 0, "follower", 4),
+            &report(2, 0, "follower", 5),
+        ]);
         assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "the higher term wins");
         let voters: Vec<bool> = view.groups[0].members.iter().map(|member| member.voter).collect();
         assert_eq!(voters, [true, true, false]);
         assert_eq!(view.groups[0].preferred_member().unwrap().index, 1);
-        view.apply_reports(&[]);
-        assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "missing reports keep the last known leader");
         assert!(!view.set_leaders(&BTreeMap::from([(0, 1), (3, 9), (7, 7)])));
         assert!(view.set_leaders(&BTreeMap::from([(0, 2), (3, 4)])));
         assert_eq!(view.leaders(), BTreeMap::from([(0, 2), (3, 4)]));
+        view.apply_reports(&[&report(2, 0, "learner", 5)]);
+        assert_eq!(view.leaders(), BTreeMap::new(), "the leaders themselves are silent");
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub struct Args {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
-    /// Exit with status 3 if a group that owns slots is unavailable, or if there are no workers
+    /// Exit with status 3 unless every group that owns slots is known to be available, or if there are no workers
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]
@@ -65,10 +65,10 @@ impl Args {
     }
 }
 
-/// Returns whether a worker may appear to be down only because the master has just started.
+/// Returns whether the state of a worker is unknown only because the master has just started.
 fn awaits_heartbeats(status: &MasterStatus) -> bool {
     let has_not_reported =
-        |worker: &WorkerStatus| worker.entry.removal_reason.is_none() && worker.report.is_none();
+        |worker: &WorkerStatus| worker.entry.removal_reason.is_none() && worker.live_report().is_none();
     status.warming_up && status.workers.iter().any(has_not_reported)
 }
 
@@ -76,12 +76,19 @@ fn awaits_heartbeats(status: &MasterStatus) -> bool {
 fn check_availability(status: &MasterStatus) -> Result<()> {
     let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.slots > 0).collect();
     if owners.is_empty() {
-        return Err(Error::new(ErrorCode::NoWorkers, "the cluster has no workers"));
+        return Err(match status.leader {
+            Some(_) => Error::new(ErrorCode::NoWorkers, "the cluster has no workers"),
+            None => Error::new(ErrorCode::NoQuorum, "no workers are known, and the masters have no leader"),
+        });
     }
     let unavailable = owners.iter().filter(|group| !is_available(status, group));
     let unavailable: Vec<String> = unavailable.map(|group| group.group.to_string()).collect();
     let detail = match unavailable.as_slice() {
         [] => return Ok(()),
+        _ if status.workers.iter().any(|worker| worker.alive.is_none()) => {
+            "the state of the workers is unknown, because the master has just started or is cut off"
+                .to_owned()
+        }
         [group] => format!("group {group} is unavailable"),
         groups => format!("groups {} are unavailable", groups.join(", ")),
     };
@@ -91,8 +98,8 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
 /// Returns true if the group's leader and a quorum of its voters are serving, according to their heartbeats.
 fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
     let serving = |index: u32| {
-        let worker = status.workers.iter().find(|worker| worker.index == index && worker.alive)?;
-        worker.report.as_ref().filter(|report| report.state == "open" && report.has_replica())
+        let worker = status.workers.iter().find(|worker| worker.index == index)?;
+        worker.live_report().filter(|report| report.has_replica())
     };
     let has_quorum =
         |voters: &[u32]| voters.iter().filter_map(|index| serving(*index)).count() > voters.len() / 2;
@@ -110,11 +117,16 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
     let replies = client.master_statuses(&addresses);
     let known = replies.iter().flatten();
     let is_leader = |reply: &MasterStatus| reply.leader.is_some() && reply.leader == reply.index;
-    let Some(mut status) = known.max_by_key(|reply| (is_leader(reply), reply.epoch)).cloned() else {
+    let live_workers =
+        |reply: &MasterStatus| reply.workers.iter().filter_map(WorkerStatus::live_report).count();
+    let Some(mut status) =
+        known.max_by_key(|reply| (is_leader(reply), reply.epoch, live_workers(reply))).cloned()
+    else {
         let mut errors = replies.into_iter().filter_map(Result::err);
         return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).unwrap_or_else(|| {
             let detail = format!(
-                "no master is reachable at {}; workers continue to serve reads and writes",
+                "no master is reachable at {}, so the state of the workers is unknown; reads and writes do not \
+                 need a master",
                 addresses.join(", ")
             );
             Error::new(ErrorCode::Unreachable, detail)
@@ -138,8 +150,12 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
             None => "unreachable",
         };
         master.state = Some(state.to_owned());
+        master.alive = Some(state != "unreachable");
         master.restart_command.take_if(|_| state != "unreachable");
+        // A follower names a failed leader until the next election.
+        master.leader &= state == "open";
     }
+    status.leader.take_if(|_| !status.masters.iter().any(|master| master.leader));
     Ok(status)
 }
 
@@ -148,6 +164,9 @@ pub fn render(status: &MasterStatus) -> String {
     let mut out = format!("cluster {} epoch {}\n\n{}\n", status.cluster, status.epoch, masters(status));
     let (workers, removed): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
         status.workers.iter().partition(|worker| worker.entry.removal_reason.is_none());
+    if workers.is_empty() && status.leader.is_none() {
+        return out + "no workers are known, but the topology may be out of date\n";
+    }
     if workers.is_empty() {
         return out + "no workers yet: start one with `catstore worker 3001`\n";
     }
@@ -209,7 +228,8 @@ fn masters(status: &MasterStatus) -> String {
     let up =
         masters.iter().filter(|master| voters.contains(&master.index) && has_state(master, "open")).count();
     if !masters.iter().any(|master| master.leader) {
-        out += "the masters have no leader: reads and writes continue, but the topology cannot change\n";
+        out +=
+            "the masters have no leader: the topology cannot change, but reads and writes do not need one\n";
     } else if masters.len() > 1 {
         let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
         out += &format!("the {} masters tolerate {tolerated}\n", masters.len());
@@ -220,15 +240,16 @@ fn masters(status: &MasterStatus) -> String {
 fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
     let report = worker.report.as_ref();
-    let live_report = report.filter(|_| worker.alive);
-    // A closed worker does not report its keys.
-    let open_report = report.filter(|report| report.state == "open");
-    let state = match report {
-        _ if !worker.alive => "down",
-        Some(report) => &report.state,
+    let live_report = worker.live_report();
+    let state = match (worker.alive, report) {
+        (None, _) => "unknown",
+        (Some(false), _) => "down",
+        (Some(true), Some(report)) => &report.state,
         // The worker is reachable but not serving, so it sent no report.
-        None => "not open",
+        (Some(true), None) => "not open",
     };
+    let keys = or_dash(live_report.and_then(|report| report.keys));
+    let size = or_dash(live_report.and_then(|report| report.bytes).map(text::format_bytes));
     // A failed leader's last heartbeat may make it appear alive for a short time after its successor is elected.
     let leader = status.groups.iter().find(|other| other.group == *group).and_then(|group| group.leader);
     let is_deposed =
@@ -236,10 +257,6 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let live_report = live_report.filter(|report| !is_deposed(report));
     let (role, lag) =
         (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
-    let (keys, size) = (
-        or_dash(open_report.map(|report| report.keys)),
-        or_dash(open_report.map(|report| text::format_bytes(report.bytes))),
-    );
     let software_version = or_dash(report.map(|report| &report.software_version));
     format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software_version}")
 }
@@ -268,7 +285,7 @@ fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
 fn worker_notes(worker: &WorkerStatus) -> String {
     let WorkerStatus { index, entry: NodeEntry { data, .. }, .. } = worker;
     let mut text = String::new();
-    if !worker.alive {
+    if worker.alive == Some(false) {
         let seen = worker
             .heartbeat_age_ms
             .map(|ms| format!("was last seen {} ago", text::format_seconds(ms / 1000)));
@@ -277,7 +294,7 @@ fn worker_notes(worker: &WorkerStatus) -> String {
         text.extend(
             worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
         );
-    } else if let Some(report) = &worker.report {
+    } else if let Some(report) = worker.live_report() {
         let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
             .map(|count| text::pluralize(count, "corrupt value"));
         if report.repaired_values > 0 {
@@ -311,8 +328,8 @@ mod tests {
             index,
             state: "open".into(),
             role: role.into(),
-            keys: 12,
-            bytes: 2048,
+            keys: Some(12),
+            bytes: Some(2048),
             last_index: 20,
             applied: 20 - u64::from(index),
             voters: vec![0, 1],
@@ -326,7 +343,7 @@ mod tests {
                 data: format!("/data/{index}"),
                 ..NodeEntry::default()
             },
-            alive,
+            alive: Some(alive),
             heartbeat_age_ms: Some(5000),
             report: Some(report),
             restart_command: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
@@ -368,6 +385,7 @@ mod tests {
             address: "127.0.0.1:3000".into(),
             epoch: 3,
             masters: vec![master(0, "leader")],
+            leader: Some(0),
             voters: vec![0],
             workers: vec![
                 worker(0, "leader", true),
@@ -388,7 +406,7 @@ mod tests {
         status.groups[0].leader = Some(2);
         assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "the leader is down");
         status.groups[0].leader = Some(0);
-        status.workers[1].alive = false;
+        status.workers[1].alive = Some(false);
         assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "only the leader is up");
         status.groups.clear();
         assert_eq!(code(&status), Err(ErrorCode::NoWorkers));
@@ -425,7 +443,7 @@ mod tests {
              WORKER  GROUP  ADDRESS         STATE  ROLE      LAG  KEYS      SIZE  VERSION\n\
              \x20    0      0  127.0.0.1:3001  open   leader      -    12  2.00 KiB  0.1.0\n\
              \x20    1      0  127.0.0.1:3002  open   follower    1    12  2.00 KiB  0.1.0\n\
-             \x20    2      0  127.0.0.1:3003  down   -           -    12  2.00 KiB  0.1.0\n\
+             \x20    2      0  127.0.0.1:3003  down   -           -     -         -  0.1.0\n\
              worker 2 was last seen 5 seconds ago; data directory: /data/2\n\
              \x20 restart it: catstore worker 3003\n\
              removed: worker 3 (replaced by worker 2)\n\
@@ -462,7 +480,7 @@ mod tests {
         status.masters[2].state = Some("closed".into());
         assert!(render(&status).contains("master 2 is closed: catstore open --master 127.0.0.1:3020\n"));
         status.masters[0].leader = false;
-        assert!(render(&status).contains("\nthe masters have no leader: reads and writes continue"));
+        assert!(render(&status).contains("\nthe masters have no leader: the topology cannot change"));
         status.workers.clear();
         assert!(render(&status).contains("no workers yet"));
     }

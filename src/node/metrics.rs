@@ -201,14 +201,6 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
     ];
     let is_leader = u64::from(replica.role == "leader");
     let gauges = [
-        ("catstore_keys", "Keys stored in this replica.", stats.keys),
-        ("catstore_data_size_bytes", "Total size of the stored keys and values.", stats.bytes),
-        (
-            "catstore_unreferenced_chunk_bytes",
-            "Size of incomplete uploads and of replaced chunks that await removal.",
-            stats.unreferenced_bytes,
-        ),
-        ("catstore_data_version", "Version assigned to the group's most recent write.", stats.version),
         (
             "catstore_unrecoverable_values",
             "Corrupt values that could not be repaired.",
@@ -223,6 +215,14 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
     ];
     counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
     gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+    if stats.has_replica {
+        gauge(encoder, "catstore_keys", "Keys stored in this replica.", stats.keys)?;
+        gauge(encoder, "catstore_data_size_bytes", "Total size of the stored keys and values.", stats.bytes)?;
+        let help = "Size of incomplete uploads and of replaced chunks that await removal.";
+        gauge(encoder, "catstore_unreferenced_chunk_bytes", help, stats.unreferenced_bytes)?;
+        let help = "Version assigned to the group's most recent write.";
+        gauge(encoder, "catstore_data_version", help, stats.version)?;
+    }
 
     let help = "Raft role of this node, given by the role label. Always 1.";
     let mut role = encoder.encode_descriptor("catstore_raft_role", help, None, MetricType::Gauge)?;
@@ -304,7 +304,7 @@ mod tests {
         let raft = ReplicaStats { role: "leader", voters: vec![0, 1], syncs: 7, ..ReplicaStats::default() };
         let snapshot = Snapshot {
             replication_lag: Some(Duration::from_millis(250)),
-            replica: Some(NodeStats { raft, ..NodeStats::default() }),
+            replica: Some(NodeStats { raft, has_replica: true, ..NodeStats::default() }),
             ..Snapshot::default()
         };
         let text = snapshot.into_text().unwrap();

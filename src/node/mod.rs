@@ -57,7 +57,7 @@ use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{Sender, channel};
@@ -165,12 +165,14 @@ pub struct NodeInfo {
     pub instance_id: u64,
 }
 
-/// Statistics of a node's replica. The key statistics are 0 on a master, and all are 0 unless the store is
-/// open.
+/// Statistics of a node's replica. All are 0 unless the store is open.
 #[derive(Debug, Clone, Default)]
 pub struct NodeStats {
     /// The Raft status.
     pub raft: ReplicaStats,
+    /// Whether the statistics below are known. They are not on a master, or on a worker that is not open or has no
+    /// replica yet.
+    pub has_replica: bool,
     /// The number of stored keys.
     pub keys: u64,
     /// The total size of keys and values, in bytes.
@@ -292,10 +294,6 @@ pub struct Node {
     draining_connections: AtomicU64,
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
-    /// The voters of all groups, as last reported to this worker by a master.
-    reported_voters: Mutex<BTreeSet<u32>>,
-    /// The workers without a recent heartbeat, as last reported to this worker by a master.
-    reported_down: Mutex<BTreeSet<u32>>,
     events: Sender<Event>,
 }
 
@@ -345,8 +343,6 @@ impl Node {
             peers,
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
-            reported_voters: Mutex::default(),
-            reported_down: Mutex::default(),
             events,
         })
     }
@@ -413,35 +409,12 @@ impl Node {
         if self.view().cluster.is_empty() { Err(router::no_routes()) } else { Ok(()) }
     }
 
-    /// Returns the routes with the most recent leaders and voters that this node knows.
+    /// Returns the routes with the last known voters, and with the leaders and live workers of which this node has
+    /// recent news.
     pub fn current_view(&self) -> ClusterView {
-        let reported = self.master().ok().map(Master::view).filter(|view| !view.cluster.is_empty());
-        let mut view = reported.unwrap_or_else(|| ClusterView::clone(&self.view()));
-        if self.is_worker() {
-            let voters = self.reported_voters.lock();
-            for member in view.groups.iter_mut().flat_map(|group| &mut group.members) {
-                member.voter = voters.contains(&member.index);
-            }
-        }
-        if let Ok(replica) = self.replica()
-            && let Some(group) = view.groups.iter_mut().find(|group| self.group() == Some(group.group))
-        {
-            let stats = replica.stats();
-            if let Some(leader) = stats.leader {
-                group.set_leader(leader);
-            }
-            for member in group.members.iter_mut().filter(|_| !stats.voters.is_empty()) {
-                member.voter = stats.voters.contains(&member.index);
-            }
-        }
-        view
-    }
-
-    /// Returns the workers from which the masters have no recent heartbeat, as far as this node knows.
-    pub fn workers_down(&self) -> BTreeSet<u32> {
         match &self.state.role {
-            NodeRole::Master(master) => master.workers_down(),
-            NodeRole::Worker(_) => self.reported_down.lock().clone(),
+            NodeRole::Master(master) => master.view(),
+            NodeRole::Worker(worker) => worker.view(self),
         }
     }
 
@@ -509,8 +482,11 @@ impl Node {
             return NodeStats { raft, ..NodeStats::default() };
         };
         let counters = &snapshot.published.counters;
+        // A worker that waits for its first snapshot has no Raft configuration.
+        let has_replica = !raft.voters.is_empty();
         NodeStats {
             raft,
+            has_replica,
             keys: counters.keys,
             bytes: counters.bytes,
             unreferenced_bytes: counters.unreferenced_bytes,

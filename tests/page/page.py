@@ -280,6 +280,20 @@ def test_web_ui(cluster, browser):
     background_color = page.evaluate("getComputedStyle(document.body).backgroundColor")
     assert brightness(text_color) > brightness(background_color) + 300, (text_color, background_color)
     assert not external_requests and not errors, (external_requests, errors)
+
+    # Without the master and the other group, a surviving worker does not pass off old news as the current state.
+    status = cluster.status()
+    survivor = next(worker for worker in status["workers"] if worker["group"] == 0 and worker["alive"])
+    ports = [worker["address"].rsplit(":")[-1] for worker in status["workers"] if worker["group"] == 1]
+    for node in cluster.nodes:
+        if node.args[2] in [str(cluster.master), *ports]:
+            node.kill()
+    page.get_by_text("The state of the cluster is unknown").wait_for()
+    page.goto(f"http://{survivor['address']}")
+    page.get_by_text("workers in an unknown state, no master is reachable").wait_for()
+    assert "number of keys unknown" in page.inner_text("#summary") and page.locator("#summary .ok").count() == 0
+    assert page.locator("article", has_text="Group 1").locator("li.leader").count() == 0
+    assert not errors, errors
     context.close()
 
 

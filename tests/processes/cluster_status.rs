@@ -3,7 +3,7 @@
 
 use crate::common::fleet::try_get;
 use crate::common::redis_client::{self, Redis};
-use crate::common::{ChildGuard, Fleet, TestEnv, free_port, wait_until};
+use crate::common::{ChildGuard, Cluster, Fleet, TestEnv, free_port, slot_counts, wait_until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 
@@ -80,4 +80,37 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
     for path in ["/cluster", "/master", "/kv/a", "/kv", "/watch", "/clear/0"] {
         try_get(port, path).unwrap().assert_problem(503, "starting");
     }
+}
+
+#[test]
+fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
+    let Cluster { master, worker, env } = &mut Cluster::start();
+    let mut other = env.worker(master);
+    env.run_at(master, &["rebalance"]).assert_exit(0);
+    wait_until("the slots have moved", || {
+        (slot_counts(worker.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    let state_is = |port, state| redis_text(port, "CLUSTER INFO").contains(&format!("cluster_state:{state}"));
+    wait_until("the cluster is healthy", || state_is(worker.port, "ok").then_some(()));
+    assert!(!master.get("/metrics").text().contains("catstore_keys"), "a master stores no keys");
+
+    master.kill();
+    other.kill();
+    wait_until("the master's last report has expired", || state_is(worker.port, "unknown").then_some(()));
+    let view = worker.get("/cluster").json();
+    let state = |group: &Value| [group["leader"].clone(), group["members"][0]["alive"].clone()];
+    assert_eq!(state(&view["groups"][0]), [json!(0), json!(true)], "{view}");
+    assert_eq!(state(&view["groups"][1]), [Value::Null, Value::Null], "{view}");
+
+    // The restarted master calls the silent worker down only once it has had time to report.
+    master.restart();
+    let status = wait_until("the worker is reported down", || {
+        let status = master.get("/master").json();
+        let (group, alive) = (&status["groups"][1], &status["workers"][1]["alive"]);
+        assert!(group["leader"].is_null() && group["keys"].is_null() && alive != true, "{status}");
+        (status["warming_up"] == false || alive == false).then_some(status)
+    });
+    assert_eq!(status["workers"][1]["alive"], false, "{status}");
+    assert!(master.get("/cluster").json()["groups"][1]["leader"].is_null());
+    wait_until("the worker learns of the failure", || state_is(worker.port, "fail").then_some(()));
 }

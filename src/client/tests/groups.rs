@@ -24,6 +24,7 @@ fn start_group(mut handlers: [Handler; 3]) -> [MockNode; 3] {
             index,
             address: address.clone(),
             voter: true,
+            alive: None,
             vote_eligible: true,
             data: "/d".into(),
         };

@@ -201,6 +201,7 @@ fn desired_membership_follows_the_view_and_topology() {
         index,
         address: String::new(),
         voter: false,
+        alive: None,
         vote_eligible: eligible,
         data: String::new(),
     };

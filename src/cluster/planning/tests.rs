@@ -219,7 +219,7 @@ fn reducing_replication_requires_accept_fewer_copies() {
     let mut cluster = TestCluster::new(2);
     cluster.leaders.get_mut(&0).unwrap().voters = vec![0, 5, 6];
     let report = cluster.leaders.get_mut(&0).unwrap();
-    (report.keys, report.bytes) = (1000, 4000);
+    (report.keys, report.bytes) = (Some(1000), Some(4000));
     assert_eq!(cluster.settle(), 0);
     let current = placement(&cluster.topology, &cluster.reports());
     assert_eq!(current.waiting_groups[&1], "group 1 needs 2 more members before it receives slots");

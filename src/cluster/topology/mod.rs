@@ -468,6 +468,7 @@ impl Topology {
                 index: *index,
                 address: worker.address.clone(),
                 voter: false,
+                alive: None,
                 vote_eligible: !worker.dead,
                 data: worker.data.clone(),
             };

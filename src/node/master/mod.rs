@@ -70,11 +70,11 @@ struct LastHeartbeat {
     report: Option<WorkerReport>,
 }
 
-/// The leaders, voters and down workers, derived from the heartbeats of all workers and sent in heartbeat replies.
+/// The leaders, voters and live workers, derived from the heartbeats of all workers and sent in heartbeat replies.
 struct Liveness {
     leaders: BTreeMap<u32, u32>,
     voters: BTreeSet<u32>,
-    down: BTreeSet<u32>,
+    alive: BTreeMap<u32, bool>,
     /// A hash of the fields above. Masters with the same information therefore produce the same tag.
     tag: u64,
     computed_at: Instant,
@@ -195,7 +195,7 @@ impl Master {
             .collect()
     }
 
-    /// Restarts the warm-up period, after the master was reopened.
+    /// Restarts the warm-up period, after the store was opened.
     pub fn restart_warm_up(&self) {
         *self.collecting_since.lock() = Instant::now();
     }
@@ -260,24 +260,25 @@ impl Master {
         }
     }
 
-    /// Returns the routes, updated with the leaders and voters reported in heartbeats.
+    /// Returns the routes, updated with the leaders, voters and live workers according to the heartbeats.
     pub fn view(&self) -> ClusterView {
-        let mut view = self.topology().view();
+        let (mut view, silent) = (self.topology().view(), self.liveness_of_silent_workers());
         let heartbeats = self.heartbeats();
         let alive = reports_of(&heartbeats).filter(|(_, alive)| *alive);
         view.apply_reports(&alive.map(|(report, _)| report).collect::<Vec<_>>());
+        for member in view.groups.iter_mut().flat_map(|group| &mut group.members) {
+            let is_alive = heartbeats.get(&member.index).is_some_and(LastHeartbeat::is_alive);
+            member.alive = if is_alive { Some(true) } else { silent };
+        }
         view
     }
 
-    /// Returns the workers that have not sent a heartbeat recently, excluding removed workers.
-    pub fn workers_down(&self) -> BTreeSet<u32> {
-        let topology = self.topology();
-        let heartbeats = self.heartbeats();
-        let current = topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none());
-        current
-            .map(|(index, _)| *index)
-            .filter(|index| !heartbeats.get(index).is_some_and(LastHeartbeat::is_alive))
-            .collect()
+    /// Returns `Some(false)` if a worker without a recent heartbeat counts as down. Returns `None` if this master
+    /// cannot tell, because it has just started, or because it hears from nobody and may be the one that is cut off.
+    fn liveness_of_silent_workers(&self) -> Option<bool> {
+        let is_connected = self.store.replica().is_ok_and(|replica| has_current_state(&replica))
+            || self.heartbeats().values().any(LastHeartbeat::is_alive);
+        (self.check_warmed_up().is_ok() && is_connected).then_some(false)
     }
 
     /// Returns the current [`Liveness`], and updates the leaders in this node's routes.
@@ -289,14 +290,16 @@ impl Master {
         {
             return Arc::clone(recent);
         }
-        let (view, down, mut hasher) = (self.view(), self.workers_down(), DefaultHasher::new());
+        let (view, mut hasher) = (self.view(), DefaultHasher::new());
         let members = view.groups.iter().flat_map(|group| &group.members);
+        let alive: BTreeMap<u32, bool> =
+            members.clone().filter_map(|member| Some((member.index, member.alive?))).collect();
         let voters: BTreeSet<u32> =
             members.filter(|member| member.voter).map(|member| member.index).collect();
         let leaders = view.leaders();
         node.update_leaders(&leaders);
-        (&leaders, &voters, &down).hash(&mut hasher);
-        let liveness = Liveness { leaders, voters, down, tag: hasher.finish(), computed_at: Instant::now() };
+        (&leaders, &voters, &alive).hash(&mut hasher);
+        let liveness = Liveness { leaders, voters, alive, tag: hasher.finish(), computed_at: Instant::now() };
         Arc::clone(cached.insert(Arc::new(liveness)))
     }
 
@@ -310,12 +313,12 @@ impl Master {
 
     /// Describes the writes that the replica of worker `index` may lack, according to the latest reports.
     fn promotion_loss(&self, index: u32, group: u32) -> String {
-        let topology = self.topology();
+        let (topology, silent) = (self.topology(), self.liveness_of_silent_workers());
         let heartbeats = self.heartbeats();
         let members: Vec<WorkerStatus> = topology
             .members(group)
             .filter_map(|member| Some((member, topology.workers.get(&member)?)))
-            .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), &[]))
+            .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), silent, &[]))
             .collect();
         describe_promotion_loss(index, &members)
     }
@@ -345,15 +348,20 @@ impl Master {
     /// Returns the document for `/master`.
     pub fn status(&self, node: &Node) -> MasterStatus {
         let topology = self.topology();
-        let stats = self.store.replica().map(|replica| replica.stats()).unwrap_or_default();
+        let mut stats = self.store.stats().unwrap_or_default();
+        stats.leader.take_if(|_| !self.store.replica().is_ok_and(|replica| has_current_state(&replica)));
         let reports = self.group_reports();
         let placement = planning::placement(&topology, &reports);
+        // In this order, so that a client that waits for the end of the warm-up learns which workers are down.
         let warming_up = self.check_warmed_up().is_err();
+        let silent = self.liveness_of_silent_workers();
         let heartbeats = self.heartbeats();
         let workers: Vec<WorkerStatus> = topology
             .workers
             .iter()
-            .map(|(index, entry)| worker_status(*index, entry, heartbeats.get(index), &topology.masters))
+            .map(|(index, entry)| {
+                worker_status(*index, entry, heartbeats.get(index), silent, &topology.masters)
+            })
             .collect();
         let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
         MasterStatus {
@@ -399,14 +407,19 @@ fn reports_of(heartbeats: &BTreeMap<u32, LastHeartbeat>) -> impl Iterator<Item =
     heartbeats.values().filter_map(|heartbeat| Some((heartbeat.report.as_ref()?, heartbeat.is_alive())))
 }
 
+/// Returns the status of a worker. `silent` is its liveness if it has no recent heartbeat.
 fn worker_status(
     index: u32,
     entry: &NodeEntry,
     heartbeat: Option<&LastHeartbeat>,
+    silent: Option<bool>,
     masters: &[String],
 ) -> WorkerStatus {
     let heartbeat = heartbeat.filter(|heartbeat| heartbeat.run_id == entry.run_id);
-    let alive = heartbeat.is_some_and(LastHeartbeat::is_alive);
+    let alive = match heartbeat {
+        Some(heartbeat) if heartbeat.is_alive() => Some(true),
+        _ => silent,
+    };
     WorkerStatus {
         index,
         entry: entry.clone(),
@@ -414,7 +427,7 @@ fn worker_status(
         heartbeat_age_ms: heartbeat
             .map(|heartbeat| u64::try_from(heartbeat.received_at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         report: heartbeat.and_then(|heartbeat| heartbeat.report.clone()),
-        restart_command: (!alive && entry.removal_reason.is_none())
+        restart_command: (alive == Some(false) && entry.removal_reason.is_none())
             .then(|| restart_command("worker", entry, "--master", masters)),
     }
 }
@@ -471,18 +484,18 @@ mod tests {
     fn status_of_a_down_worker_includes_its_restart_command() {
         let entry = entry("127.0.0.1:3001", "/my data");
         let masters = ["127.0.0.1:3000".to_owned(), "127.0.0.1:3010".to_owned()];
-        let status = worker_status(0, &entry, None, &masters);
-        assert!(!status.alive && status.heartbeat_age_ms.is_none());
+        let status = worker_status(0, &entry, None, Some(false), &masters);
+        assert!(status.alive == Some(false) && status.heartbeat_age_ms.is_none());
         assert_eq!(
             status.restart_command.as_deref(),
             Some("catstore worker 3001 --master 127.0.0.1:3000,127.0.0.1:3010 --data '/my data'")
         );
         let heartbeat =
             LastHeartbeat { run_id: 5, received_at: Instant::now(), report: Some(WorkerReport::default()) };
-        let status = worker_status(0, &entry, Some(&heartbeat), &masters);
-        assert!(status.alive && status.restart_command.is_none() && status.report.is_some());
+        let status = worker_status(0, &entry, Some(&heartbeat), Some(false), &masters);
+        assert!(status.alive == Some(true) && status.restart_command.is_none() && status.report.is_some());
         let other_run = LastHeartbeat { run_id: 6, received_at: Instant::now(), report: None };
-        assert!(!worker_status(0, &entry, Some(&other_run), &masters).alive);
+        assert_eq!(worker_status(0, &entry, Some(&other_run), None, &masters).alive, None);
     }
 
     #[test]
@@ -491,8 +504,11 @@ mod tests {
             Topology { slots: crate::cluster::slots::SlotTable::with_single_owner(0), ..Topology::default() };
         topology.workers.insert(0, entry("a:1", "/a"));
         topology.workers.insert(1, NodeEntry { group: 1, ..entry("b:1", "/b") });
-        let workers: Vec<WorkerStatus> =
-            topology.workers.iter().map(|(index, entry)| worker_status(*index, entry, None, &[])).collect();
+        let workers: Vec<WorkerStatus> = topology
+            .workers
+            .iter()
+            .map(|(index, entry)| worker_status(*index, entry, None, None, &[]))
+            .collect();
         let waiting = BTreeMap::from([(1, "members".to_owned())]);
         let groups = group_statuses(&topology, &workers, &waiting);
         assert_eq!((groups[0].waiting_reason.as_deref(), groups[1].waiting_reason.is_some()), (None, true));

@@ -181,9 +181,9 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     }
     let is_leader = master.is_leader();
     let liveness = master.liveness(node);
-    let (leaders, voters, down) = match request.liveness_tag == Some(liveness.tag) {
+    let (leaders, voters, alive) = match request.liveness_tag == Some(liveness.tag) {
         true => Default::default(),
-        false => (liveness.leaders.clone(), liveness.voters.clone(), liveness.down.clone()),
+        false => (liveness.leaders.clone(), liveness.voters.clone(), liveness.alive.clone()),
     };
     let is_behind = request.topology_version < topology.version();
     let topology_delta = match is_behind && request.accepts_delta {
@@ -197,7 +197,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         topology_delta,
         leaders,
         voters,
-        down,
+        alive,
         rejection,
         is_leader,
         incarnation: topology.version().0,

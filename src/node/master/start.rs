@@ -65,6 +65,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     }
     master.store.start(dir)?;
     master.refresh(node);
+    master.restart_warm_up();
     check_with_workers(node, master)?;
     let start_count = master.store.start_count.load(Ordering::Relaxed);
     let request = RegisterRequest { start_count, ..register_request(node, run_id, &identity) };

@@ -3,7 +3,7 @@
 
 use super::{Wakeup, Worker};
 use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
-use crate::cluster::view::{HeartbeatRequest, RegisterRequest};
+use crate::cluster::view::{ClusterView, HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::bootstrap::{read_topology, save_topology};
 use crate::node::registration::{excluded_master_error, is_rejection, register, union};
@@ -23,6 +23,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between heartbeats, which limits their rate when they are triggered early.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a master's report on the other workers counts as current. It covers two rounds that each wait for an
+/// unresponsive master.
+const LIVENESS_LIFETIME: Duration = Duration::from_secs(4);
 
 /// The state of the heartbeat thread.
 #[derive(Default)]
@@ -34,15 +37,17 @@ pub struct Heartbeat {
     /// When the last successful round began.
     succeeded_at: Mutex<Option<Instant>>,
     liveness: Mutex<Arc<ReceivedLiveness>>,
+    /// When a master last sent or confirmed `liveness`.
+    liveness_at: Mutex<Option<Instant>>,
 }
 
-/// The leaders, voters and down workers from the last reply that included them.
+/// The leaders, voters and live workers from the last reply that included them.
 #[derive(Default)]
 struct ReceivedLiveness {
     tag: Option<u64>,
     leaders: BTreeMap<u32, u32>,
     voters: BTreeSet<u32>,
-    down: BTreeSet<u32>,
+    alive: BTreeMap<u32, bool>,
 }
 
 impl Heartbeat {
@@ -74,6 +79,20 @@ impl Heartbeat {
     /// Returns whether a master has replied to a heartbeat that was sent at or after `since`.
     pub fn has_succeeded_since(&self, since: Instant) -> bool {
         self.succeeded_at.lock().is_some_and(|start| start >= since)
+    }
+
+    /// Fills in what the masters last reported. Leaders and live workers become unknown once the report is old.
+    pub fn apply_liveness(&self, view: &mut ClusterView) {
+        let is_current = self.liveness_at.lock().is_some_and(|at| at.elapsed() <= LIVENESS_LIFETIME);
+        let liveness = Arc::clone(&self.liveness.lock());
+        for group in &mut view.groups {
+            let leader = liveness.leaders.get(&group.group).copied();
+            group.leader = leader.filter(|leader| is_current && group.member(*leader).is_some());
+            for member in &mut group.members {
+                member.voter = liveness.voters.contains(&member.index);
+                member.alive = liveness.alive.get(&member.index).copied().filter(|_| is_current);
+            }
+        }
     }
 
     /// Returns the heartbeat status for `/worker`.
@@ -163,8 +182,16 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
         accepts_delta,
         liveness_tag: known.tag,
     });
-    let results = parallel_map(&master_addresses(node, worker), |master| {
+    let mut results = parallel_map(&master_addresses(node, worker), |master| {
         node.peers.heartbeat(master, &request, TIMEOUT)
+    });
+    // The last reply prevails, and a master that has just started knows the least about the other workers.
+    results.sort_by_key(|result| {
+        let known_alive = |reply: &HeartbeatReply| {
+            let alive = if reply.liveness_tag == known.tag { &known.alive } else { &reply.alive };
+            alive.values().filter(|alive| **alive).count()
+        };
+        result.as_ref().ok().map(|reply| (known_alive(reply), reply.is_leader))
     });
     let mut from_leader = None;
     let mut outcome = Err(Error::new(ErrorCode::Unreachable, "no master address is known"));
@@ -189,13 +216,12 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
                         tag,
                         leaders: reply.leaders.clone(),
                         voters: reply.voters.clone(),
-                        down: reply.down.clone(),
+                        alive: reply.alive.clone(),
                     }),
                 };
                 node.update_leaders(&liveness.leaders);
-                node.reported_voters.lock().clone_from(&liveness.voters);
-                node.reported_down.lock().clone_from(&liveness.down);
                 *worker.heartbeat.liveness.lock() = liveness;
+                *worker.heartbeat.liveness_at.lock() = Some(Instant::now());
                 outcome = Ok(false);
                 from_leader = from_leader.or(Some(reply).filter(|reply| reply.is_leader));
             }

@@ -11,11 +11,11 @@ pub mod verify;
 use super::address::is_loopback;
 use super::bootstrap::promote_worker;
 use super::options::WorkerOptions;
-use super::store::{Lifecycle, Store};
+use super::store::{Lifecycle, Store, has_current_state};
 use super::{Node, NodeStats, SOFTWARE_VERSION};
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::cluster::slot_migration::MigrationPhase;
-use crate::cluster::view::WorkerReport;
+use crate::cluster::view::{ClusterView, WorkerReport};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
 use crate::replica::Replica;
@@ -130,12 +130,38 @@ impl Worker {
         self.heartbeat.wake();
     }
 
+    /// Returns the routes, updated with what the masters last reported and with what the local replica knows.
+    pub fn view(&self, node: &Node) -> ClusterView {
+        let mut view = ClusterView::clone(&node.view());
+        self.heartbeat.apply_liveness(&mut view);
+        let Some(assignment) = self.assignment() else { return view };
+        let Some(group) = view.groups.iter_mut().find(|group| group.group == assignment.group) else {
+            return view;
+        };
+        let mut local_leader = None;
+        if let Ok(replica) = self.store.replica() {
+            let stats = replica.stats();
+            let is_member = |leader: &u32| group.member(*leader).is_some();
+            local_leader = stats.leader.filter(|leader| is_member(leader) && has_current_state(&replica));
+            for member in group.members.iter_mut().filter(|_| !stats.voters.is_empty()) {
+                member.voter = stats.voters.contains(&member.index);
+            }
+        }
+        group.leader = local_leader.or(group.leader.filter(|leader| *leader != assignment.index));
+        for member in &mut group.members {
+            if member.index == assignment.index || Some(member.index) == local_leader {
+                member.alive = Some(true);
+            }
+        }
+        view
+    }
+
     /// Returns the status for heartbeats and `/worker`.
     pub fn report(&self, node: &Node) -> WorkerReport {
         let replica = self.store.replica().ok();
         let snapshot = replica.as_ref().and_then(|replica| replica.snapshot().ok());
         let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
-        let NodeStats { raft: stats, keys, bytes, unreferenced_bytes, version } = node.stats();
+        let NodeStats { raft: stats, has_replica, keys, bytes, unreferenced_bytes, version } = node.stats();
         let view = node.view();
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
@@ -151,8 +177,8 @@ impl Worker {
             state: self.store.state().to_owned(),
             role: stats.role.to_owned(),
             term: stats.term,
-            keys,
-            bytes,
+            keys: has_replica.then_some(keys),
+            bytes: has_replica.then_some(bytes),
             unreferenced_bytes,
             version,
             applied: stats.applied,

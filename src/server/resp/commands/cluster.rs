@@ -6,7 +6,6 @@ use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::kv::Reply;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
-use std::collections::BTreeSet;
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("asking", 1, "fast", |_, _| Ok(Reply::Ok)),
@@ -25,39 +24,53 @@ pub(super) fn host_and_port(address: &str) -> (&str, i64) {
     (host.trim_start_matches('[').trim_end_matches(']'), port.parse().unwrap_or(0))
 }
 
-/// Whether a majority of the group's voters is up.
-fn has_quorum(group: &GroupView, down: &BTreeSet<u32>) -> bool {
+/// Returns whether the group can serve requests, or `None` if this node cannot tell.
+fn is_available(group: &GroupView) -> Option<bool> {
     // If the voters are not known yet, treat every member as a voter.
     let knows_voters = group.members.iter().any(|member| member.voter);
     let voters = group.members.iter().filter(|member| member.voter || !knows_voters);
-    2 * voters.clone().filter(|member| !down.contains(&member.index)).count() > voters.count()
+    let count = |alive| voters.clone().filter(|member| member.alive == alive).count();
+    let has_lost_quorum = 2 * count(Some(false)) >= voters.clone().count();
+    match group.leader {
+        _ if has_lost_quorum => Some(false),
+        Some(_) => Some(true),
+        None => (count(None) == 0).then_some(false),
+    }
 }
 
 /// Returns the workers of the single shard that cluster clients see, starting with the primary.
 ///
 /// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
 /// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
-/// live leader of a group that owns slots, regardless of which node is queried.
-fn shard_members<'a>(view: &'a ClusterView, down: &BTreeSet<u32>) -> Vec<&'a MemberView> {
+/// live leader of a group that owns slots, so nodes that hear from a master agree on it.
+fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
     let workers =
         view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
     let mut workers: Vec<_> = workers.collect();
     workers.sort_by_cached_key(|(group, member)| {
         let (is_idle, is_follower) = (view.slots.count(group.group) == 0, group.leader != Some(member.index));
-        (down.contains(&member.index), is_idle, group.group, is_follower, member.index)
+        (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
     });
     workers.into_iter().map(|(_, member)| member).collect()
 }
 
-fn cluster_info(view: &ClusterView, down: &BTreeSet<u32>) -> String {
-    let slots = |group: &GroupView| view.slots.count(group.group);
-    let assigned: u16 = view.groups.iter().map(slots).sum();
-    let ok: u16 = view.groups.iter().filter(|group| has_quorum(group, down)).map(slots).sum();
+fn cluster_info(view: &ClusterView) -> String {
+    let slots = |available| -> u16 {
+        let groups = view.groups.iter().filter(|group| is_available(group) == available);
+        groups.map(|group| view.slots.count(group.group)).sum()
+    };
+    let (ok, unknown, failed) = (slots(Some(true)), slots(None), slots(Some(false)));
+    let assigned = ok + unknown + failed;
+    // Clients refuse to connect in the state `fail`, and the loss of the masters must not keep them out.
+    let state = match ok {
+        SLOT_COUNT => "ok",
+        _ if ok + unknown == SLOT_COUNT => "unknown",
+        _ => "fail",
+    };
     format!(
-        "cluster_enabled:0\r\ncluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{}\r\n",
-        if ok == SLOT_COUNT { "ok" } else { "fail" },
-        assigned - ok,
+        "cluster_enabled:0\r\ncluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\n\
+         cluster_slots_ok:{ok}\r\ncluster_slots_pfail:{unknown}\r\ncluster_slots_fail:{failed}\r\n\
+         cluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{}\r\n",
         view.groups.iter().map(|group| group.members.len()).sum::<usize>(),
         u8::from(assigned > 0),
         view.epoch,
@@ -69,19 +82,19 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
     if args.option(1) != "KEYSLOT" {
         node.check_routes().map_err(|error| from_error(&error))?;
     }
-    let (view, down) = (&node.current_view(), &node.workers_down());
-    let members = shard_members(view, down);
+    let view = &node.current_view();
+    let members = shard_members(view);
     let last_slot = i64::from(SLOT_COUNT - 1);
     Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
         ("keyslot", 3) => Reply::Integer(slot(args.get(2)).into()),
         ("myid", 2) => bulk(node_id(view, node.index().unwrap_or(u32::MAX))),
-        ("info", 2) => bulk(cluster_info(view, down)),
+        ("info", 2) => bulk(cluster_info(view)),
         ("slots" | "shards", 2) if members.is_empty() => Reply::Array(Vec::new()),
         ("slots", 2) => {
             let mut range = vec![Reply::Integer(0), Reply::Integer(last_slot)];
             // As in Redis, failed replicas are left out.
             for (index, member) in members.iter().enumerate() {
-                if index == 0 || !down.contains(&member.index) {
+                if index == 0 || member.alive != Some(false) {
                     let (host, port) = host_and_port(&member.address);
                     range.push(Reply::Array(vec![
                         bulk(host),
@@ -95,13 +108,14 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("shards", 2) => {
             let nodes = members.iter().enumerate().map(|(index, member)| {
                 let (host, port) = host_and_port(&member.address);
+                let health = member.alive.map_or("unknown", |alive| if alive { "online" } else { "fail" });
                 fields([
                     ("id", bulk(node_id(view, member.index))),
                     ("port", Reply::Integer(port)),
                     ("ip", bulk(host)),
                     ("endpoint", bulk(host)),
                     ("role", bulk(if index == 0 { "master" } else { "replica" })),
-                    ("health", bulk(if down.contains(&member.index) { "fail" } else { "online" })),
+                    ("health", bulk(health)),
                 ])
             });
             let slots = Reply::Array(vec![Reply::Integer(0), Reply::Integer(last_slot)]);
@@ -112,8 +126,11 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
                 let (address, id) = (&member.address, node_id(view, member.index));
                 let (port, epoch) = (host_and_port(address).1, view.epoch);
                 let myself = if Some(member.index) == node.index() { "myself," } else { "" };
-                let (fail, link) =
-                    if down.contains(&member.index) { (",fail", "disconnected") } else { ("", "connected") };
+                let (fail, link) = match member.alive {
+                    Some(true) => ("", "connected"),
+                    Some(false) => (",fail", "disconnected"),
+                    None => (",fail?", "disconnected"),
+                };
                 let (role, primary, slots) = match index {
                     0 => ("master", "-".to_owned(), format!(" 0-{last_slot}")),
                     _ => ("slave", node_id(view, members[0].index), String::new()),
