@@ -1,5 +1,5 @@
-//! Replacing nodes that lost their data directory. Such a node must never vote under its old identity: it is
-//! rejected with a hint, `--replace` gives its successor a new index, and the old directory cannot rejoin.
+//! Replacing nodes that lost their data directory. Such a node must never vote under its old identity: its
+//! successor gets a new index, and the old directory cannot rejoin.
 
 use crate::common;
 use crate::common::{Cluster, Node, copy_dir, wait_until};
@@ -32,7 +32,7 @@ fn wait_for_rejection(spec: &common::NodeSpec, expected: &str) -> String {
 }
 
 #[test]
-fn worker_with_an_empty_disk_is_rejected_until_replaced() {
+fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
     let (cluster, mut second, third) = cluster_with_three_voters();
     // A live member cannot be replaced.
     let port = cluster.master.port.to_string();
@@ -45,24 +45,13 @@ fn worker_with_an_empty_disk_is_rejected_until_replaced() {
     let old_data = cluster.env.path("rescued");
     copy_dir(&second.data, &old_data);
     std::fs::remove_dir_all(&second.data).unwrap();
-    let stderr = wait_for_rejection(&second.spec, "worker 1 is registered at this address");
-    assert!(
-        stderr.contains("--replace 1") && stderr.contains(&second.data.display().to_string()),
-        "{stderr}"
-    );
     let stderr =
         second.spec.clone().data(&cluster.env.path("another")).expect_failure().assert_exit(4).stderr;
     assert!(stderr.contains(&format!("use --data {}, or --replace 1", second.data.display())), "{stderr}");
 
     let mut spec = second.spec.clone();
     spec.args.extend(["--replace".into(), "1".into()]);
-    let mut replacement = wait_until("the replacement is accepted", || match spec.try_spawn() {
-        Ok(node) => Some(node),
-        Err(output) => {
-            assert!(output.stderr.contains("worker 1 is alive"), "{}", output.stderr);
-            None
-        }
-    });
+    let mut replacement = spec.spawn();
     assert!(replacement.ready_line.starts_with("ready worker 3 at "), "{}", replacement.ready_line);
     replacement.wait_for_log("matches worker");
     wait_for_voters(&cluster, json!([0, 2, 3]));
@@ -112,15 +101,7 @@ fn lost_master_can_be_replaced() {
     wait_for_rejection(&spec, "master 0 is alive");
     third.kill();
     std::fs::remove_dir_all(&third.data).unwrap();
-    let replacement = wait_until("the other masters detect that the lost master is down", || {
-        match third.spec.try_spawn() {
-            Ok(node) => Some(node),
-            Err(output) => {
-                assert!(output.code == 4 && output.stderr.contains("is alive"), "{}", output.stderr);
-                None
-            }
-        }
-    });
+    let replacement = third.spec.spawn();
     replacement.wait_for_log("replaces master 2");
     let status = cluster.env.run_at(&second, &["status", "--json"]).assert_exit(0).json();
     assert_eq!(masters(&status), [0, 1, 3], "{status}");

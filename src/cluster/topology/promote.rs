@@ -145,7 +145,8 @@ impl Topology {
         let assignment = GroupAssignment { group: Some(group), ..GroupAssignment::default() };
         let health = &self.discard_stale_health(group, health);
         if self.has_majority(group, health, Some(lost)) {
-            return Ok(assignment);
+            let note = format!("this node replaces worker {lost}, which was lost");
+            return Ok(GroupAssignment { note: Some(note), ..assignment });
         }
         let data = &self.require_worker(lost, "replace")?.data;
         let others = || self.members(group).filter(|index| *index != lost);

@@ -1,7 +1,8 @@
 //! Registration of workers and masters, and the assignment of new workers to groups.
 //!
-//! A lost master is replaced by starting a new master with an empty data directory at the same address and path.
-//! This cannot lose the topology, because a quorum of the remaining masters must commit the replacement.
+//! A node that starts with an empty data directory at the address and path of a lost node replaces it, under a new
+//! index so that no vote is forgotten. This loses nothing: a quorum of the remaining masters must commit the
+//! replacement, and a worker's group must have a quorum without it.
 
 use super::{
     CommandResult, GroupHealth, MASTER, NodeEntry, Topology, TopologyReply, WORKER, format_ids, reject,
@@ -37,6 +38,22 @@ fn upsert_node(
 }
 
 impl Topology {
+    /// Returns the worker that a new worker would replace: the one that has lost its data directory at the same
+    /// address and path, unless the request asks for something else, or the one given by `--replace`.
+    pub fn replaced_worker(&self, request: &RegisterRequest) -> Option<u32> {
+        let lost = node_at_address(&self.workers, request).filter(|(_, data)| **data == request.data);
+        let agrees = |lost: &u32| {
+            let group = self.workers[lost].group;
+            let in_group = |index| self.workers.get(&index).filter(|worker| worker.group == group);
+            // The command line may still have the `--replace` with which the lost worker itself joined.
+            let is_replaced = |index| in_group(index).is_some_and(|worker| worker.removal_reason.is_some());
+            request.clone.is_none_or(|index| in_group(index).is_some())
+                && request.replace.is_none_or(is_replaced)
+        };
+        let is_new = self.workers.values().all(|worker| worker.uuid != request.uuid);
+        lost.map(|(index, _)| index).filter(agrees).or(request.replace).filter(|_| is_new)
+    }
+
     pub(super) fn register_worker(
         &mut self,
         request: &RegisterRequest,
@@ -60,10 +77,20 @@ impl Topology {
                 .then(|| format!("ignoring --replace, because this is the data directory of worker {index}"));
             return Ok(self.registration_reply(index, group, note));
         }
-        let occupant =
-            node_at_address(&self.workers, request).filter(|(index, _)| request.replace != Some(*index));
+        // Only an explicit `--replace` may go on to reset a group.
+        let is_safe = |lost: u32| {
+            let group = self.workers[&lost].group;
+            self.has_majority(group, &self.discard_stale_health(group, health), Some(lost))
+        };
+        let replaced = self.replaced_worker(request);
+        let lost = replaced.filter(|lost| request.replace == Some(*lost) || is_safe(*lost));
+        let occupant = node_at_address(&self.workers, request).filter(|(index, _)| lost != Some(*index));
         if let Some((index, data)) = occupant {
             let advice = match *data == request.data {
+                true if replaced == Some(index) => format!(
+                    "its data is no longer there and its group has no quorum without it, so restore the data, \
+                     start the other members and retry, or use --replace {index} to see the remaining options"
+                ),
                 true => format!("its data is no longer there, so restore it or use --replace {index}"),
                 false => format!("use --data {data}, or --replace {index} if its data is lost"),
             };
@@ -71,7 +98,7 @@ impl Topology {
                 "worker {index} is registered at this address with data directory {data}; {advice}"
             ));
         }
-        let assignment = match (request.replace, request.clone) {
+        let assignment = match (lost, request.clone) {
             (Some(lost), _) => self.replacement_assignment(lost, request, alive, health)?,
             (None, Some(source)) => self.clone_assignment(source)?,
             (None, None) => {
@@ -88,7 +115,7 @@ impl Topology {
         self.next_worker_index += 1;
         self.epoch += 1;
         upsert_node(&mut self.workers, index, group, request);
-        if let Some(lost) = request.replace {
+        if let Some(lost) = lost {
             self.remove_worker(lost, format!("replaced by worker {index}"));
         }
         if assignment.resets_group {
@@ -142,7 +169,11 @@ impl Topology {
     /// Returns the index of the lost master that the registering master replaces. This is the master given by
     /// `--replace`, or else the master previously registered at the same address.
     fn lost_master(&self, request: &RegisterRequest, alive: &[u32]) -> Result<Option<u32>, TopologyReply> {
-        if let Some(lost) = request.replace {
+        let occupant = node_at_address(&self.master_nodes, request);
+        // The command line may still have the `--replace` with which the previous master at this address joined.
+        let is_replaced =
+            |index: &u32| self.master_nodes.get(index).is_some_and(|master| master.removal_reason.is_some());
+        if let Some(lost) = request.replace.filter(|lost| occupant.is_none() || !is_replaced(lost)) {
             let master = self.master_nodes.get(&lost).filter(|master| master.removal_reason.is_none());
             return match master {
                 Some(master) if alive.contains(&lost) => reject(format!(
@@ -155,7 +186,7 @@ impl Topology {
                 }
             };
         }
-        match node_at_address(&self.master_nodes, request) {
+        match occupant {
             Some((index, _)) if alive.contains(&index) => reject(format!(
                 "master {index} is alive at {}; use another port, or try again in 5 seconds if it was \
                  just stopped",

@@ -254,6 +254,23 @@ fn lost_worker_is_replaced_while_the_group_has_a_quorum() {
 }
 
 #[test]
+fn empty_worker_replaces_its_predecessor_only_if_the_group_has_a_quorum() {
+    let mut topology = group_of(3);
+    let empty = |uuid| RegisterRequest { data: "/data/a".into(), ..clone(uuid, 3001, 0) };
+    let (majority, minority) =
+        (group_health(&[0, 1, 2], &[(1, 9), (2, 9)]), group_health(&[0, 1, 2], &[(1, 9)]));
+    assert_rejected(join(&mut topology, empty("d"), &[1], &minority), "no quorum without it");
+    assert_rejected(join(&mut topology, empty("d"), &[0, 1, 2], &majority), "worker 0 is alive");
+    assert_eq!(join(&mut topology, empty("d"), &[1, 2], &majority), Ok((3, 0, 0, false)));
+    // Options that are left over from an earlier replacement neither get in the way nor reset the group.
+    let again = RegisterRequest { replace: Some(0), accept_data_loss: true, ..empty("e") };
+    let nobody = group_health(&[1, 2, 3], &[]);
+    assert_rejected(join(&mut topology, again.clone(), &[], &nobody), "no quorum without it");
+    assert_eq!(join(&mut topology, again, &[1, 2], &majority), Ok((4, 0, 0, false)));
+    assert_eq!(topology.members(0).collect::<Vec<_>>(), [1, 2, 4]);
+}
+
+#[test]
 fn replacement_without_a_quorum_is_rejected_if_a_replica_survives() {
     // Worker 0 was the only voter, and worker 1 holds a replica.
     let mut topology = group_of(2);

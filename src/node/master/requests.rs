@@ -21,6 +21,7 @@ use crate::node::topology::TopologyMachine;
 use crate::node::{Node, address};
 use crate::replica::Leader;
 use crate::store::identity::Role;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -105,25 +106,20 @@ pub async fn register(
         check_worker(node, master, &request)?;
     }
     let nodes = if is_master { &topology.master_nodes } else { &topology.workers };
-    let known = nodes.iter().find(|(_, entry)| entry.uuid == request.uuid);
-    let last = known.map(|(index, entry)| (*index, entry.address.clone()));
     let mut alive = if is_master { leader.live_masters() } else { master.live_workers() };
-    // A node that restarts at a new address may still have a recent heartbeat. It counts as alive only if its
-    // data directory is still served at the previous address.
-    if let Some((index, last)) =
-        last.filter(|(index, last)| *last != request.address && alive.contains(index))
-    {
-        let (node, uuid) = (Arc::clone(node), request.uuid.clone());
-        if !blocking(move || Ok(is_served_elsewhere(&node, &uuid, &last, IDENTIFY_TIMEOUT))).await? {
-            alive.retain(|other| *other != index);
-        }
-    }
+    let departed = departed_node(node, nodes, &alive, &request).await?;
+    alive.retain(|index| Some(*index) != departed);
     let (run_id, address) = (request.run_id, request.address.clone());
     let command = if is_master {
         TopologyCommand::RegisterMaster { request, alive }
     } else {
-        let lost = request.replace.and_then(|lost| topology.workers.get(&lost));
+        let lost = topology.replaced_worker(&request).and_then(|lost| topology.workers.get(&lost));
         let health = lost.map_or_else(GroupHealth::default, |lost| master.group_health(lost.group));
+        // A member that has not reported yet is not necessarily lost.
+        let is_silent = |index| !alive.contains(&index) && Some(index) != departed;
+        if lost.is_some_and(|lost| topology.members(lost.group).any(is_silent)) {
+            master.check_warmed_up()?;
+        }
         TopologyCommand::RegisterWorker { request, alive, health }
     };
     match leader.submit(command).await? {
@@ -137,6 +133,32 @@ pub async fn register(
         }
         reply => Err(rejection_error(&reply)),
     }
+}
+
+/// Returns the node, if any, that is in `alive` because it was heard recently, but whose process has given way to
+/// the one that sent `request`.
+async fn departed_node(
+    node: &Arc<Node>,
+    nodes: &BTreeMap<u32, NodeEntry>,
+    alive: &[u32],
+    request: &RegisterRequest,
+) -> Result<Option<u32>> {
+    let (node, uuid) = (Arc::clone(node), request.uuid.clone());
+    let known = nodes.iter().find(|(_, entry)| entry.uuid == uuid);
+    let is_replaced = |entry: &NodeEntry| entry.address == request.address && entry.removal_reason.is_none();
+    let previous = known.or_else(|| nodes.iter().find(|(_, entry)| is_replaced(entry)));
+    let Some((&index, entry)) = previous.filter(|(index, _)| alive.contains(index)) else { return Ok(None) };
+    let (address, has_moved) = (entry.address.clone(), entry.address != request.address);
+    let has_departed = match known {
+        Some(_) if !has_moved => false,
+        // The node has restarted at a new address, unless its data directory is still served at the previous one.
+        Some(_) => {
+            blocking(move || Ok(!is_served_elsewhere(&node, &uuid, &address, IDENTIFY_TIMEOUT))).await?
+        }
+        // A new node has taken over the address, provided that it is the one that answers there.
+        None => blocking(move || Ok(is_served_elsewhere(&node, &uuid, &address, IDENTIFY_TIMEOUT))).await?,
+    };
+    Ok(has_departed.then_some(index))
 }
 
 /// Fails if this master is unable, or not yet ready, to decide on the worker's registration.
