@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the commands in the "Three machines" section of docs/operations.md, with a network namespace for each
-# host. Then exercises the cluster, kills one host, and checks that no key, value or token crossed the
+# host. Then exercises the cluster, kills one host, lets it rejoin with an empty disk,
+# and checks that no key, value or token crossed the
 # network in plaintext.
 #
 # Usage (as root): tests/machines.sh BINARY
@@ -83,6 +84,12 @@ eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "slots are
 echo "simulating a power failure on alpha"
 ip netns pids alpha | xargs kill -9
 on beta 'catstore put secret-after x; catstore get copy/secret-film | cmp - film'
+echo "restarting alpha with an empty disk"
+rm -r alpha/.local/share/catstore
+on alpha 'catstore master 3000 --host 0.0.0.0 --advertise alpha &'
+on alpha 'catstore worker 3001 --host 0.0.0.0 --advertise alpha --clone 0 &'
+on alpha 'test "$(catstore get secret-after --master alpha:3001)" = x'
+eventually run alpha 'catstore status | grep "tolerates 1 failure among 3 voters" && catstore status | grep "3 masters tolerate 1 failure"'
 
 # Positive control: a plaintext request must appear in the capture.
 run beta 'curl -s http://gamma:3001/plaintext-marker' | grep 'requires TLS'

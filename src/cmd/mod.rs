@@ -245,9 +245,10 @@ fn suggest_master_option(mut error: clap::Error) -> clap::Error {
     );
     let subcommand =
         std::env::args_os().nth(1).and_then(|name| Cli::command().find_subcommand(name).cloned());
-    // A worker also has `--master`, but there it does not select the address to listen on.
+    // Nodes also have `--master`, but there it does not select the address to listen on.
     let is_client = subcommand.is_some_and(|command| {
-        command.get_name() != "worker" && command.get_arguments().any(|arg| arg.get_long() == Some("master"))
+        !["master", "worker"].contains(&command.get_name())
+            && command.get_arguments().any(|arg| arg.get_long() == Some("master"))
     });
     if error.kind() == ErrorKind::UnknownArgument && is_server_option && is_client {
         let tip = "to select a node, use '--master HOST:PORT'";

@@ -25,6 +25,10 @@ pub struct MasterArgs {
     #[arg(long, value_name = "ADDR,…", env = "CATSTORE_JOIN")]
     #[arg(value_delimiter = ',', value_parser = parse_address)]
     join: Vec<String>,
+    /// Comma-separated addresses of the cluster's nodes. A master with an empty data directory does not create a
+    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits
+    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    master: Vec<String>,
     /// Replace this lost master; the new master gets its own address and index
     #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
     replace: Option<u32>,
@@ -129,7 +133,10 @@ impl MasterArgs {
                 "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
             );
         }
+        // Client commands read the same variable, and accept `https://` in it.
+        let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
         let mut options = MasterOptions {
+            known_nodes: known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?,
             node: self.node.node_options("master", self.port)?,
             join: self.join,
             replace: self.replace,

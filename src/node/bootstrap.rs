@@ -24,7 +24,7 @@ const FIRST_MASTER: u32 = 0;
 ///
 /// # Errors
 ///
-/// Returns [`ErrorCode::Conflict`] if a master recovery into `dir` was interrupted.
+/// Returns [`ErrorCode::Conflict`] if a master recovery into `dir`, or a join, was interrupted.
 pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Result<()> {
     if dir.is_bootstrapped() {
         return Ok(());
@@ -32,6 +32,10 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Resul
     if dir.identity().incarnation > FIRST_INCARNATION {
         let detail = format!("master recovery into {} was interrupted", dir.path().display());
         return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --recover again"));
+    }
+    if dir.identity().index.is_some_and(|index| index != FIRST_MASTER) {
+        let detail = format!("{} belongs to a master that has not finished joining", dir.path().display());
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --join"));
     }
     if dir.identity().cluster.is_none() {
         let (cluster, index) = (Some(identity::random_id()?), Some(FIRST_MASTER));

@@ -101,6 +101,20 @@ pub struct Identification {
     pub view: ClusterView,
     /// `None` until the node has opened its data directory.
     pub info: Option<NodeInfo>,
+    pub standing: Standing,
+}
+
+/// Whether a node belongs to a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// The node has not read its data directory yet.
+    Opening,
+    /// The node has no cluster, and may create one.
+    Candidate,
+    /// The node has no cluster, and will never create one.
+    Joining,
+    /// The node belongs to a cluster, although it may not have loaded the topology yet.
+    Member,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -53,6 +53,7 @@ use crate::limits::MemoryBudget;
 use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
 use crate::store::data_dir::DataDir;
+use endpoints::Standing;
 use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
@@ -294,6 +295,7 @@ pub struct Node {
     draining_connections: AtomicU64,
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
+    standing: Mutex<Standing>,
     events: Sender<Event>,
 }
 
@@ -343,6 +345,7 @@ impl Node {
             peers,
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
+            standing: Mutex::new(Standing::Opening),
             events,
         })
     }
@@ -523,10 +526,12 @@ impl Node {
         self.state.store()
     }
 
-    fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64) {
+    /// Publishes the identity of this process. `if_empty` is its standing if `dir` has not been initialized.
+    fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64, if_empty: Standing) {
         let (data, uuid) = (dir.path().to_owned(), dir.identity().uuid.clone());
         // A node starts once per process.
         let _ = self.state.info.set(NodeInfo { address: address.to_owned(), data, uuid, instance_id });
+        *self.standing.lock() = if dir.is_bootstrapped() { Standing::Member } else { if_empty };
     }
 
     /// Returns the path of the data directory, or an empty string before it has been opened.

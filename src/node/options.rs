@@ -43,9 +43,11 @@ pub struct NodeOptions {
 pub struct MasterOptions {
     /// The options common to all nodes.
     pub node: NodeOptions,
-    /// The masters to join, as `host:port`. If empty, the master creates a new cluster or restarts from its data
-    /// directory.
+    /// The masters to join, as `host:port`. They have no effect on an initialized data directory.
     pub join: Vec<String>,
+    /// Nodes, as `host:port`, that a master with an empty data directory and no `join` asks before it creates a
+    /// cluster.
+    pub known_nodes: Vec<String>,
     /// The index of a lost master to replace.
     pub replace: Option<u32>,
     /// The workers to rebuild a lost topology from, as `host:port`.

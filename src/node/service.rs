@@ -2,7 +2,7 @@
 
 use super::endpoints::{
     Admin, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl, RaftEnvelope,
-    Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
+    Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest, Standing,
 };
 use super::master::requests;
 use super::worker::{migration, verify};
@@ -161,8 +161,9 @@ async fn handle_control(node: &Arc<Node>, request: Request) -> Result<Reply> {
         }
         Method::Recovery => Reply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
         Method::Identify => {
+            let standing = node.peers.cluster().map_or_else(|| *node.standing.lock(), |_| Standing::Member);
             let (view, info) = (node.current_view(), node.info().cloned());
-            Reply::new::<Identify>(&Json(Identification { view, info }))
+            Reply::new::<Identify>(&Json(Identification { view, info, standing }))
         }
         Method::Ready => Reply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),

@@ -2,7 +2,7 @@
 //! successor gets a new index, and the old directory cannot rejoin.
 
 use crate::common;
-use crate::common::{Cluster, Node, copy_dir, wait_until};
+use crate::common::{Cluster, Node, NodeSpec, TestEnv, copy_dir, free_port, wait_until};
 use serde_json::json;
 
 /// Starts a cluster whose group has three voters.
@@ -125,4 +125,62 @@ fn lost_master_can_be_replaced() {
     });
     let status = cluster.env.run_at(&other, &["status", "--json"]).assert_exit(0).json();
     assert_eq!(masters(&status), [0, 3, 4], "{status}");
+}
+
+#[test]
+fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
+    let (env, ports) = (TestEnv::new(), [free_port(), free_port(), free_port()]);
+    let list = ports.map(|port| port.to_string()).join(",");
+    let spec = |role, port, args| env.node_spec(role, port, args).env("CATSTORE_MASTER", &list);
+    // Masters that start at the same time create one cluster.
+    let mut masters = std::thread::scope(|scope| {
+        let starting =
+            ports.map(|port| spec("master", port, &[])).map(|spec| scope.spawn(move || spec.spawn()));
+        starting.map(|thread| thread.join().unwrap())
+    });
+    let cluster_id = |node: &Node| node.get("/cluster").json()["cluster"].clone();
+    let id = cluster_id(&masters[0]);
+    assert!(masters.iter().all(|master| cluster_id(master) == id));
+    let mut workers = [(); 3].map(|()| spec("worker", free_port(), &["--clone", "0"]).spawn());
+    let wait_for_voters = |node: &Node, expected| {
+        wait_until("the masters and the group have three voters", || {
+            let status = env.status(node);
+            let has_masters = status["master_voters"].as_array()?.len() == 3;
+            (has_masters && status["groups"][0]["voters"] == expected).then_some(())
+        });
+    };
+    wait_for_voters(&workers[1], json!([0, 1, 2]));
+    workers[1].put("A", "happy");
+
+    for node in [&mut masters[0], &mut workers[0]] {
+        node.kill();
+        std::fs::remove_dir_all(&node.data).unwrap();
+    }
+    masters[0].restart();
+    workers[0].restart();
+    assert_eq!(cluster_id(&masters[0]), id);
+    assert!(workers[0].ready_line.starts_with("ready worker 3 "), "{}", workers[0].ready_line);
+    wait_for_voters(&workers[0], json!([1, 2, 3]));
+    workers[0].assert_value("A", "happy");
+    // Worker 0 is gone, but `--clone 0` still names its group.
+    spec("worker", free_port(), &["--clone", "0"]).spawn().assert_value("A", "happy");
+}
+
+#[test]
+fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
+    let Cluster { master, worker, env } = &mut Cluster::start();
+    let refusal =
+        |spec: NodeSpec, list: &str| spec.env("CATSTORE_MASTER", list).expect_failure().assert_exit(4).stderr;
+    let stderr = refusal(env.node_spec("master", free_port(), &[]), &master.address());
+    assert!(stderr.contains(&format!("--join {}", master.address())), "{stderr}");
+
+    env.run(&["token"]).assert_exit(0);
+    let protected = env.start("master", &["--token-file", "catstore-token"]);
+    let stderr = refusal(env.node_spec("master", free_port(), &[]), &protected.address());
+    assert!(stderr.contains("requires a token"), "{stderr}");
+
+    master.kill();
+    std::fs::remove_dir_all(&master.data).unwrap();
+    let stderr = refusal(master.spec.clone(), &format!("{},{}", master.port, worker.port));
+    assert!(stderr.contains(&format!("--recover {}", worker.address())), "{stderr}");
 }

@@ -110,7 +110,8 @@ impl ControlLoop {
             let result = peers.register(Role::Master, address, &self.request, PEER_TIMEOUT);
             let is_unreachable = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
             if !is_unreachable
-                && let Ok(Identification { view, info: Some(info) }) = peers.identify(address, PEER_TIMEOUT)
+                && let Ok(Identification { view, info: Some(info), .. }) =
+                    peers.identify(address, PEER_TIMEOUT)
             {
                 master.record_address(&self.node, &info.uuid, address);
                 discovered.lock().extend(view.masters);

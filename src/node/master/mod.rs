@@ -2,10 +2,11 @@
 //!
 //! Registrations are topology commands and therefore durable ([`requests`]). Heartbeats go to every master
 //! and are kept in memory, so that a new leader already knows which workers are alive. [`start`] creates or
-//! joins a cluster, [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
+//! joins a cluster, as [`founding`] decides. [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
 //! detects a stale one. A closed master still answers heartbeats and routes requests with its last topology.
 
 mod control;
+mod founding;
 pub mod recovery;
 pub mod requests;
 pub mod start;

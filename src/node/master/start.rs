@@ -1,6 +1,7 @@
 //! Master startup: creating a cluster, joining one, or resuming from the data directory.
 
 use super::control::ControlLoop;
+use super::founding::masters_to_join;
 use super::recovery::{check_empty, check_with_workers};
 use super::{Master, applied_topology};
 use crate::cluster::membership::raft_id;
@@ -8,7 +9,7 @@ use crate::cluster::topology::{NodeEntry, RecoveredTopology};
 use crate::cluster::view::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::bootstrap::{bootstrap_master, join_master, recover_master};
-use crate::node::endpoints::Identification;
+use crate::node::endpoints::{Identification, Standing};
 use crate::node::options::MasterOptions;
 use crate::node::registration::{is_rejection, register_new, register_request};
 use crate::node::store::has_current_state;
@@ -33,7 +34,12 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     node.check_certificate(&address, 0)?;
     let mut dir = DataDir::open(&options.node.data, Role::Master)?;
     let instance_id = random_u64()?;
-    node.set_info(&address, &dir, instance_id);
+    let if_empty = match options.recovered {
+        Some(_) => Standing::Member,
+        None if options.join.is_empty() => Standing::Candidate,
+        None => Standing::Joining,
+    };
+    node.set_info(&address, &dir, instance_id, if_empty);
     let run_id = dir.record_start(instance_id)?;
     master.store.run_id.store(run_id, Ordering::Relaxed);
     if dir.is_bootstrapped() {
@@ -42,20 +48,8 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     if let Some(recovered) = &options.recovered {
         check_empty(options, dir.is_bootstrapped())?;
         initialize_recovered(&mut dir, recovered, &address, run_id, options.node.cache)?;
-    } else if options.join.is_empty() || dir.is_bootstrapped() {
-        bootstrap_master(&mut dir, &address, options.node.cache)?;
-    } else {
-        const HINT: &str =
-            "pass the address of a running master to --join, or omit --join to create a new cluster";
-        if options.join.iter().all(|master| *master == address) {
-            let detail = format!("the master at {address} cannot join itself");
-            return Err(Error::new(ErrorCode::Usage, detail).hint(HINT));
-        }
-        let request =
-            RegisterRequest { replace: options.replace, ..register_request(node, run_id, dir.identity()) };
-        let reply = register_new(node, Role::Master, &options.join, &request, HINT)?;
-        dir.confirm_start()?;
-        join_master(&mut dir, &reply, options.node.cache)?;
+    } else if !dir.is_bootstrapped() {
+        create_or_join(node, options, &mut dir, run_id)?;
     }
     let identity = dir.identity().clone();
     if let (Some(index), Some(cluster)) = (identity.index, &identity.cluster) {
@@ -75,6 +69,34 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     master.has_started.store(true, Ordering::Release);
     spawn_thread("master", move || control.run())?;
     Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
+}
+
+/// Initializes the empty directory `dir`, as a member of an existing cluster or else of a new one.
+fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_id: u64) -> Result<()> {
+    let (masters, hint) = match options.join.is_empty() {
+        true => (
+            masters_to_join(node, &options.known_nodes)?,
+            "start the other masters; if a majority of them is lost, stop the rest and start this one with \
+             --recover and the address of a worker",
+        ),
+        false => (
+            options.join.clone(),
+            "pass the address of a running master to --join, or omit --join to create a new cluster",
+        ),
+    };
+    if masters.is_empty() {
+        return bootstrap_master(dir, node.address(), options.node.cache);
+    }
+    if masters.iter().all(|master| master == node.address()) {
+        let detail = format!("the master at {} cannot join itself", node.address());
+        return Err(Error::new(ErrorCode::Usage, detail).hint(hint));
+    }
+    *node.standing.lock() = Standing::Joining;
+    let request =
+        RegisterRequest { replace: options.replace, ..register_request(node, run_id, dir.identity()) };
+    let reply = register_new(node, Role::Master, &masters, &request, hint)?;
+    dir.confirm_start()?;
+    join_master(dir, &reply, options.node.cache)
 }
 
 /// Initializes `dir` as the first master of a recovered topology.

@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::address::check_same_scope;
 use crate::node::bootstrap::{bootstrap_worker, promote_worker, read_topology, save_topology};
+use crate::node::endpoints::Standing;
 use crate::node::options::WorkerOptions;
 use crate::node::registration::{check_not_a_copy, is_rejection, register, register_new, register_request};
 use crate::store::data_dir::DataDir;
@@ -32,7 +33,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     node.check_certificate(&address, 0)?;
     let mut dir = DataDir::open(&options.node.data, Role::Worker)?;
     let instance_id = random_u64()?;
-    node.set_info(&address, &dir, instance_id);
+    node.set_info(&address, &dir, instance_id, Standing::Joining);
     let cached = read_topology(dir.path());
     let is_same_cluster = |topology: &Topology| dir.identity().cluster.as_ref() == Some(&topology.cluster);
     if let Some(topology) = cached.filter(is_same_cluster) {
