@@ -4,7 +4,7 @@
 //!
 //! # Routing
 //!
-//! The client fetches the topology (`GET /cluster`) from one of the addresses it is given, and then sends
+//! The client fetches the topology (`GET /cluster`) from the addresses it is given, and then sends
 //! each request directly to the leader of the group that owns the key. If that node fails, the client tries
 //! the other members of the group, followed by any node that can forward the request. It refreshes the
 //! topology after a retry, and when a response reports a newer epoch.
@@ -61,6 +61,8 @@ pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 /// happens after ten minutes.
 const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// See [`ClientBuilder::cross_check`].
+const DEFAULT_CROSS_CHECK: Duration = Duration::from_millis(100);
 /// Delay between connection attempts while the node is still starting.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -106,6 +108,7 @@ pub struct Client {
 pub struct ClientBuilder {
     nodes: String,
     ca_file: Option<PathBuf>,
+    cross_check: Duration,
     client: Client,
 }
 
@@ -144,6 +147,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets how long [`connect`](Self::connect) waits for the other addresses once one has responded, to check that
+    /// they belong to the same cluster. The default is 100 ms. An address that refuses connections causes no delay.
+    pub fn cross_check(mut self, limit: Duration) -> ClientBuilder {
+        self.cross_check = limit;
+        self
+    }
+
     /// Fetches the cluster topology and returns the client. Waits at most a third of the
     /// [timeout](Self::timeout).
     ///
@@ -152,8 +162,9 @@ impl ClientBuilder {
     /// - [`ErrorCode::Usage`] if an address, the token or the CA file is invalid.
     /// - [`ErrorCode::Unreachable`] if no node responds or the TLS handshake fails.
     /// - [`ErrorCode::Unauthorized`] if the node rejects the token.
+    /// - [`ErrorCode::Conflict`] if the addresses belong to more than one cluster.
     pub fn connect(self) -> Result<Client> {
-        let ClientBuilder { mut nodes, ca_file, mut client } = self;
+        let ClientBuilder { mut nodes, ca_file, cross_check, mut client } = self;
         if let Some(file) = ca_file {
             client.agent = http::build_agent(Some(&CaBundle::open(&file)?));
             nodes = nodes.replace("https://", "");
@@ -169,7 +180,7 @@ impl ClientBuilder {
         }
         let deadline = Instant::now() + client.timeout / 3;
         loop {
-            match client.refresh_routes(deadline) {
+            match client.discover_routes(deadline, cross_check) {
                 Err(error) if error.code().is_unavailable() && Instant::now() < deadline => {
                     std::thread::sleep(STARTUP_POLL_INTERVAL);
                 }
@@ -228,6 +239,6 @@ impl Client {
             routes: Mutex::default(),
             sessions: SessionPool::default(),
         };
-        ClientBuilder { nodes: nodes.to_owned(), ca_file: None, client }
+        ClientBuilder { nodes: nodes.to_owned(), ca_file: None, cross_check: DEFAULT_CROSS_CHECK, client }
     }
 }

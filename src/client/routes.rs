@@ -5,7 +5,8 @@ use super::http::{AttemptError, NodeRequest};
 use crate::cluster::view::{ClusterView, GroupView, MemberView};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::MutexGuard;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
@@ -52,6 +53,13 @@ pub(super) struct Candidates {
 }
 
 impl RoutingTable {
+    /// Replaces the view with the one that `contact` supplied, unless that is older.
+    fn adopt(&mut self, view: ClusterView, contact: String) {
+        if view.version() >= self.view.version() {
+            (self.view, self.contact) = (Arc::new(view), contact);
+        }
+    }
+
     fn is_suspect(&self, address: &String) -> bool {
         self.suspects.iter().any(|(suspect, since)| suspect == address && since.elapsed() < SUSPECT_DURATION)
     }
@@ -100,7 +108,7 @@ impl Client {
     pub(super) fn refresh_routes(&self, deadline: Instant) -> Result<()> {
         let mut nodes = self.candidates(Target::Any).addresses;
         nodes.extend_from_slice(&self.seeds);
-        let (mut first_error, mut dns_error) = (None, None);
+        let mut failures = Vec::new();
         for node in nodes {
             let timeout = deadline.saturating_duration_since(Instant::now()).min(METADATA_TIMEOUT);
             if timeout.is_zero() {
@@ -108,29 +116,101 @@ impl Client {
             }
             match self.fetch_view(&node, timeout) {
                 Ok(view) => {
-                    let mut routes = self.routes();
-                    if view.version() >= routes.view.version() {
-                        (routes.view, routes.contact) = (Arc::new(view), node);
-                    }
+                    self.routes().adopt(view, node);
                     return Ok(());
                 }
-                Err(failure) if failure.is_unresolved && self.seeds.contains(&node) => {
-                    dns_error = Some(failure.error)
-                }
-                Err(failure) if failure.no_response => log::debug!("{}", failure.error),
-                Err(failure) => first_error = first_error.or(Some(failure.error)),
+                Err(failure) if failure.is_unresolved && !self.seeds.contains(&node) => {}
+                Err(failure) => failures.push(failure),
             }
         }
-        Err(first_error.unwrap_or_else(|| {
-            let detail = format!("no node responded at {}", self.seeds.join(", "));
-            let error = Error::new(ErrorCode::Unreachable, detail);
-            if let Some(cause) = dns_error {
-                return error.cause(cause).hint("check the host name, and that the node is running");
+        Err(self.no_routes_error(failures))
+    }
+
+    /// Fetches the first topology from all seeds concurrently. After the first reply, waits up to `cross_check` for
+    /// the others.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::refresh_routes`], and [`ErrorCode::Conflict`] if the seeds belong to different clusters.
+    pub(super) fn discover_routes(&self, deadline: Instant, cross_check: Duration) -> Result<()> {
+        if self.seeds.len() == 1 {
+            return self.refresh_routes(deadline);
+        }
+        let (sender, replies) = mpsc::channel();
+        for (position, seed) in self.seeds.iter().cloned().enumerate() {
+            // The thread is not joined, so that an unresponsive seed delays nothing.
+            let (probe, sender) = (self.without_state(), sender.clone());
+            let fetch = move || drop(sender.send((position, probe.fetch_view(&seed, METADATA_TIMEOUT))));
+            let failed = |error| Error::new(ErrorCode::Io, "cannot start a thread").cause(error);
+            std::thread::Builder::new().spawn(fetch).map_err(failed)?;
+        }
+        drop(sender);
+        let (mut views, mut failures, mut until) = (BTreeMap::new(), BTreeMap::new(), deadline);
+        while let Ok((position, reply)) =
+            replies.recv_timeout(until.saturating_duration_since(Instant::now()))
+        {
+            match reply {
+                Ok(view) => {
+                    until = until.min(Instant::now() + cross_check.min(METADATA_TIMEOUT));
+                    views.insert(position, view);
+                }
+                Err(failure) => drop(failures.insert(position, failure)),
             }
-            error.hint(
-                "start the node or select another with --master ADDR; to create a cluster, run `catstore master 3000`",
-            )
-        }))
+        }
+        for (position, seed) in self.seeds.iter().enumerate().filter(|(at, _)| !views.contains_key(at)) {
+            self.record_attempt(seed, failures.get(&position).is_none_or(|failure| failure.no_response));
+        }
+        let Some((&first, view)) = views.first_key_value() else {
+            return Err(self.no_routes_error(failures.into_values().collect()));
+        };
+        if let Some((&position, other)) = views.iter().find(|(_, other)| other.cluster != view.cluster) {
+            let detail = format!(
+                "the addresses belong to two clusters: {} to cluster {}, and {} to cluster {}",
+                self.seeds[first], view.cluster, self.seeds[position], other.cluster
+            );
+            return Err(Error::new(ErrorCode::Conflict, detail).hint(
+                "compare them with `catstore status --master ADDR`; stop the nodes of a cluster that was created \
+                 by mistake, and restart them with empty data directories",
+            ));
+        }
+        // Of equally recent views, the first seed's is adopted last and prevails.
+        for (position, view) in views.into_iter().rev() {
+            self.routes().adopt(view, self.seeds[position].clone());
+        }
+        Ok(())
+    }
+
+    /// Returns a client that shares only the connections and the token with this one.
+    fn without_state(&self) -> Client {
+        Client {
+            agent: self.agent.clone(),
+            token: self.token.clone(),
+            seeds: Vec::new(),
+            timeout: self.timeout,
+            on_retry: None,
+            routes: Default::default(),
+            sessions: Default::default(),
+        }
+    }
+
+    /// Returns the first error response among `failures`, or else reports that no node responded.
+    fn no_routes_error(&self, failures: Vec<AttemptError>) -> Error {
+        let mut dns_error = None;
+        for failure in failures {
+            match failure {
+                AttemptError { is_unresolved: true, error, .. } => dns_error = Some(error),
+                AttemptError { no_response: true, error, .. } => log::debug!("{error}"),
+                AttemptError { error, .. } => return error,
+            }
+        }
+        let error =
+            Error::new(ErrorCode::Unreachable, format!("no node responded at {}", self.seeds.join(", ")));
+        if let Some(cause) = dns_error {
+            return error.cause(cause).hint("check the host name, and that the node is running");
+        }
+        error.hint(
+            "start the node or select another with --master ADDR; to create a cluster, run `catstore master 3000`",
+        )
     }
 
     fn fetch_view(&self, address: &str, timeout: Duration) -> Result<ClusterView, AttemptError> {

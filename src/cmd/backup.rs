@@ -193,7 +193,7 @@ impl Args {
 
     /// Writes all groups to `file`, which is a stream unless `can_truncate` is set.
     fn write(&self, file: File, can_truncate: bool, name: &str) -> Result<File> {
-        let client = self.client.connect()?;
+        let client = self.client.connect_patiently()?;
         lower_thread_priority();
         let output = Output { target: ThrottledFile::new(file), can_truncate, group_start: 0, spool: None };
         let mut archive = ArchiveWriter::new(BufWriter::with_capacity(1 << 20, output));
@@ -539,7 +539,7 @@ impl RestoreArgs {
     /// Writes keys to the cluster while reading the archive. Returns the archive's index and the number of
     /// keys skipped because they had expired.
     fn restore(&self, reader: impl Read, length: Option<u64>) -> Result<(ArchiveIndex, u64)> {
-        let client = self.client.connect()?;
+        let client = self.client.connect_patiently()?;
         let (mut loader, mut pending) = (Loader::new(&client, &self.client)?, None);
         let (sender, receiver) = sync_channel::<PendingPut>(RESTORE_CONCURRENCY);
         let (receiver, failed, done) = (Mutex::new(receiver), OnceLock::new(), AtomicU64::new(0));

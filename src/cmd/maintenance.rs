@@ -28,7 +28,7 @@ pub struct ClearArgs {
 impl ClearArgs {
     /// Prompts for confirmation and clears the groups.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect()?;
+        let client = self.client.connect_patiently()?;
         if !self.yes {
             let scope = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
             output::confirm("clear", &format!("Delete every key in {scope}?"))?;

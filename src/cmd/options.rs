@@ -2,7 +2,7 @@
 
 use super::logging::LogFormat;
 use super::{output, text};
-use crate::client::{Client, parse_address};
+use crate::client::{Client, ClientBuilder, parse_address};
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{NodeOptions, NodeTls, Tokens};
@@ -20,6 +20,8 @@ use std::time::Duration;
 pub const DEFAULT_MASTER: &str = "127.0.0.1:3000";
 /// Number of leading bytes of a value that are examined to guess its content type.
 pub const SNIFF_LEN: usize = 4096;
+/// See [`ClientArgs::connect_patiently`].
+const PATIENT_CROSS_CHECK: Duration = Duration::from_secs(1);
 
 /// Credentials, used by clients and nodes alike.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -147,12 +149,22 @@ impl ClientArgs {
     pub fn connect(&self) -> Result<Client> {
         connect(&self.master, &self.token)
     }
+
+    /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands
+    /// that vouch for, copy or replace the whole store.
+    pub fn connect_patiently(&self) -> Result<Client> {
+        builder(&self.master, &self.token)?.cross_check(PATIENT_CROSS_CHECK).connect()
+    }
 }
 
 /// Connects to the cluster at `addresses`, as filtered by [`masters_or_default`].
 pub fn connect(addresses: &[String], auth: &AuthArgs) -> Result<Client> {
+    builder(addresses, auth)?.connect()
+}
+
+fn builder(addresses: &[String], auth: &AuthArgs) -> Result<ClientBuilder> {
     let builder = Client::builder(&masters_or_default(addresses).join(","));
-    builder.token(auth.read_token()?).ca_file(auth.ca.clone()).on_retry(output::set_status_line).connect()
+    Ok(builder.token(auth.read_token()?).ca_file(auth.ca.clone()).on_retry(output::set_status_line))
 }
 
 /// Returns the non-empty `addresses`, or [`DEFAULT_MASTER`] if there are none.

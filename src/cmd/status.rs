@@ -35,7 +35,7 @@ pub struct Args {
 impl Args {
     /// Prints the status.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect()?;
+        let client = self.client.connect_patiently()?;
         if !self.watch {
             let mut status = fetch(&client)?;
             let deadline = Instant::now() + WARM_UP_TIMEOUT;

@@ -184,3 +184,16 @@ fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
     let stderr = refusal(master.spec.clone(), &format!("{},{}", master.port, worker.port));
     assert!(stderr.contains(&format!("--recover {}", worker.address())), "{stderr}");
 }
+
+#[test]
+fn commands_reject_addresses_of_two_clusters() {
+    let cluster = Cluster::start();
+    let other = cluster.env.master();
+    let list = format!("{},{},{}", cluster.master.port, free_port(), other.port);
+    for args in [&["status", "--check"][..], &["backup", "keys.tar"], &["clear", "--all", "--yes"]] {
+        let stderr = cluster.env.run(&[args, &["--master", &list]].concat()).assert_exit(4).stderr;
+        assert!(stderr.contains("two clusters") && stderr.contains(&other.address()), "{stderr}");
+    }
+    other.signal(rustix::process::Signal::STOP);
+    cluster.env.run(&["put", "A", "happy", "--master", &list]).assert_exit(0);
+}
