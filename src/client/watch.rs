@@ -49,7 +49,8 @@ pub enum WatchEventKind {
     Expire(ChangedKey),
     /// All existing keys have been reported.
     Synced,
-    /// The cursor has advanced. An idle watch receives this every ten seconds, even while a group is unavailable.
+    /// The cursor has advanced. An idle watch receives this at least every ten seconds, as long as its node is in
+    /// contact with every group.
     Progress,
     /// Changes were missed, so discard everything that earlier events reported. With [`WatchOptions::initial`],
     /// the existing keys are then reported again. Otherwise the watch ends with [`ErrorCode::CursorExpired`].
@@ -151,7 +152,8 @@ impl Client {
 /// A blocking iterator over changes. Created by [`Client::watch`]; drop it to stop watching.
 ///
 /// If the connection breaks or is silent for 12 seconds (nodes report progress every 10 seconds), the iterator
-/// reconnects to any known node and resumes after its last event. It keeps trying for as long as the cluster is
+/// reconnects to another node and resumes after its last event. A node that cannot reach a group closes the connection
+/// after ten seconds. The iterator keeps trying for as long as the cluster is
 /// unavailable.
 ///
 /// The iterator ends only after it has yielded an error that retrying cannot fix, such as
@@ -165,8 +167,11 @@ pub struct Watch<'a> {
     state: State,
     /// An event that was produced while connecting.
     pending: Option<WatchEvent>,
-    /// The node that served the most recent stream, and the time that stream was opened.
-    node: Option<(String, Instant)>,
+    /// The nodes that have been tried, least recently first. Several of them may be cut off together, so each node
+    /// gets a turn before any is tried again.
+    tried: Vec<String>,
+    /// When the most recent stream was opened.
+    opened_at: Option<Instant>,
     /// The number of consecutive streams that ended sooner than [`MIN_HEALTHY_STREAM`].
     short_streams: u32,
     /// Whether the connection was lost and has not been restored.
@@ -199,7 +204,8 @@ impl<'a> Watch<'a> {
             options,
             state,
             pending: None,
-            node: None,
+            tried: Vec::new(),
+            opened_at: None,
             short_streams: 0,
             is_interrupted: false,
             on_connection_change: |_| {},
@@ -219,12 +225,15 @@ impl<'a> Watch<'a> {
         let result = 'rounds: loop {
             let mut nodes = client.candidates(Target::Any).addresses;
             nodes.extend(client.seeds.iter().cloned());
-            nodes.sort_by_key(|node| self.node.as_ref().is_some_and(|(previous, _)| previous == node));
+            self.tried.retain(|node| nodes.contains(node));
+            nodes.sort_by_key(|node| self.tried.iter().position(|tried| tried == node));
             for (index, node) in nodes.iter().enumerate() {
                 if nodes[..index].contains(node) {
                     continue;
                 }
                 let timeout = (METADATA_TIMEOUT * (round.min(3) + 1)).min(MAX_ATTEMPT_TIMEOUT);
+                self.tried.retain(|tried| tried != node);
+                self.tried.push(node.clone());
                 let opened = self.open(node, timeout);
                 client.record_attempt(node, opened.as_ref().is_err_and(|failure| failure.no_response));
                 let Err(AttemptError { error, .. }) = opened else { break 'rounds Ok(()) };
@@ -261,12 +270,12 @@ impl<'a> Watch<'a> {
             })?;
             self.pending = self.accept(first)?;
         }
-        (self.state, self.node) = (State::Connected(stream), Some((node.to_owned(), Instant::now())));
+        (self.state, self.opened_at) = (State::Connected(stream), Some(Instant::now()));
         Ok(())
     }
 
     fn reconnect(&mut self) -> Result<Option<WatchEvent>> {
-        if self.node.as_ref().is_some_and(|(_, opened)| opened.elapsed() < MIN_HEALTHY_STREAM) {
+        if self.opened_at.is_some_and(|opened| opened.elapsed() < MIN_HEALTHY_STREAM) {
             std::thread::sleep(backoff(self.short_streams));
             self.short_streams = self.short_streams.saturating_add(1);
         } else {

@@ -1,10 +1,11 @@
 //! `catstore watch`, `Client::watch`, and the examples that use it.
 
+use crate::common::net::LinkState;
 use crate::common::redis_client::Redis;
 use crate::common::tenants::{ADMIN, PREFIX_READER, TenantCluster};
 use crate::common::test_env::CapturedPipe;
 use crate::common::watcher::EventStream;
-use crate::common::{BINARY, ChildGuard, Cluster, Node, TestEnv, WAIT_TIMEOUT, wait_until};
+use crate::common::{BINARY, ChildGuard, Cluster, Fleet, Node, TestEnv, WAIT_TIMEOUT, wait_until};
 use catstore::client::{Client, WatchEventKind, WatchOptions};
 use catstore::error::ErrorCode;
 use rustix::process::Signal;
@@ -82,6 +83,29 @@ fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
     worker.put("b", "x").assert_status(201);
     let second = idle.read().unwrap();
     assert!(second.name == "progress" && second.id != first.id, "{first:?} {second:?}");
+    assert_eq!(watch.line(), format!("put\ta\t{version}\tstring"));
+}
+
+#[test]
+fn watchers_leave_nodes_that_are_cut_off() {
+    let fleet = Fleet::with_proxies(1, 3);
+    let (leader, net) = (fleet.leader(), fleet.net.as_ref().unwrap());
+    let majority: Vec<u16> = fleet.followers(leader).iter().map(|index| fleet.workers[*index].port).collect();
+    // The client starts on the master. The first worker, which it tries next, normally leads and is cut off too.
+    let minority = [fleet.masters[0].port, fleet.workers[leader].port];
+    let mut watch = WatchProcess::start(&fleet.env, &fleet.masters[0], &["--key", "a", "--initial"]);
+    assert_eq!(watch.line(), "synced");
+    let mut on_leader = EventStream::open(fleet.workers[leader].port, "key=a");
+    assert_eq!(on_leader.read().unwrap().name, "progress");
+    for (inside, outside) in
+        minority.iter().flat_map(|inside| majority.iter().map(move |port| (inside, port)))
+    {
+        net.set(*inside, *outside, LinkState::Stalled);
+        net.set(*outside, *inside, LinkState::Stalled);
+    }
+    fleet.wait_for_writes(&majority);
+    let version = fleet.workers[fleet.followers(leader)[0]].put("a", "x").version();
+    wait_until("the deposed leader ends its stream", || on_leader.read().err());
     assert_eq!(watch.line(), format!("put\ta\t{version}\tstring"));
 }
 

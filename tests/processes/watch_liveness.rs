@@ -65,4 +65,9 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
         waited += start.elapsed();
         assert!(waited < DEADLINE, "events were delayed by requests to the paused group");
     }
+    // The changes of the other group do not hide that one is out of reach.
+    wait_until("the stream ends", || {
+        cluster.worker.put(&key, "x");
+        stream.read().err()
+    });
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Maximum total weight of the records that are kept per group, on a node with plenty of memory.
 const RING_BYTES: usize = 4 << 20;
@@ -23,6 +24,18 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct Feed {
     pub ring: Mutex<Ring>,
     pub catch_ups: FairSemaphore,
+    /// When the group last supplied new records, or its leader confirmed that there are none.
+    heard_at: Mutex<Option<Instant>>,
+}
+
+impl Feed {
+    pub fn heard_at(&self) -> Option<Instant> {
+        *self.heard_at.lock()
+    }
+
+    fn record_contact(&self) {
+        *self.heard_at.lock() = Some(Instant::now());
+    }
 }
 
 /// A watcher's subscription to a [`Feed`]. Dropping it unsubscribes the watcher.
@@ -49,7 +62,11 @@ impl Router {
         let mut feeds = self.watches.feeds.lock();
         let feed = feeds.entry(group).or_insert_with(|| {
             let ring = Mutex::new(Ring::new(scale_to_memory(RING_BYTES)));
-            let feed = Arc::new(Feed { ring, catch_ups: FairSemaphore::new(MAX_CATCH_UPS) });
+            let feed = Arc::new(Feed {
+                ring,
+                catch_ups: FairSemaphore::new(MAX_CATCH_UPS),
+                heard_at: Mutex::default(),
+            });
             tokio::task::spawn_local(Arc::clone(self).run_feed(group, Arc::clone(&feed)));
             feed
         });
@@ -68,6 +85,7 @@ impl Router {
             };
             match self.fetch_changes(request).await {
                 Ok(Fetched::Batch(batch)) => {
+                    feed.record_contact();
                     request.query.from = batch.next;
                     feed.ring.lock().append(batch);
                     // The watchers on this thread must run before the ring overflows.
@@ -84,6 +102,8 @@ impl Router {
 
     async fn start_feed(&self, group: u32, feed: &Feed) -> Option<ChangesRequest> {
         if self.is_dissolved(group) {
+            // There is nothing more to hear. Each watcher finishes the group on its own.
+            feed.record_contact();
             tokio::time::sleep(MEMBER_TIMEOUT).await;
             return None;
         }
@@ -91,6 +111,7 @@ impl Router {
             tokio::time::sleep(RETRY_BACKOFF).await;
             return None;
         };
+        feed.record_contact();
         let (incarnation, from) = (head.incarnation, Position::after_entry(head.index));
         feed.ring.lock().restart(incarnation, from);
         let query = Query { incarnation, from, filter: None, max_value: MAX_SHARED_VALUE };

@@ -119,6 +119,7 @@ impl Router {
         let Some(key) = self.host.cursor_key().filter(|_| !cluster.is_empty()) else {
             return Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment"));
         };
+        let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
                 let merge = Merge::resume(&cluster, Cursor::decode(&text, &cluster, &key)?)?;
@@ -138,7 +139,7 @@ impl Router {
                 (merge, initial.then(|| Box::new(Listing::new(cut, filter.clone(), values))))
             }
         };
-        Ok(Watcher::new(self, caller, (filter, values), start, key, admission))
+        Ok(Watcher::new(self, caller, (filter, values), start, key, is_resumed, admission))
     }
 
     /// Reads the log heads of all groups, retrying until no slot migrates between the reads.

@@ -20,6 +20,12 @@ use tokio::time::Instant;
 
 /// The interval of progress events on an idle watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// An idle watch reports progress only if this node has heard from every group within this time.
+const CONTACT_LIFETIME: Duration = Duration::from_secs(3);
+/// A watch ends after this long without contact with one of its groups, so that the client tries another node. This
+/// is much longer than an election takes. If the group is down, the next node still delivers the changes of the other
+/// groups for as long.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// The backoff before a watcher retries a direct request to a group.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 /// Events of up to this weight are delivered even if the memory for watchers is used up.
@@ -33,6 +39,7 @@ const MAX_VALUE_ATTEMPTS: u32 = 20;
 struct WatchedGroup {
     group: u32,
     subscription: Subscription,
+    subscribed_at: Instant,
     /// The watcher does not send a request to the group before this time.
     backoff_until: Instant,
     /// The request in flight. It is completed or cancelled before the watcher advances in this group.
@@ -68,11 +75,15 @@ pub struct Watcher {
     cursor_key: CursorKey,
     /// The initial listing. `None` once it is complete, or if none was requested.
     listing: Option<Box<Listing>>,
+    /// When the listing began to fail, if its last step failed.
+    listing_failed_at: Option<Instant>,
     watched: Vec<WatchedGroup>,
     /// Rotates the order of the groups, so that a busy one cannot starve the others.
     turn: usize,
     wake: Arc<Notify>,
     progress_due: Instant,
+    /// Whether the client has no cursor yet. It needs one in case it is disconnected before the first change.
+    needs_cursor: bool,
     /// The memory reserved for the most recently returned events, which the client may not have received yet.
     memory: Option<QuotaShare>,
     value_attempts: u32,
@@ -86,9 +97,10 @@ impl Watcher {
         (filter, values): (Filter, bool),
         (merge, listing): (Merge, Option<Box<Listing>>),
         cursor_key: CursorKey,
+        is_resumed: bool,
         admission: QuotaShare,
     ) -> Watcher {
-        // Without a listing, the client needs a cursor in case it is disconnected before the first change.
+        let needs_cursor = listing.is_none() && !is_resumed;
         let progress_due = Instant::now() + listing.as_ref().map_or(Duration::ZERO, |_| PROGRESS_INTERVAL);
         Watcher {
             router: Arc::clone(router),
@@ -99,10 +111,12 @@ impl Watcher {
             merge,
             cursor_key,
             listing,
+            listing_failed_at: None,
             watched: Vec::new(),
             turn: 0,
             wake: Arc::default(),
             progress_due,
+            needs_cursor,
             memory: None,
             value_attempts: 0,
             _admission: admission,
@@ -119,12 +133,16 @@ impl Watcher {
     ///
     /// # Errors
     ///
-    /// Returns `Closed` if the node is stopping, `CursorExpired` after a reset, or any non-retryable error from the
-    /// initial listing. An unavailable group is not an error: its events arrive when it has recovered.
+    /// Returns `Closed` if the node is stopping, `CursorExpired` after a reset, `Unreachable` if this node has lost
+    /// contact with a group for ten seconds, or any non-retryable error from the initial listing.
     pub async fn next(&mut self) -> Result<Vec<Event>> {
         self.memory = None;
         if let Some(reason) = self.merge.ended() {
             return Err(reason.into_error());
+        }
+        if std::mem::take(&mut self.needs_cursor) {
+            self.progress_due = Instant::now() + PROGRESS_INTERVAL;
+            return Ok(vec![self.merge.event(EventKind::Progress)]);
         }
         let mut events = Vec::new();
         // A busy watcher never has to wait, and would keep other tasks from running.
@@ -135,18 +153,15 @@ impl Watcher {
                     Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node")
                 );
             }
-            // The first progress event precedes all changes. Later ones follow a step that updates the cursor.
+            self.check_contact()?;
+            // A progress event follows a step that updates the cursor.
             let is_due = Instant::now() >= self.progress_due;
             let next = match self.listing {
                 // Boxed, so that idle watchers are small.
                 Some(_) => Box::pin(self.list(&mut events)).await?,
-                None if is_due && self.turn == 0 => {
-                    self.turn = 1;
-                    Next::Continue
-                }
                 None => self.advance(&mut events),
             };
-            if is_due && events.is_empty() {
+            if is_due && events.is_empty() && self.is_in_contact() {
                 events.push(self.merge.event(EventKind::Progress));
             }
             if !events.is_empty() {
@@ -158,6 +173,7 @@ impl Watcher {
                     tokio::task::coop::consume_budget().await;
                     continue;
                 }
+                Next::BackOff | Next::Wait if is_due => Instant::now() + RETRY_BACKOFF,
                 Next::BackOff => self.progress_due.min(Instant::now() + RETRY_BACKOFF),
                 Next::Wait => self.progress_due,
             };
@@ -165,8 +181,32 @@ impl Watcher {
         }
     }
 
+    /// Returns whether this node would have learned of a recent change in any group.
+    fn is_in_contact(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() <= CONTACT_LIFETIME;
+        self.listing_failed_at.is_none()
+            && self.watched.iter().all(|watched| watched.subscription.feed.heard_at().is_some_and(is_recent))
+    }
+
+    /// Fails if a group has been out of reach for [`MAX_SILENCE`] of this watch.
+    fn check_contact(&self) -> Result<()> {
+        let silent_since = self.watched.iter().map(|watched| {
+            watched
+                .subscription
+                .feed
+                .heard_at()
+                .map_or(watched.subscribed_at, |at| at.max(watched.subscribed_at))
+        });
+        if silent_since.chain(self.listing_failed_at).min().is_some_and(|at| at.elapsed() > MAX_SILENCE) {
+            return Err(Error::new(ErrorCode::Unreachable, "this node has lost contact with a group")
+                .hint("resume on another node"));
+        }
+        Ok(())
+    }
+
     /// Reads the next page of the listing, or finishes it.
     async fn list(&mut self, events: &mut Vec<Event>) -> Result<Next> {
+        let start = Instant::now();
         let result = match self.listing.as_ref().and_then(|listing| listing.query()) {
             Some(query) => {
                 let page = self.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
@@ -178,6 +218,8 @@ impl Watcher {
                 Next::Continue
             }),
         };
+        let is_cut_off = result.as_ref().is_err_and(|error| error.code() != ErrorCode::Overloaded);
+        self.listing_failed_at = is_cut_off.then(|| self.listing_failed_at.unwrap_or(start));
         match result {
             Err(error) if error.code().retry_advice() != RetryAdvice::Never => Ok(Next::BackOff),
             result => result,
@@ -228,7 +270,9 @@ impl Watcher {
     fn watch_group(&mut self, group: u32) -> usize {
         self.watched.binary_search_by_key(&group, |watched| watched.group).unwrap_or_else(|at| {
             let subscription = self.router.subscribe(group, self.id, self.filter.clone(), self.wake.clone());
-            let watched = WatchedGroup { group, subscription, backoff_until: Instant::now(), catch_up: None };
+            let now = Instant::now();
+            let watched =
+                WatchedGroup { group, subscription, subscribed_at: now, backoff_until: now, catch_up: None };
             self.watched.insert(at, watched);
             at
         })
