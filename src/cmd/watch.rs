@@ -29,7 +29,7 @@ pub struct Args {
     /// Include string values of up to 1 MiB
     #[arg(long)]
     values: bool,
-    /// Print the cursor at the start, and every 10 seconds while nothing changes
+    /// Print the cursor at the start, and at least every 10 seconds while nothing changes
     #[arg(long)]
     progress: bool,
     /// Print one JSON object per event; keys and values that are not UTF-8 appear as {"base64": …}

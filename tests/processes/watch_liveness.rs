@@ -71,3 +71,21 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
         stream.read().err()
     });
 }
+
+#[test]
+fn cursor_of_an_idle_watch_keeps_up_with_writes_to_other_keys() {
+    let cluster = Cluster::start();
+    let mut stream = EventStream::open(cluster.master.port, "prefix=config/");
+    let (first, start) = (stream.read().unwrap(), Instant::now());
+    // The history holds 256 MiB, and the timer alone would allow one progress event every ten seconds.
+    cluster.worker.put("config/a", "x");
+    assert_eq!(stream.read().unwrap().name, "put");
+    for _ in 0..3 {
+        cluster.worker.put("film", vec![7; 17 << 20]);
+    }
+    let timer_events = start.elapsed().as_secs() / 10;
+    cluster.worker.put("config/a", "y");
+    let events: Vec<_> =
+        (0..).map(|_| stream.read().unwrap()).take_while(|event| event.name != "put").collect();
+    assert!(events.len() as u64 > timer_events + 1 && events[0].id != first.id, "{events:?}");
+}

@@ -60,7 +60,7 @@ impl CatchUp {
             // Boxed, so that requests that wait for a permit are small.
             let outcome = Box::pin(fetch(&router, &caller, request)).await;
             let weight: usize = match &outcome {
-                Outcome::Fetched(Fetched::Batch(batch)) => {
+                Outcome::Fetched(Fetched::Batch { batch, .. }) => {
                     batch.records.iter().map(|(_, record)| record.weight()).sum()
                 }
                 _ => 0,

@@ -84,10 +84,10 @@ impl Router {
                 continue;
             };
             match self.fetch_changes(request).await {
-                Ok(Fetched::Batch(batch)) => {
+                Ok(Fetched::Batch { batch, log_bytes }) => {
                     feed.record_contact();
                     request.query.from = batch.next;
-                    feed.ring.lock().append(batch);
+                    feed.ring.lock().append(batch, log_bytes);
                     // The watchers on this thread must run before the ring overflows.
                     tokio::task::yield_now().await;
                 }

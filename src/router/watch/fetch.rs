@@ -39,14 +39,17 @@ pub(super) struct ChangesRequest {
 #[derive(Debug, Serialize, Deserialize)]
 struct ChangesResponse {
     outcome: ReadOutcome,
+    /// The size of the log entries that were read, whether or not they hold records.
+    log_bytes: usize,
     is_leader: bool,
 }
 
 /// The result of fetching records from a group.
 #[derive(Debug)]
 pub(super) enum Fetched {
-    /// The next records. The batch is empty if the leader has none.
-    Batch(Batch),
+    /// The next records, and the size of the log entries that they were read from. The batch is empty if the leader
+    /// has none.
+    Batch { batch: Batch, log_bytes: usize },
     /// The records are gone.
     Lost(ResetReason),
     /// The group has been dissolved, and no former member has further records.
@@ -64,7 +67,7 @@ impl Router {
                 Some(peer) => self.read_changes_of(peer, request).await,
                 None => self.read_changes(request.clone()).await.ok(),
             };
-            let Some(ChangesResponse { outcome, is_leader }) = response else { continue };
+            let Some(ChangesResponse { outcome, log_bytes, is_leader }) = response else { continue };
             if let Some((group, peer)) = view.group(request.group).zip(member.as_ref()).filter(|_| is_leader)
             {
                 self.hints.record_leader(group, peer.index);
@@ -73,7 +76,7 @@ impl Router {
                 ReadOutcome::Batch(batch)
                     if batch.next > from || is_leader && !self.is_dissolved(request.group) =>
                 {
-                    return Ok(Fetched::Batch(batch));
+                    return Ok(Fetched::Batch { batch, log_bytes });
                 }
                 ReadOutcome::Batch(_) => {}
                 ReadOutcome::Promoted => return Ok(Fetched::Lost(ResetReason::Promoted)),
@@ -156,7 +159,8 @@ impl Router {
             let decode = move || {
                 // Ignore read errors: another member may still have these entries.
                 let entries = entries.and_then(|entries| entries.finish().ok());
-                changes::read(&snapshot, entries.as_deref(), &query)
+                let log_bytes = entries.iter().flatten().map(|(_, payload)| payload.len()).sum();
+                Ok((changes::read(&snapshot, entries.as_deref(), &query)?, log_bytes))
             };
             if is_small {
                 return decode();
@@ -170,6 +174,7 @@ impl Router {
         };
         let outcome = tokio::time::timeout(MEMBER_TIMEOUT, read).await;
         let late = |_| Error::new(ErrorCode::Overloaded, "timed out reading the log");
-        Ok(ChangesResponse { outcome: outcome.map_err(late)??, is_leader })
+        let (outcome, log_bytes) = outcome.map_err(late)??;
+        Ok(ChangesResponse { outcome, log_bytes, is_leader })
     }
 }

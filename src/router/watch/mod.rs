@@ -226,7 +226,7 @@ impl Router {
         let _permit = self.watches.probes.acquire_for(caller.tenant()).await;
         let reason = match self.fetch_changes(&request).await {
             Ok(Fetched::Lost(reason)) => Some(reason),
-            Ok(Fetched::Batch(batch)) => match batch.records.first() {
+            Ok(Fetched::Batch { batch, .. }) => match batch.records.first() {
                 Some((_, Record::Reset(reason))) => Some(*reason),
                 _ => None,
             },

@@ -18,6 +18,9 @@ pub(super) const MAX_SHARED_VALUE: usize = 4 << 10;
 /// The limits of a single read, which bound how long the ring's lock is held.
 const MAX_SCANNED_RECORDS: usize = 2048;
 const MAX_READ_BYTES: usize = 128 << 10;
+/// Every watcher gets a new cursor each time the log has grown by this many bytes. The history is limited by size, so
+/// the writes to other keys would otherwise expire the cursor of an idle watcher. This is a small part of that limit.
+const CURSOR_RENEWAL_BYTES: usize = 16 << 20;
 
 /// The result of [`Ring::read`].
 #[derive(Debug, PartialEq, Eq)]
@@ -37,6 +40,7 @@ struct Subscriber {
     /// watcher's filter.
     armed_at: Option<Position>,
     woken_at: Option<Position>,
+    is_cursor_aging: bool,
 }
 
 /// The armed subscribers.
@@ -80,6 +84,8 @@ pub(super) struct Ring {
     end: Position,
     records: VecDeque<(Position, Record)>,
     weight: usize,
+    /// How much the log has grown since the cursors were last renewed.
+    log_bytes: usize,
     subscribers: HashMap<u64, Subscriber>,
     armed: Index,
     /// Maps subscriber IDs to log indexes. A subscriber is woken when the ring advances past its index.
@@ -92,7 +98,8 @@ impl Ring {
     }
 
     pub(super) fn subscribe(&mut self, id: u64, filter: Filter, wake: Arc<Notify>) {
-        self.subscribers.insert(id, Subscriber { filter, wake, armed_at: None, woken_at: None });
+        self.subscribers
+            .insert(id, Subscriber { filter, wake, armed_at: None, woken_at: None, is_cursor_aging: false });
     }
 
     pub(super) fn unsubscribe(&mut self, id: u64) {
@@ -128,8 +135,23 @@ impl Ring {
         self.is_open = false;
     }
 
-    /// Appends the unfiltered batch that starts at the end of the ring.
-    pub(super) fn append(&mut self, batch: Batch) {
+    /// Returns whether subscriber `id` should send its client a new cursor, and clears that state.
+    pub(super) fn take_cursor_renewal(&mut self, id: u64) -> bool {
+        self.subscribers
+            .get_mut(&id)
+            .is_some_and(|subscriber| std::mem::take(&mut subscriber.is_cursor_aging))
+    }
+
+    /// Appends the unfiltered batch that starts at the end of the ring, and covers `log_bytes` of the log.
+    pub(super) fn append(&mut self, batch: Batch, log_bytes: usize) {
+        self.log_bytes = self.log_bytes.saturating_add(log_bytes);
+        if self.log_bytes >= CURSOR_RENEWAL_BYTES {
+            self.log_bytes = 0;
+            for subscriber in self.subscribers.values_mut() {
+                subscriber.is_cursor_aging = true;
+                subscriber.wake.notify_one();
+            }
+        }
         for (position, record) in batch.records {
             match &record {
                 Record::Change(change) => self.armed.take(&change.key, |id| {
@@ -239,7 +261,7 @@ mod tests {
         assert_eq!(ring.read(0, 1, Position::default(), false), Read::Idle);
         ring.wake_after(0, 1);
         for index in 0..3 {
-            ring.append(Batch { records: vec![put(index, "b")], next: Position::after_entry(index) });
+            ring.append(Batch { records: vec![put(index, "b")], next: Position::after_entry(index) }, 0);
             assert_eq!(wake.notified().now_or_never().is_some(), index == 1);
         }
         let passed = Batch::empty(Position::after_entry(2));
@@ -266,7 +288,7 @@ mod tests {
             for (key, id) in steps {
                 let index = log.len() as u64;
                 log.push(put(index, &key));
-                ring.append(Batch { records: vec![put(index, &key)], next: Position::after_entry(index) });
+                ring.append(Batch { records: vec![put(index, &key)], next: Position::after_entry(index) }, 0);
                 let Some((filter, wake, from)) = watchers.get_mut(id) else { continue };
                 let matches = |(_, record): &&(Position, Record)| {
                     matches!(record, Record::Change(change) if filter.matches(&change.key))

@@ -84,6 +84,8 @@ pub struct Watcher {
     progress_due: Instant,
     /// Whether the client has no cursor yet. It needs one in case it is disconnected before the first change.
     needs_cursor: bool,
+    /// Whether a group's log has grown so much that the client needs a newer cursor.
+    is_cursor_aging: bool,
     /// The memory reserved for the most recently returned events, which the client may not have received yet.
     memory: Option<QuotaShare>,
     value_attempts: u32,
@@ -117,6 +119,7 @@ impl Watcher {
             wake: Arc::default(),
             progress_due,
             needs_cursor,
+            is_cursor_aging: false,
             memory: None,
             value_attempts: 0,
             _admission: admission,
@@ -161,10 +164,11 @@ impl Watcher {
                 Some(_) => Box::pin(self.list(&mut events)).await?,
                 None => self.advance(&mut events),
             };
-            if is_due && events.is_empty() && self.is_in_contact() {
+            if events.is_empty() && (self.is_cursor_aging || is_due && self.is_in_contact()) {
                 events.push(self.merge.event(EventKind::Progress));
             }
             if !events.is_empty() {
+                self.is_cursor_aging = false;
                 self.progress_due = Instant::now() + PROGRESS_INTERVAL;
                 return Ok(events);
             }
@@ -284,6 +288,7 @@ impl Watcher {
         let watched = &mut self.watched[at];
         let mut ring = watched.subscription.feed.ring.lock();
         let read = ring.read(self.id, incarnation, from, values);
+        self.is_cursor_aging |= ring.take_cursor_renewal(self.id);
         if matches!(read, Read::Idle)
             && let Some(index) = self.merge.awaited_index(watched.group)
         {
@@ -329,12 +334,12 @@ impl Watcher {
         let mut next = Next::Continue;
         match outcome {
             Outcome::Head(head) => self.merge.on_head(group, &head, events),
-            Outcome::Fetched(Fetched::Batch(batch)) if advances(&batch) => {
+            Outcome::Fetched(Fetched::Batch { batch, .. }) if advances(&batch) => {
                 next = self.deliver_batch(group, batch, events);
             }
             Outcome::Fetched(Fetched::Lost(reason)) => self.merge.reset(reason, events),
             Outcome::Fetched(Fetched::Removed) => self.merge.on_removed(group, events),
-            Outcome::Fetched(Fetched::Batch(_)) | Outcome::Failed => next = Next::BackOff,
+            Outcome::Fetched(Fetched::Batch { .. }) | Outcome::Failed => next = Next::BackOff,
         }
         if next == Next::BackOff {
             self.watched[at].backoff_until = Instant::now() + RETRY_BACKOFF;
