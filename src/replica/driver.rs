@@ -402,7 +402,9 @@ where
             .collect();
         for reader in due {
             // The reader may have timed out.
-            let _ = reader.responder.send((self.member.snapshot()?, self.member.read_log(reader.from)));
+            let _ = reader
+                .responder
+                .send((self.member.snapshot()?, self.member.read_log(reader.from, reader.max_bytes)));
         }
         Ok(())
     }

@@ -248,15 +248,21 @@ impl<M: StateMachine> Replica<M> {
         self.shared.snapshot()
     }
 
-    /// Reads applied entries starting at index `from`, waiting up to `wait` for the first one. Returns a snapshot
-    /// that includes those entries, and the entries themselves, or `None` if entry `from` has been discarded.
+    /// Reads about `max_bytes` of applied entries starting at index `from`, waiting up to `wait` for the first one.
+    /// Returns a snapshot that includes those entries, and the entries themselves, or `None` if entry `from` has been
+    /// discarded.
     ///
     /// # Errors
     ///
     /// Returns `Overloaded` if too many reads are waiting.
-    pub async fn read_log(&self, from: u64, wait: Duration) -> Result<(Arc<Snapshot<M>>, Option<LogRead>)> {
+    pub async fn read_log(
+        &self,
+        from: u64,
+        max_bytes: u64,
+        wait: Duration,
+    ) -> Result<(Arc<Snapshot<M>>, Option<LogRead>)> {
         let (responder, receiver) = tokio::sync::oneshot::channel();
-        self.inbox.read_log(LogReader { from, deadline: Instant::now() + wait, responder })?;
+        self.inbox.read_log(LogReader { from, max_bytes, deadline: Instant::now() + wait, responder })?;
         receiver.await.map_err(|_| self.shared.closed_error())
     }
 

@@ -32,6 +32,7 @@ pub(super) struct Submitted<M: StateMachine> {
 /// A request for applied entries. See [`super::Replica::read_log`].
 pub(super) struct LogReader<M: StateMachine> {
     pub(super) from: u64,
+    pub(super) max_bytes: u64,
     /// When to respond even if the entry has not been applied.
     pub(super) deadline: Instant,
     pub(super) responder: oneshot::Sender<(Arc<Snapshot<M>>, Option<LogRead>)>,

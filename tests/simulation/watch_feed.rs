@@ -129,7 +129,7 @@ impl Feed<'_> {
             }
             _ => {}
         }
-        let mut read = member.read_log(query.from.index);
+        let mut read = member.read_log(query.from.index, 1 << 20);
         if bug == Bug::WatchUncommitted && read.is_some() && query.from.index <= log.last_index() {
             read = Some(log.read_detached(query.from.index, log.last_index() + 1, u64::MAX));
         }

@@ -6,19 +6,18 @@ use crate::replica::machine::StateMachine;
 use crate::store::log::{LogRead, RaftLog};
 use crate::store::state::Generations;
 
-/// The approximate size of the entries that one read returns.
-const READ_BYTES: u64 = 1 << 20;
 /// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
 pub(in crate::replica) const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
-    /// Starts reading applied entries at index `from`. Returns `None` if that entry has been discarded.
-    pub fn read_log(&self, from: u64) -> Option<LogRead> {
+    /// Starts reading applied entries at index `from`, up to about `max_bytes`. Returns `None` if that entry has
+    /// been discarded.
+    pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
         let (log, end) = (self.core.log(), self.machine.position().index + 1);
         match from {
             _ if from <= log.truncated().0 => None,
             _ if from >= end => Some(LogRead::Ready(Vec::new())),
-            _ => Some(log.read_detached(from, end, READ_BYTES)),
+            _ => Some(log.read_detached(from, end, max_bytes)),
         }
     }
 

@@ -17,6 +17,8 @@ use tokio::time::Instant;
 const RING_BYTES: usize = 4 << 20;
 /// Maximum number of watchers that can read a group's log directly at the same time.
 const MAX_CATCH_UPS: usize = 4;
+/// Entries are mostly large values if they are this many times as large as their records.
+const SPARSE_RATIO: usize = 32;
 /// The backoff while a group has no leader.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -87,6 +89,10 @@ impl Router {
                 Ok(Fetched::Batch { batch, log_bytes }) => {
                     feed.record_contact();
                     request.query.from = batch.next;
+                    // A replica serves one request per round, and a round of uploads appends several MiB. With small
+                    // reads, the feed would fall behind until it had lost its place in the history.
+                    let weight: usize = batch.records.iter().map(|(_, record)| record.weight()).sum();
+                    request.is_bulk = log_bytes > SPARSE_RATIO * weight;
                     feed.ring.lock().append(batch, log_bytes);
                     // The watchers on this thread must run before the ring overflows.
                     tokio::task::yield_now().await;
@@ -95,7 +101,10 @@ impl Router {
                     feed.ring.lock().close();
                     next = None;
                 }
-                Err(_) => tokio::time::sleep(RETRY_BACKOFF).await,
+                Err(_) => {
+                    request.is_bulk = false;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
             }
         }
     }
@@ -115,7 +124,7 @@ impl Router {
         let (incarnation, from) = (head.incarnation, Position::after_entry(head.index));
         feed.ring.lock().restart(incarnation, from);
         let query = Query { incarnation, from, filter: None, max_value: MAX_SHARED_VALUE };
-        Some(ChangesRequest { group, query, wait: true, tenant: Tenant::ADMIN })
+        Some(ChangesRequest { group, query, wait: true, is_bulk: false, tenant: Tenant::ADMIN })
     }
 
     /// Removes the feed if it has no subscribers, and returns whether it did.

@@ -9,6 +9,7 @@ use crate::replica::Leader;
 use crate::router::errors::{moved, no_leader};
 use crate::router::{Options, Peer, Router, UNCHARGED_BYTES, leadership};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
+use crate::system::scale_to_memory;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,10 @@ use std::time::{Duration, Instant};
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to reply, including [`POLL_TIMEOUT`].
 pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The approximate size of the entries that one request reads.
+const READ_BYTES: u64 = 1 << 20;
+/// The same for a bulk request, on a node with plenty of memory. It exceeds the size of the largest entry.
+const BULK_READ_BYTES: usize = 16 << 20;
 
 /// Reads records from a member's log.
 struct ReadChanges;
@@ -33,6 +38,8 @@ pub(super) struct ChangesRequest {
     pub query: Query,
     /// Whether a leader waits for the next entry. Followers never do, because they learn of commits late.
     pub wait: bool,
+    /// Whether to read much more of the log than usual, because it holds few records for its size.
+    pub is_bulk: bool,
     pub tenant: Tenant,
 }
 
@@ -144,7 +151,7 @@ impl Router {
 
     /// Answers a request from the local replica.
     async fn read_changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
-        let ChangesRequest { group, mut query, wait, tenant } = request;
+        let ChangesRequest { group, mut query, wait, is_bulk, tenant } = request;
         query.max_value = query.max_value.min(MAX_VALUE_BYTES);
         let replica = self.replica()?;
         if self.host.identity().is_none_or(|identity| identity.group != group) {
@@ -152,8 +159,10 @@ impl Router {
         }
         let is_leader = leadership(&replica).0 == Leader::Local;
         let wait = if wait && is_leader { POLL_TIMEOUT } else { Duration::ZERO };
+        let max_bytes =
+            if is_bulk { READ_BYTES.max(scale_to_memory(BULK_READ_BYTES) as u64) } else { READ_BYTES };
         let read = async {
-            let (snapshot, entries) = replica.read_log(query.from.index, wait).await?;
+            let (snapshot, entries) = replica.read_log(query.from.index, max_bytes, wait).await?;
             let is_small = query.max_value <= UNCHARGED_BYTES
                 && entries.as_ref().is_none_or(|entries| entries.is_within(UNCHARGED_BYTES));
             let decode = move || {

@@ -222,7 +222,7 @@ impl Router {
             return Err(Error::new(ErrorCode::BadRequest, detail).hint("pass an unmodified event ID"));
         }
         let query = Query { incarnation, from, filter: Some(filter.clone()), max_value: 0 };
-        let request = ChangesRequest { group, query, wait: false, tenant: caller.tenant() };
+        let request = ChangesRequest { group, query, wait: false, is_bulk: false, tenant: caller.tenant() };
         let _permit = self.watches.probes.acquire_for(caller.tenant()).await;
         let reason = match self.fetch_changes(&request).await {
             Ok(Fetched::Lost(reason)) => Some(reason),

@@ -350,7 +350,7 @@ impl Watcher {
     fn request(&self, group: u32, incarnation: u64, from: Position) -> ChangesRequest {
         let (filter, max_value) = (Some(self.filter.clone()), if self.values { MAX_VALUE_BYTES } else { 0 });
         let query = Query { incarnation, from, filter, max_value };
-        ChangesRequest { group, query, wait: false, tenant: self.caller.tenant() }
+        ChangesRequest { group, query, wait: false, is_bulk: false, tenant: self.caller.tenant() }
     }
 
     fn deliver_batch(&mut self, group: u32, mut batch: Batch, events: &mut Vec<Event>) -> Next {
