@@ -17,7 +17,8 @@ const PAGE_ROWS: usize = 2000;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Verifies the values in the slots that the group owns, and updates `stats` as it goes. Reading a corrupt value triggers its repair.
+/// Verifies the values in the slots that the group owns, and updates `stats` as it goes. Reading a corrupt value
+/// triggers its repair.
 ///
 /// Blocks until it is done, and permanently lowers the priority of the calling thread.
 ///
