@@ -94,7 +94,8 @@ struct Flow<R> {
 }
 
 struct Lane<R> {
-    /// Holds no empty flows.
+    /// An empty flow is kept until virtual time reaches its start. Otherwise a flow could shed the time that it has
+    /// used by letting its requests expire.
     flows: BTreeMap<FlowId, Flow<R>>,
     /// The virtual start time of the last request served, in microseconds of evaluation time. New flows start here.
     virtual_time: u64,
@@ -136,6 +137,7 @@ impl<R> Lane<R> {
     fn push(&mut self, queued: Queued<R>) {
         let empty = || Flow { requests: VecDeque::new(), bytes: 0, start: self.virtual_time };
         let flow = self.flows.entry(flow_id(&queued.class)).or_insert_with(empty);
+        flow.start = flow.start.max(self.virtual_time);
         self.len += 1;
         self.bytes += queued.class.bytes;
         flow.bytes += queued.class.bytes;
@@ -146,7 +148,7 @@ impl<R> Lane<R> {
     fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
         let is_ready =
             |id @ (_, runs_code): &FlowId| self.paused.is_empty() || !runs_code && !self.paused.contains(id);
-        self.flows.iter().filter(move |(id, _)| is_ready(id))
+        self.flows.iter().filter(move |(id, flow)| !flow.requests.is_empty() && is_ready(id))
     }
 
     /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
@@ -159,9 +161,6 @@ impl<R> Lane<R> {
         let queued = flow.requests.pop_front()?;
         flow.bytes -= queued.class.bytes;
         self.virtual_time = self.virtual_time.max(flow.start);
-        if flow.requests.is_empty() {
-            self.flows.remove(&id);
-        }
         self.len -= 1;
         self.bytes -= queued.class.bytes;
         Some(queued)
@@ -169,15 +168,19 @@ impl<R> Lane<R> {
 
     /// Charges a flow for the request that was removed last.
     fn charge(&mut self, id: FlowId, duration_us: u64) {
-        match self.flows.get_mut(&id) {
-            Some(flow) => flow.start = self.virtual_time + duration_us.max(1),
-            // Virtual time must advance, or flows that submit one request at a time would always be served first.
-            None => self.virtual_time += duration_us.max(1),
+        if let Some(flow) = self.flows.get_mut(&id) {
+            flow.start = self.virtual_time + duration_us.max(1);
         }
     }
 
+    /// Forgets the empty flows that are not ahead of virtual time, and all of them if the lane is idle.
+    fn forget_idle_flows(&mut self) {
+        let is_busy = self.len > 0;
+        self.flows.retain(|_, flow| !flow.requests.is_empty() || is_busy && flow.start > self.virtual_time);
+    }
+
     fn retain(&mut self, keep: &mut impl FnMut(&Queued<R>) -> bool) {
-        self.flows.retain(|_, Flow { requests, bytes, .. }| {
+        for Flow { requests, bytes, .. } in self.flows.values_mut() {
             requests.retain(|queued| {
                 let is_kept = keep(queued);
                 if !is_kept {
@@ -187,8 +190,7 @@ impl<R> Lane<R> {
                 }
                 is_kept
             });
-            !requests.is_empty()
-        });
+        }
     }
 }
 
@@ -310,6 +312,7 @@ impl<M: StateMachine> FairQueue<M> {
                 is_closed |= batch.is_full();
             }
             let lane = &mut self.lanes[lane];
+            lane.forget_idle_flows();
             lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
         }
         (batch.resume_parked(&mut callers) || !is_empty).then_some(callers.responses)
@@ -407,6 +410,18 @@ mod tests {
         }
         let order = [1000, 400, 400, 400, 1, 1].map(|duration_us| next_request(&mut queue, 0, duration_us));
         assert_eq!(order, [10, 20, 21, 22, 11, 23].map(Some));
+    }
+
+    #[test]
+    fn flow_whose_requests_expire_is_still_charged_for_its_time() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 20] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        assert_eq!(next_request(&mut queue, 0, 1000), Some(10));
+        queue.expire(&Cutoff { now: 0, margin: 0, is_cancelled: &|ticket| ticket == 11 }, &mut Vec::new());
+        push(&mut queue, 12, put("A"), flow(1));
+        assert_eq!(next_request(&mut queue, 0, 1), Some(20));
     }
 
     #[test]
