@@ -9,9 +9,9 @@ mod doubles;
 use catstore::access::Caller;
 use catstore::cluster::slots::SlotTable;
 use catstore::error::ErrorCode;
-use catstore::kv::{self, Command, Keyspace, Request, Script, ScriptCommand, ScriptConfig, Transaction};
+use catstore::kv::{self, Command, Keyspace, Request, Transaction, Script, ScriptCommand, ScriptConfig};
 use catstore::replica::{BatchContext, Effort, Evaluator as _, StateMachine as _};
-use catstore::server::resp::parse_script_call;
+use catstore::server::resp::execute_script_call;
 use catstore::store::state::{Generations as _, State};
 use libfuzzer_sys::fuzz_target;
 use std::sync::{Arc, LazyLock};
@@ -25,7 +25,7 @@ static STATE: LazyLock<Arc<dyn State>> = LazyLock::new(|| {
 fn run(script: Script) {
     let mut config = kv::Config::default();
     config.scripts =
-        ScriptConfig { parser: Some(parse_script_call), real_time: true, isolates_compiler: true };
+        ScriptConfig { handler: Some(execute_script_call), real_time: true, isolates_compiler: true };
     config.full.time_us = 100_000;
     let (mut keyspace, view) = (Keyspace::load(&**STATE, &config).unwrap(), STATE.view().unwrap());
     let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);

@@ -6,7 +6,7 @@ use crate::client::parse_address;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::node::{MasterOptions, WorkerOptions, recover_topology, run_master, run_worker};
-use crate::server::{SCRIPT_PARSER, listen};
+use crate::server::{SCRIPT_HANDLER, listen};
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -170,7 +170,7 @@ impl WorkerArgs {
         }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
-        run_worker(options, listen, SCRIPT_PARSER)
+        run_worker(options, listen, SCRIPT_HANDLER)
     }
 
     /// Builds the server options. `legacy_master` is the value of `$MASTER`.

@@ -7,8 +7,16 @@
 //! The rows of collections depend on the storage format, so they are not copied. [`export`] reads the contents of
 //! collections from the same snapshot instead.
 
+use super::Snapshot;
 use super::export::{PageQuery, key_type};
-use super::{Key, KeyCommand, Keyspace, Meta, ReadBudget, Reply, Request, Response, Snapshot, StringCommand};
+use super::key::Key;
+use super::machine::Keyspace;
+use super::read::ReadBudget;
+use super::reply::Reply;
+use super::request::Request;
+use super::response::Response;
+use super::types::key::KeyCommand;
+use super::types::string::StringCommand;
 use crate::access::printable;
 use crate::cluster::slots::slot;
 use crate::cluster::view::{BackupView, KeyType};
@@ -16,7 +24,7 @@ use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Replica, snapshot};
 use crate::store::keys;
-use crate::store::record::{Record, decode_meta};
+use crate::store::record::{Meta, Record, decode_meta};
 use crate::store::state::try_scan;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

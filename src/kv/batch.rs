@@ -3,17 +3,22 @@
 mod parking;
 
 use super::budget::Budget;
-use super::counters::KeyCounts;
+use super::command::Command;
+use super::counters::{KeyCount, KeyCounts};
 use super::entry::{self, Instruction, Item, Mutation, encoding_error};
-use super::machine::{Hints, encode_slots};
+use super::failure::Failure;
+use super::limits::SMALL_REPLY_BYTES;
+use super::machine::{Hints, Keyspace, encode_slots};
 use super::overlay::Overlay;
-use super::publish::MAX_CHANNEL_BYTES;
-use super::sessions::{self, Lookup};
-use super::txn::{Environment, GroupState};
-use super::{
-    Command, Failure, InternalCommand, KeyCount, Keyspace, Message, Outcome, Published, Request, Response,
-    SMALL_REPLY_BYTES, Stop, Transaction, Txn, blocking, execute, migration,
-};
+use super::publish::{MAX_CHANNEL_BYTES, Message};
+use super::published::Published;
+use super::reply::Outcome;
+use super::request::{Request, Transaction};
+use super::request_ids::{self, Lookup};
+use super::response::{Response, Stop};
+use super::txn::{Environment, GroupState, Txn};
+use super::types::internal::InternalCommand;
+use super::{blocking, execute, migration};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
     BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
@@ -179,7 +184,7 @@ fn run(
 ) -> Result<Outcome, Failure> {
     execute::admit(txn, transaction)?;
     let request =
-        match transaction.id.as_ref().map(|id| sessions::look_up(txn, id, transaction)).transpose()? {
+        match transaction.id.as_ref().map(|id| request_ids::look_up(txn, id, transaction)).transpose()? {
             Some(Lookup::Repeat(outcome)) => return Ok(outcome),
             Some(Lookup::New(request)) => Some(request),
             None => None,

@@ -6,11 +6,17 @@
 //! Once a command has waited, it follows Redis' rules for a blocked client: it is served from one key at a time,
 //! and ignores keys of the wrong type.
 
+use super::command::Command;
+use super::failure::Failure;
+use super::key::{Key, Keys};
+use super::reply::{Outcome, Reply};
+use super::request::{Request, Transaction};
+use super::txn::Txn;
 use super::types::list::ListCommand;
 use super::types::sorted_set::SortedSetCommand;
 use super::types::stream::{StreamCommand, StreamRead};
-use super::{Command, Failure, Key, Keys, Outcome, Reply, Request, Transaction, Txn, ValueType};
 use crate::codec::Blob;
+use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
@@ -18,7 +24,7 @@ use smallvec::{SmallVec, smallvec};
 /// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::Stop::Blocked).
+    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::response::Stop::Blocked).
     /// If this is 0, the command is not parked and returns [`Reply::NilArray`].
     pub timeout_ms: u32,
     /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
@@ -40,27 +46,6 @@ impl Interest {
     /// to only one waiter.
     pub(super) fn consumes_elements(&self) -> bool {
         *self != Interest::Stream
-    }
-}
-
-impl Command {
-    /// Returns how long a blocking command may wait, where 0 means no limit. Returns `None` for other commands.
-    pub fn block_timeout_ms(&self) -> Option<u64> {
-        match self {
-            Command::List(command) => command.block_timeout_ms(),
-            Command::SortedSet(command) => command.block_timeout_ms(),
-            Command::Stream(command) => command.block_timeout_ms(),
-            _ => None,
-        }
-    }
-
-    fn blocking_keys(&self) -> Keys<'_> {
-        match self {
-            Command::List(command) => command.blocking_keys(),
-            Command::SortedSet(command) => command.blocking_keys(),
-            Command::Stream(command) => command.blocking_keys(),
-            _ => Keys::new(),
-        }
     }
 }
 

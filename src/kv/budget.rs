@@ -1,8 +1,9 @@
 //! Accounting against [`Limits`]. Work is charged before it is done.
 
+use super::config::Limits;
+use super::failure::Failure;
 use super::glob::{self, Matcher};
-use super::publish::{MAX_CHANNEL_BYTES, MIN_CHANNEL_COST};
-use super::{Failure, Limits, Message};
+use super::publish::{MAX_CHANNEL_BYTES, MIN_CHANNEL_COST, Message};
 use crate::error::{Error, ErrorCode};
 use std::cell::Cell;
 

@@ -6,61 +6,24 @@
 
 use super::collection::DroppedMembers;
 use super::entry::encoding_error;
-use super::{ChunkLayout, Failure, Snapshot, Txn};
+use super::failure::Failure;
+use super::quotas::{Quota, adjust_quota};
+use super::reply::{ChunkPin, ChunkedValue};
+use super::txn::Txn;
+use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys;
+use crate::store::state::View;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::any::Any;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 /// The maximum distance by which a chunk may be ahead of the first missing chunk of its upload.
 pub const MAX_CHUNKS_AHEAD: u32 = 16;
-
-/// Keeps the chunks of a value from being deleted until the last clone is dropped.
-pub type ChunkPin = Arc<dyn Any + Send + Sync>;
-
-/// A reference to the chunks of a value.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ChunkedValue {
-    /// The slot of the value's key.
-    pub slot: u16,
-    /// Identifies the chunks.
-    pub layout: ChunkLayout,
-    /// The size of the value in bytes.
-    pub size: u64,
-    /// Protects the chunks for as long as the replica that evaluated the command is the leader.
-    #[serde(skip)]
-    pub pin: Option<ChunkPin>,
-    /// Identifies the pin if another node holds it.
-    pub lease: Option<ChunkLease>,
-}
-
-/// A pin that a node holds on behalf of another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkLease {
-    /// The address of the node.
-    pub address: String,
-    /// The ID of the lease on that node.
-    pub id: u64,
-}
-
-impl ChunkedValue {
-    /// Returns the number of chunks.
-    pub fn chunk_count(&self) -> u32 {
-        u32::try_from(self.size.div_ceil(self.layout.chunk_size.max(1).into())).unwrap_or(u32::MAX)
-    }
-}
-
-impl PartialEq for ChunkedValue {
-    fn eq(&self, other: &ChunkedValue) -> bool {
-        (self.slot, self.layout, self.size) == (other.slot, other.layout, other.size)
-    }
-}
 
 /// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. This is a blocking call.
 ///
@@ -70,12 +33,12 @@ impl PartialEq for ChunkedValue {
 /// - [`ErrorCode::Conflict`] if the chunk was deleted by another leader, a migration or a clear operation.
 /// - [`ErrorCode::Corrupt`] or [`ErrorCode::StorageFailure`] if the store has failed.
 pub fn read_chunk(
-    snapshot: &Snapshot,
+    view: &dyn View,
     value: &ChunkedValue,
     number: u32,
     range: Option<Range<usize>>,
 ) -> Result<Bytes> {
-    let (view, row) = (&snapshot.view, keys::chunk(value.slot, value.layout.upload, number));
+    let row = keys::chunk(value.slot, value.layout.upload, number);
     // This fast path avoids buffering the whole chunk. Errors are reported by the full read below.
     if let Some(range) = &range
         && let Some(record) = view.get(&row)?
@@ -242,6 +205,50 @@ impl Garbage {
 fn decode<T: DeserializeOwned>(row: &[u8]) -> Result<T> {
     postcard::from_bytes(row)
         .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode an upload record").cause(error))
+}
+
+/// Identifies an upload: 8 bytes for its tenant, and 8 bytes of a hash of its key and name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct UploadId(pub [u8; 16]);
+
+impl UploadId {
+    /// Derives the ID of an upload from its tenant, its key and its client-chosen `name`.
+    pub fn new(tenant: Tenant, key: &[u8], name: &str) -> UploadId {
+        let (mut hasher, mut id) = (blake3::Hasher::new(), [0; 16]);
+        hasher.update(&(key.len() as u64).to_be_bytes()).update(key).update(name.as_bytes());
+        hasher.finalize_xof().fill(&mut id);
+        id[..8].copy_from_slice(&tenant.0.to_be_bytes());
+        UploadId(id)
+    }
+
+    /// Returns the tenant whose quota the upload counts against.
+    pub fn tenant(self) -> Tenant {
+        Tenant((u128::from_be_bytes(self.0) >> 64) as u64)
+    }
+}
+
+/// Removes an upload and schedules its chunks for background deletion.
+pub(crate) fn discard_upload(
+    txn: &mut Txn<'_>,
+    slot: u16,
+    id: UploadId,
+    upload: &Upload,
+) -> Result<(), Failure> {
+    remove_upload(txn, slot, id, upload)?;
+    // The chunks were never part of a stored value, so no reader can have seen them.
+    let end = upload.next.saturating_add(MAX_CHUNKS_AHEAD);
+    Garbage { end, bytes: upload.bytes(), ..Garbage::default() }.create(txn, slot, upload.number)
+}
+
+pub(super) fn remove_upload(
+    txn: &mut Txn<'_>,
+    slot: u16,
+    id: UploadId,
+    upload: &Upload,
+) -> Result<(), Failure> {
+    adjust_quota(txn, Quota::Uploads, id.tenant(), -1)?;
+    txn.counters_mut().remove_unreferenced(1, upload.bytes());
+    txn.delete_row(&keys::upload(slot, &id.0))
 }
 
 #[cfg(test)]

@@ -6,10 +6,12 @@
 //! the rows of a slot that was migrated away are removed when the migration purges them. Each scan resumes from a
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
-use super::chunks::{Garbage, Upload};
+use super::chunks::{Garbage, Upload, UploadId, discard_upload};
+use super::counters::MAX_CLOCK_STEP_MS;
 use super::entry::{Change, Instruction};
-use super::types::upload;
-use super::{Failure, Txn, UploadId, sessions};
+use super::failure::Failure;
+use super::sessions;
+use super::txn::Txn;
 use crate::cluster::slots::slot;
 use crate::store::keys::{self, RowRange};
 
@@ -21,7 +23,7 @@ const MEMBERS_PER_STEP_ROW: u32 = 4;
 /// implausibly long downtime.
 const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
 
-/// Executes [`super::InternalCommand::Cleanup`].
+/// Executes [`super::types::internal::InternalCommand::Cleanup`].
 pub(super) fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let mut more = txn.expire_keys()?;
     more |= sessions::expire(txn)?;
@@ -72,7 +74,7 @@ impl Txn<'_> {
             0
         } else if self.counters().sessions > 0 {
             // A longer gap would be treated as downtime, and the session clock would not advance.
-            sessions::MAX_CLOCK_STEP_MS / 2
+            MAX_CLOCK_STEP_MS / 2
         } else {
             MAX_UNLOGGED_MS
         };
@@ -113,7 +115,7 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
         let Some((slot, id)) = keys::decode_slot(&row).zip(keys::upload_name(&row)) else { continue };
         let Some(state) = txn.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else { continue };
         if txn.serves(slot) && state.expires <= txn.now() {
-            upload::discard(txn, slot, UploadId(*id), &state)?;
+            discard_upload(txn, slot, UploadId(*id), &state)?;
         }
     }
     Ok(())

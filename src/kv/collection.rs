@@ -15,12 +15,16 @@
 
 use super::chunks::Garbage;
 use super::entry::{Change, encoding_error};
+use super::failure::Failure;
+use super::key::Key;
+use super::limits::check_value_size;
 use super::records::Entry;
-use super::{CommandError, Failure, Key, Meta, Reply, Txn, ValueType, check_value_size, checksum};
+use super::reply::{CommandError, Reply};
+use super::txn::Txn;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode};
 use crate::store::keys;
-use crate::store::record::{self, CollectionMeta};
+use crate::store::record::{self, CollectionMeta, Meta, ValueType, checksum};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

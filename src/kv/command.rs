@@ -1,17 +1,21 @@
 //! The command type, which dispatches to the data types in [`super::types`].
 
+use super::failure::Failure;
+use super::key::{Key, Keys};
+use super::reply::Reply;
+use super::txn::Txn;
+use super::types::bitmap::BitmapCommand;
+use super::types::hash::HashCommand;
+use super::types::internal::InternalCommand;
+use super::types::key::KeyCommand;
+use super::types::keyspace::KeyspaceCommand;
 use super::types::list::ListCommand;
+use super::types::set::SetCommand;
 use super::types::sorted_set::SortedSetCommand;
-use super::{
-    BitmapCommand, Failure, InternalCommand, Key, KeyCommand, KeyspaceCommand, Reply, Set, StreamCommand,
-    StringCommand, Txn, UploadCommand,
-};
-use super::{HashCommand, SetCommand};
+use super::types::stream::StreamCommand;
+use super::types::string::{Set, StringCommand};
+use super::types::upload::UploadCommand;
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
-
-/// The keys of a command.
-pub type Keys<'a> = SmallVec<[&'a Key; 2]>;
 
 /// A command with typed, validated arguments.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -35,13 +39,13 @@ pub enum Command {
     /// A step of a chunked upload.
     Upload(UploadCommand),
     /// A Lua script.
-    Script(Box<super::ScriptCommand>),
+    Script(Box<super::script::ScriptCommand>),
     /// A command that is addressed to a group rather than to keys.
     Keyspace(KeyspaceCommand),
     /// A command that only nodes issue.
     Internal(InternalCommand),
     /// Publishes a message once the transaction has committed.
-    Publish(super::Message),
+    Publish(super::publish::Message),
 }
 
 impl Command {
@@ -112,6 +116,25 @@ impl Command {
         }
     }
 
+    /// Returns how long a blocking command may wait, where 0 means no limit. Returns `None` for other commands.
+    pub fn block_timeout_ms(&self) -> Option<u64> {
+        match self {
+            Command::List(command) => command.block_timeout_ms(),
+            Command::SortedSet(command) => command.block_timeout_ms(),
+            Command::Stream(command) => command.block_timeout_ms(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn blocking_keys(&self) -> Keys<'_> {
+        match self {
+            Command::List(command) => command.blocking_keys(),
+            Command::SortedSet(command) => command.blocking_keys(),
+            Command::Stream(command) => command.blocking_keys(),
+            _ => Keys::new(),
+        }
+    }
+
     /// Whether [`Command::scatter`] can split the command.
     pub fn can_scatter(&self) -> bool {
         match self {
@@ -157,7 +180,7 @@ impl Command {
             Command::Script(command) => command.execute(txn),
             Command::Keyspace(command) => command.execute(txn),
             Command::Internal(command) => command.execute(txn),
-            Command::Publish(message) => message.execute(txn),
+            Command::Publish(message) => txn.publish(message).map(|()| Reply::Integer(0)),
         }
     }
 }

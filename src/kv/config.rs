@@ -1,6 +1,10 @@
 //! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
 
+use super::failure::Failure;
+use super::reply::Reply;
+use super::txn::Txn;
 use crate::limits::MemoryBudget;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// The budget of a transaction.
@@ -60,7 +64,7 @@ pub struct Config {
     /// The node's memory budget for unsent replies. A write whose reply does not fit is rolled back and retried.
     pub reply_memory: Arc<MemoryBudget>,
     /// How scripts are run.
-    pub scripts: super::ScriptConfig,
+    pub scripts: ScriptConfig,
 }
 
 impl Default for Config {
@@ -80,7 +84,7 @@ impl Default for Config {
             time_us: 10_000,
         };
         Config {
-            max_value: super::MAX_VALUE_SIZE,
+            max_value: super::limits::MAX_VALUE_SIZE,
             promoted_incarnation: 0,
             light,
             full,
@@ -97,7 +101,33 @@ impl Default for Config {
             max_remembered_script_bytes: 16 << 10,
             waiter_bytes: 64 << 20,
             reply_memory: Arc::default(),
-            scripts: super::ScriptConfig::default(),
+            scripts: ScriptConfig::default(),
         }
     }
+}
+
+/// A replica's settings for running scripts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ScriptConfig {
+    /// If `None`, scripts are disabled.
+    pub handler: Option<ScriptHandler>,
+    /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
+    /// executed steps, which is deterministic.
+    pub real_time: bool,
+    /// Whether scripts are compiled in a child process; see [`COMPILER_SUBCOMMAND`]. Otherwise they are compiled in
+    /// this process and without limits, which is deterministic, but safe only for trusted scripts.
+    pub isolates_compiler: bool,
+}
+
+/// Executes a `redis.call`, whose argument list is never empty. The node supplies this function, because only the Redis
+/// adapter knows the syntax of the commands.
+pub type ScriptHandler = fn(&mut Txn<'_>, &mut ScriptScope, &[Bytes]) -> Result<Reply, Failure>;
+
+/// The state that the calls of one script share.
+#[derive(Debug, Clone, Copy)]
+pub struct ScriptScope {
+    /// The selected database.
+    pub database: u8,
+    /// Whether commands that write are rejected.
+    pub read_only: bool,
 }

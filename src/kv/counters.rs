@@ -1,7 +1,5 @@
 //! Counters that are updated in the same log entry as the rows they track.
 
-use super::{Failure, Txn};
-use crate::access::Tenant;
 use crate::cluster::slots::{DATABASE_COUNT, SlotTable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::GroupTime;
@@ -69,7 +67,7 @@ impl Counters {
     /// Sets the group clock, and advances the session clock by the same amount unless the group was down.
     pub(super) fn set_time(&mut self, time: GroupTime) {
         let elapsed = time.clock.saturating_sub(self.clock);
-        if elapsed <= super::sessions::MAX_CLOCK_STEP_MS {
+        if elapsed <= MAX_CLOCK_STEP_MS {
             self.session_clock += elapsed;
         }
         (self.clock, self.wall_offset) = (time.clock, time.wall_offset);
@@ -195,31 +193,7 @@ fn corrupt_key_count() -> Error {
     Error::new(ErrorCode::Corrupt, "a key count is corrupt")
 }
 
-/// A resource that is counted per tenant. The counts do not migrate: the target counts rows as it imports
-/// them.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Quota {
-    Sessions,
-    Uploads,
-}
-
-/// Adds `delta` to a tenant's count, and returns the result.
-pub(super) fn adjust_quota(
-    txn: &mut Txn<'_>,
-    quota: Quota,
-    tenant: Tenant,
-    delta: i64,
-) -> Result<u64, Failure> {
-    let row = match quota {
-        Quota::Sessions => keys::session_count(tenant.0),
-        Quota::Uploads => keys::upload_count(tenant.0),
-    };
-    let stored = txn.get(&row)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
-    let stored = stored.map_err(|_| Error::new(ErrorCode::Corrupt, "a tenant's count is corrupt"))?;
-    let count = u64::from_le_bytes(stored).saturating_add_signed(delta);
-    match count {
-        0 => txn.delete_row(&row)?,
-        _ => txn.put(&row, count.to_le_bytes().to_vec())?,
-    }
-    Ok(count)
-}
+/// A gap between two log entries that is longer than this does not advance the session clock. Such a gap is caused
+/// either by downtime, during which no retry could succeed, or by an incorrect wall clock, which must not cause a
+/// request to execute twice.
+pub(super) const MAX_CLOCK_STEP_MS: u64 = 2 * 60 * 1000;

@@ -4,10 +4,10 @@
 //! wrote something starts with [`Item::Transaction`]. The counters and other rows that are derived from the
 //! whole batch come last.
 
-use super::ValueType;
-use super::changes::Source;
+use super::migration::state::Source;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the payload.

@@ -1,8 +1,12 @@
 //! Runs the preconditions and commands of a transaction, for writes and reads alike.
 
-use super::{
-    Command, Expected, Failure, Outcome, Precondition, Published, Reply, Response, Stop, Transaction, Txn,
-};
+use super::command::Command;
+use super::failure::Failure;
+use super::published::Published;
+use super::reply::{Outcome, Reply};
+use super::request::{Expected, Precondition, Transaction};
+use super::response::{Response, Stop};
+use super::txn::Txn;
 use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};
 use smallvec::SmallVec;

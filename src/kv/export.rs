@@ -1,12 +1,19 @@
 //! Reads a collection of any type in pages of bounded size, for the HTTP API and for backups.
 
 use super::collection::malformed;
+use super::failure::Failure;
+use super::hashed::ScanOptions;
+use super::key::Key;
+use super::reply::Reply;
+use super::txn::Txn;
+use super::types::hash::HashCommand;
 use super::types::list::ListCommand;
-use super::types::stream::StreamId;
-use super::types::{sorted_set, stream};
-use super::{Failure, HashCommand, Key, Reply, ScanOptions, SetCommand, Txn, ValueType};
+use super::types::set::SetCommand;
+use super::types::sorted_set;
+use super::types::stream::{self, StreamId};
 use crate::cluster::view::{CollectionPage, Item, JsonBytes, KeyType};
 use crate::error::{Error, ErrorCode};
+use crate::store::record::ValueType;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The ways in which evaluating a command can fail.
 
-use super::CommandError;
+use super::reply::CommandError;
 use crate::error::{Error, ErrorCode};
 
 /// Why a command did not complete. Only [`Failure::Command`] lets its transaction continue.
@@ -39,4 +39,17 @@ impl From<CommandError> for Failure {
     fn from(error: CommandError) -> Failure {
         Failure::Command(error)
     }
+}
+
+pub(super) fn not_owner(slot: u16) -> Error {
+    Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
+}
+
+/// Returns the error for a request that accesses a frozen slot.
+pub(super) fn migrating(slot: u16) -> Error {
+    Error::new(
+        ErrorCode::Migrating,
+        format!("slot {slot} is being migrated to another group; the request was not executed"),
+    )
+    .hint("retry in a moment")
 }

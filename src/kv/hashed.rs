@@ -5,9 +5,12 @@
 //! JavaScript number. A scan returns each member at most once. Random members are found by seeking to a random
 //! position.
 
-use super::collection::{Collection, Order, Row, Space, State};
-use super::{Failure, Reply, Txn};
+use super::collection::{Collection, Order, Row, State};
+use super::failure::Failure;
+use super::reply::Reply;
+use super::txn::Txn;
 use crate::codec::Blob;
+use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, ControlFlow};
 

@@ -5,6 +5,7 @@ use crate::cluster::slots::{database_prefix, slot, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::fmt;
 use std::ops::Deref;
 
@@ -82,3 +83,6 @@ impl fmt::Debug for Key {
         write!(formatter, "Key({}:{})", self.database(), printable(self.name()))
     }
 }
+
+/// The keys of a command.
+pub type Keys<'a> = SmallVec<[&'a Key; 2]>;

@@ -1,17 +1,20 @@
 //! The keyspace as a replicated state machine: loading it, and applying log entries to it.
 
-use super::chunks::ChunkPins;
-use super::counters::{KeyCounts, add_owned};
+use super::batch::Batch;
+use super::command::Command;
+use super::config::Config;
+use super::counters::{Counters, KeyCounts, add_owned};
 use super::entry::{self, Instruction, Item, Mutation};
+use super::execute;
 use super::migration::Migrations;
+use super::published::Published;
+use super::request::{Request, Transaction};
+use super::response::Response;
 use super::sessions::ClearAllowance;
 use super::txn::Environment;
+use super::types::internal::InternalCommand;
 use super::waiters::Waiters;
 use super::watch::DeletionHistory;
-use super::{
-    Batch, Command, Config, Counters, DatabaseCounts, InternalCommand, Request, Response, Stop, Transaction,
-    execute,
-};
 use crate::cluster::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
@@ -25,7 +28,6 @@ use crate::store::{keys, record};
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 /// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
@@ -51,68 +53,6 @@ fn decode_slots(row: &[u8]) -> Result<SlotTable> {
     let slots: SlotTable = serde_json::from_slice(row)
         .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
     slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
-}
-
-/// Returns the error for a request that accesses a frozen slot.
-pub(super) fn migrating(slot: u16) -> Error {
-    Error::new(
-        ErrorCode::Migrating,
-        format!("slot {slot} is being migrated to another group; the request was not executed"),
-    )
-    .hint("retry in a moment")
-}
-
-/// The in-memory state of a keyspace at one applied index.
-#[derive(Debug, Clone, Default)]
-pub struct Published {
-    /// The group's totals.
-    pub counters: Counters,
-    /// The number of keys in the slots that the group owns, per Redis database.
-    pub databases: DatabaseCounts,
-    /// The slots that the group owns.
-    pub slots: Arc<SlotTable>,
-    /// The group's active and most recent migrations.
-    pub migrations: Arc<Migrations>,
-    /// The replica's settings.
-    pub config: Arc<Config>,
-    pub(super) pins: Arc<ChunkPins>,
-    /// The number of calls to [`super::Txn::random`] on this replica.
-    pub(super) random_draws: Arc<AtomicU64>,
-}
-
-impl Published {
-    /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
-    pub fn awaits_slots(&self) -> bool {
-        self.migrations.awaits_slots(self.config.promoted_incarnation)
-    }
-
-    /// Checks that the group knows which slots it owns.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorCode::Migrating`] if it [awaits them](Published::awaits_slots).
-    pub fn check_adopted(&self) -> Result<()> {
-        if !self.awaits_slots() {
-            return Ok(());
-        }
-        let detail =
-            "this group is waiting for its slot assignment after a promotion; the request was not executed";
-        Err(Error::new(ErrorCode::Migrating, detail)
-            .hint("retry in a moment; if the error persists, check that a master is running"))
-    }
-
-    /// Checks that the group serves `slot`.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorCode::Moved`] if it does not own the slot, [`ErrorCode::Migrating`] if the slot is frozen.
-    pub fn check_serves(&self, slot: u16) -> Result<()> {
-        self.check_adopted()?;
-        if self.slots.owner(slot).is_none() {
-            return Err(Stop::NotOwner { slot, new_owner: None }.into_error());
-        }
-        if self.migrations.is_slot_frozen(slot) { Err(migrating(slot)) } else { Ok(()) }
-    }
 }
 
 /// State that is not replicated. It is safe to lose this state, or a log entry that it was derived from.

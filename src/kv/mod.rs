@@ -44,17 +44,23 @@ mod failure;
 pub mod glob;
 pub mod hashed;
 mod key;
+mod limits;
 mod machine;
 pub mod migration;
 mod overlay;
 mod publish;
+mod published;
+mod quotas;
 mod read;
 mod records;
 mod reply;
 mod request;
+mod request_ids;
+mod response;
 pub mod rows;
 mod script;
 pub mod sessions;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -69,39 +75,41 @@ pub use crate::store::prefetch::Prefetch;
 pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, CollectionMeta, Meta, ValueType, checksum};
 pub use batch::Batch;
 pub use blocking::Wait;
-pub use chunks::{ChunkLease, ChunkPin, ChunkedValue};
-pub use command::{Command, Gather, Keys};
-pub use config::{Config, Limits};
+pub use chunks::UploadId;
+pub use command::{Command, Gather};
+pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
 pub use counters::{Counters, DatabaseCounts, KeyCount};
 pub use failure::Failure;
 pub use hashed::ScanOptions;
-pub use key::{Key, MAX_KEY_LEN};
-pub use machine::{Keyspace, Published, initial_rows};
-pub use publish::{MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, Message, Publications, check_channel};
+pub use key::{Key, Keys, MAX_KEY_LEN};
+pub use limits::{
+    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, SMALL_REPLY_BYTES, check_value_size,
+    too_many_bytes, too_many_keys,
+};
+pub use machine::{Keyspace, initial_rows};
+pub use publish::{MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, Message, check_channel};
+pub use published::{Published, head};
 pub use read::{ReadBudget, ReadProgress, read};
-pub use reply::{CommandError, Outcome, Reply, Response, Stop, Value, ValueData};
-pub use request::{
-    Atomicity, Expected, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Precondition, Request,
-    SMALL_REPLY_BYTES, Transaction, check_value_size, too_many_bytes, too_many_keys,
-};
-pub use script::{
-    COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptConfig, ScriptDigest,
-    ScriptParser, run_compiler,
-};
+pub use reply::{ChunkLease, ChunkPin, ChunkedValue, CommandError, Outcome, Reply, Value, ValueData};
+pub use request::{Atomicity, Expected, Precondition, Request, Transaction};
+pub use response::{Publications, Response, Stop};
+pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
+pub use summary::{GroupCounts, Head, ListEntry, Page};
 pub use txn::Txn;
 pub use types::bitmap::BitmapCommand;
 pub use types::hash::HashCommand;
 pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
-pub use types::keyspace::{GroupCounts, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page};
+pub use types::keyspace::{KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
 pub use types::list::ListCommand;
 pub use types::number::{format_double, parse_double, parse_double_leniently, parse_integer};
+pub use types::script_call::ScriptCall;
 pub use types::set::SetCommand;
 pub use types::sorted_set::SortedSetCommand;
 pub use types::stream::StreamCommand;
 pub use types::string::{Set, StringCommand};
 pub use types::ttl::{Expiry, Ttl};
-pub use types::upload::{FinishUpload, UploadCommand, UploadId};
+pub use types::upload::{FinishUpload, UploadCommand};
 
 /// A consistent view of a group's keyspace at one applied index.
 pub type Snapshot = crate::replica::Snapshot<Keyspace>;

@@ -3,8 +3,7 @@
 //! Writes are appended to a list, and an ordered index points to the latest one for each row. Rolling back pops
 //! writes off the list.
 
-use super::KeyCount;
-use super::counters::Bucket;
+use super::counters::{Bucket, KeyCount};
 use super::entry::{Change, Instruction, Item, Mutation};
 use crate::codec::Blob;
 use crate::error::Result;
@@ -88,7 +87,7 @@ pub(super) struct Overlay {
     pub(super) count_deltas: Vec<(Bucket, KeyCount)>,
     pub(super) instructions: Vec<Instruction>,
     /// The pub/sub messages of the current transaction.
-    pub(super) messages: Vec<super::Message>,
+    pub(super) messages: Vec<super::publish::Message>,
     /// Where the current transaction began.
     committed: Savepoint,
     /// The encoded size of the current transaction's writes.

@@ -1,9 +1,8 @@
 //! `PUBLISH` inside a transaction or script.
 //!
 //! Messages are not stored. They are collected next to the transaction's writes, rolled back with them, and
-//! returned in its [`Response`](super::Response), so the leader's router sends them only after the commit.
+//! returned in its [`Response`](super::response::Response), so the leader's router sends them only after the commit.
 
-use super::{Command, Failure, Reply, Transaction, Txn};
 use crate::access::{Caller, Role, printable};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -27,28 +26,6 @@ pub struct Message {
     pub channel: Blob,
     /// The contents.
     pub payload: Blob,
-}
-
-/// The messages of the committed transactions of a request.
-#[derive(Debug, Clone, Default)]
-pub struct Publications {
-    /// The messages, in order.
-    pub messages: Vec<Message>,
-    /// The replies that must be filled in with a channel's receiver count, which is not known during evaluation.
-    /// Each element is the transaction index, the command index and the channel.
-    pub replies: Vec<(usize, usize, Blob)>,
-}
-
-impl Publications {
-    /// Takes the `messages` of `transaction`, which is at `index` in its request.
-    pub(super) fn add(&mut self, index: usize, transaction: &Transaction, messages: &mut Vec<Message>) {
-        self.messages.append(messages);
-        for (position, command) in transaction.commands.iter().enumerate() {
-            if let Command::Publish(message) = command {
-                self.replies.push((index, position, message.channel.clone()));
-            }
-        }
-    }
 }
 
 impl Message {
@@ -75,13 +52,6 @@ impl Message {
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("store it, and publish its key"));
         }
         Ok(())
-    }
-
-    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        self.check(txn.caller())?;
-        txn.budget.charge_message(self)?;
-        txn.overlay.messages.push(self.clone());
-        Ok(Reply::Integer(0))
     }
 }
 

@@ -1,11 +1,15 @@
 //! Read-only transactions, which run on a snapshot without a log entry.
 
 use super::budget::Budget;
+use super::command::Command;
+use super::config::Config;
+use super::failure::Failure;
 use super::overlay::Overlay;
-use super::txn::{Environment, GroupState};
-use super::{
-    Command, Config, Failure, Outcome, Request, Response, Snapshot, Stop, Transaction, Txn, execute,
-};
+use super::reply::Outcome;
+use super::request::{Request, Transaction};
+use super::response::{Response, Stop};
+use super::txn::{Environment, GroupState, Txn};
+use super::{Snapshot, execute};
 use crate::error::Result;
 use std::cell::Cell;
 

@@ -2,18 +2,21 @@
 //! record.
 
 use super::chunks::Garbage;
+use super::counters::KeyCount;
 use super::entry::Change;
+use super::failure::Failure;
+use super::key::Key;
+use super::limits::check_value_size;
 use super::overlay::Contents;
+use super::reply::{ChunkedValue, CommandError, Reply, Value, ValueData};
+use super::txn::Txn;
 use super::types::blocks;
-use super::{
-    CHUNK_SIZE, ChunkLayout, ChunkedValue, CommandError, Condition, Failure, Key, KeyCount, Meta, Reply, Txn,
-    Value, ValueData, check_value_size, checksum,
-};
 use crate::cluster::slots::split_database;
+use crate::cluster::view::Condition;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::keys;
-use crate::store::record::{self, Record};
+use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
 use bytes::{Buf as _, Bytes};
 use std::ops::Range;
 
@@ -515,4 +518,14 @@ impl Txn<'_> {
         }
         Ok(())
     }
+}
+
+/// Stores a value without a content type. `expires` is a timestamp on the group clock.
+pub(super) fn store_plain(
+    txn: &mut Txn<'_>,
+    entry: &Entry<'_>,
+    value: Blob,
+    expires: Option<u64>,
+) -> Result<(), Failure> {
+    txn.store(entry, Meta { expires, checksum: checksum(&value), ..Meta::default() }, value).map(drop)
 }

@@ -1,13 +1,16 @@
 //! Replies to commands, and the response to a request.
 
 use super::migration::TargetState;
-use super::{ChunkedValue, GroupCounts, Meta, Page};
+use super::summary::{GroupCounts, Page};
 use crate::cluster::slot_migration::SlotSet;
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode};
+use crate::store::record::{ChunkLayout, Meta};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use std::any::Any;
 use std::borrow::Cow;
+use std::sync::Arc;
 
 /// The reply to one command. It has the same shape as the Redis reply to that command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -65,7 +68,7 @@ pub enum Reply {
     /// The digits of a big number from a script. Encoded as a bulk string in RESP2.
     BigNumber(String),
     /// The end of one group's log.
-    Head(Box<super::changes::Head>),
+    Head(Box<super::summary::Head>),
 }
 
 impl Reply {
@@ -89,7 +92,7 @@ impl Reply {
                     let inline = if let ValueData::Inline(bytes) = &value.data { bytes.len() } else { 0 };
                     size_of::<Value>() + value.meta.content_type.len() + inline
                 }
-                Reply::Page(page) => page.entries.iter().map(super::ListEntry::weight).sum(),
+                Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
                 _ => 0,
             }
     }
@@ -161,7 +164,7 @@ pub struct Value {
 /// The contents of a [`Value`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ValueData {
-    /// The value itself. It can exceed [`super::CHUNK_SIZE`] bytes only if it is a string stored as blocks.
+    /// The value itself. It can exceed [`crate::store::record::CHUNK_SIZE`] bytes only if it is a string stored as blocks.
     Inline(Blob),
     /// A reference to chunks that have yet to be read.
     Chunked(ChunkedValue),
@@ -209,70 +212,43 @@ impl Outcome {
     }
 }
 
-/// A group's response to a [`super::Request`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Response {
-    /// The results of the transactions that were executed, which are a prefix of the request. An error is final and
-    /// means that the transaction wrote nothing. An `Overloaded` error is always the last result.
-    pub results: Vec<Result<Outcome>>,
-    /// Why the remaining transactions were not executed. `None` if all transactions were executed.
-    pub stop: Option<Stop>,
-    /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
-    pub lag_ms: Option<u64>,
-    /// The messages that the transactions published. They are delivered by the router on the leader's node.
-    #[serde(skip)]
-    pub publications: super::Publications,
-}
+/// Keeps the chunks of a value from being deleted until the last clone is dropped.
+pub type ChunkPin = Arc<dyn Any + Send + Sync>;
 
-impl Response {
-    /// Returns the reply to a request with one command.
-    ///
-    /// # Errors
-    ///
-    /// Returns the transaction's error, or the result of [`Stop::into_error`] if the transaction was not executed.
-    pub fn into_reply(self) -> Result<Reply> {
-        match self.results.into_iter().next() {
-            Some(result) => result.map(Outcome::into_reply),
-            None => Err(self.stop.unwrap_or(Stop::Yield).into_error()),
-        }
-    }
-}
-
-/// Why a group did not execute the rest of a request.
+/// A reference to the chunks of a value.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Stop {
-    /// The batch or the response is full. Submit the rest again immediately.
-    Yield,
-    /// The next transaction accesses a slot that the group does not own.
-    NotOwner {
-        /// The slot.
-        slot: u16,
-        /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
-        new_owner: Option<u32>,
-    },
-    /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
-    Retry(Error),
-    /// A blocking command found nothing during its [`super::Wait`]. Submit it again to continue waiting.
-    Blocked {
-        /// The command's rank among the waiters, to be passed to the next attempt.
-        rank: u64,
-        /// The command to use for the next attempt, if it differs from the original.
-        resolved: Option<Box<super::Command>>,
-    },
+pub struct ChunkedValue {
+    /// The slot of the value's key.
+    pub slot: u16,
+    /// Identifies the chunks.
+    pub layout: ChunkLayout,
+    /// The size of the value in bytes.
+    pub size: u64,
+    /// Protects the chunks for as long as the replica that evaluated the command is the leader.
+    #[serde(skip)]
+    pub pin: Option<ChunkPin>,
+    /// Identifies the pin if another node holds it.
+    pub lease: Option<ChunkLease>,
 }
 
-impl Stop {
-    /// Returns the error to report if the rest of the request is not submitted again.
-    pub fn into_error(self) -> Error {
-        match self {
-            Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
-            Stop::NotOwner { slot, .. } => {
-                Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
-            }
-            Stop::Retry(error) => error,
-            Stop::Blocked { .. } => {
-                Error::new(ErrorCode::DeadlineExceeded, "the blocking command found nothing")
-            }
-        }
+impl ChunkedValue {
+    /// Returns the number of chunks.
+    pub fn chunk_count(&self) -> u32 {
+        u32::try_from(self.size.div_ceil(self.layout.chunk_size.max(1).into())).unwrap_or(u32::MAX)
     }
+}
+
+impl PartialEq for ChunkedValue {
+    fn eq(&self, other: &ChunkedValue) -> bool {
+        (self.slot, self.layout, self.size) == (other.slot, other.layout, other.size)
+    }
+}
+
+/// A pin that a node holds on behalf of another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkLease {
+    /// The address of the node.
+    pub address: String,
+    /// The ID of the lease on that node.
+    pub id: u64,
 }

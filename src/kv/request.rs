@@ -1,27 +1,23 @@
-//! Requests and transactions, and the limits that can be checked without reading any data.
+//! Requests and transactions.
 
-use super::{Command, Key, Reply, Script};
+use super::command::Command;
+use super::key::Key;
+use super::limits::{
+    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, check_value_size, too_many_bytes, too_many_keys,
+};
+use super::reply::Reply;
+use super::script::Script;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
-
-/// The upper bound of `--max-value`, in bytes. Chunks are numbered with 32 bits.
-pub const MAX_VALUE_SIZE: u64 = 1 << 46;
-/// Maximum encoded size of a transaction in bytes, including its preconditions.
-pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
-/// Maximum number of keys in a transaction, including those of its preconditions.
-pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
-
-/// Replies of up to this many bytes are never rejected for lack of memory.
-pub const SMALL_REPLY_BYTES: usize = 64 << 10;
 
 /// A list of transactions that one group executes in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Request {
     /// The client's permissions.
     pub caller: Caller,
-    /// The transactions. The group may execute only a prefix; see [`super::Response`].
+    /// The transactions. The group may execute only a prefix; see [`super::response::Response`].
     pub transactions: Vec<Transaction>,
     /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
     /// it.
@@ -73,7 +69,7 @@ pub struct Transaction {
     /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
-    pub wait: Option<super::Wait>,
+    pub wait: Option<super::blocking::Wait>,
 }
 
 /// Whether a transaction may take effect in part.
@@ -136,7 +132,7 @@ pub enum Expected {
 }
 
 impl Expected {
-    /// Converts an element of the reply to [`super::KeyCommand::Watch`] into the condition that the key is
+    /// Converts an element of the reply to [`super::types::key::KeyCommand::Watch`] into the condition that the key is
     /// unchanged.
     pub fn from_watch_reply(reply: &Reply) -> Option<Expected> {
         match *reply {
@@ -229,33 +225,4 @@ impl Transaction {
         }
         Ok(())
     }
-}
-
-/// Checks the size of a value against the worker's `--max-value`.
-///
-/// # Errors
-///
-/// Returns [`ErrorCode::ValueTooLarge`] if `size` exceeds `limit`.
-pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
-    if size <= limit {
-        return Ok(());
-    }
-    Err(Error::new(ErrorCode::ValueTooLarge, format!("the value is {size} bytes long; the limit is {limit}"))
-        .hint("raise the limit with the worker's --max-value option"))
-}
-
-/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or for a command with more than
-/// twice that number of arguments.
-pub fn too_many_keys() -> Error {
-    let (keys, arguments) = (MAX_TRANSACTION_KEYS, 2 * MAX_TRANSACTION_KEYS);
-    let detail =
-        format!("a command or transaction is limited to {keys} keys, and a command to {arguments} arguments");
-    Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
-}
-
-/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_BYTES`].
-pub fn too_many_bytes() -> Error {
-    let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
-    Error::new(ErrorCode::RequestTooLarge, detail)
-        .hint("split it, and store larger values with a plain SET or over HTTP")
 }

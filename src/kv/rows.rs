@@ -1,10 +1,11 @@
 //! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
 //! updated as each row is imported or purged.
 
-use super::chunks::{Garbage, Upload};
-use super::counters::{Quota, adjust_quota};
+use super::chunks::{Garbage, Upload, UploadId};
+use super::failure::Failure;
+use super::quotas::{Quota, adjust_quota};
 use super::sessions::{self, Session};
-use super::{Failure, Txn, UploadId};
+use super::txn::Txn;
 use crate::cluster::slots::slot;
 use crate::codec::Blob;
 use crate::error::Result;

@@ -129,7 +129,7 @@ impl Group {
         match &value.data {
             ValueData::Inline(bytes) => Some(bytes.to_vec()),
             ValueData::Chunked(value) => {
-                let chunk = |number| chunks::read_chunk(&self.snapshot(), value, number, None).unwrap();
+                let chunk = |number| chunks::read_chunk(&*self.snapshot().view, value, number, None).unwrap();
                 Some((0..value.chunk_count()).map(chunk).collect::<Vec<_>>().concat())
             }
             ValueData::Omitted => None,

@@ -1,18 +1,21 @@
 //! The interface between commands and the rows. Operations on whole records are in [`super::records`].
 
 use super::budget::Budget;
-use super::counters::add_owned;
+use super::config::Config;
+use super::counters::{Counters, DatabaseCounts, add_owned};
 use super::entry::{Change, Instruction};
-use super::machine::migrating;
-use super::migration::{self, Migrations};
+use super::failure::{Failure, migrating};
+use super::key::Key;
+use super::migration::Migrations;
 use super::overlay::{Contents, Overlay, Savepoint};
+use super::publish::Message;
+use super::published::Published;
 use super::watch::DeletionHistory;
-use super::{Config, Counters, DatabaseCounts, Failure, Key, Meta, Published};
 use crate::access::Caller;
 use crate::cluster::slots::SlotTable;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::store::record;
+use crate::store::record::{self, Meta};
 use crate::store::state::View;
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -76,7 +79,7 @@ pub struct Txn<'a> {
     pub(super) deletions: Option<&'a mut DeletionHistory>,
     /// The limit on the bytes that the transaction adds to the log entry.
     pub(super) max_written_bytes: u64,
-    /// Whether the transaction is a client write that has not yet been checked by [`migration::throttle`].
+    /// Whether the transaction is a client write that has not yet been checked by [`throttle`].
     pub(super) may_throttle: bool,
     touched_migrating_slot: bool,
     /// See [`Txn::take_written_rows`].
@@ -264,7 +267,7 @@ impl<'a> Txn<'a> {
         if self.migrations().records_changes_to(slot) {
             self.touched_migrating_slot = true;
             if std::mem::take(&mut self.may_throttle) {
-                migration::throttle(self, slot)?;
+                throttle(self, slot)?;
             }
         }
         Ok(slot)
@@ -401,6 +404,14 @@ impl<'a> Txn<'a> {
         }
     }
 
+    /// Publishes `message` once the transaction has committed.
+    pub(super) fn publish(&mut self, message: &Message) -> Result<(), Failure> {
+        message.check(self.caller)?;
+        self.budget.charge_message(message)?;
+        self.overlay.messages.push(message.clone());
+        Ok(())
+    }
+
     pub(super) fn push_instruction(&mut self, instruction: Instruction) {
         self.overlay.instructions.push(instruction);
     }
@@ -455,3 +466,21 @@ impl<'a> Txn<'a> {
 }
 
 type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure> + 'a;
+
+/// Checks whether a client may write to `slot` now.
+///
+/// # Errors
+///
+/// Returns [`Failure::Retry`] if the slot is migrating and the outbox has reached the limit set by its
+/// [`Throttle`](super::migration::Throttle).
+fn throttle(txn: &Txn<'_>, slot: u16) -> Result<(), Failure> {
+    let migrations = txn.migrations();
+    let is_limited = migrations
+        .throttle
+        .is_some_and(|throttle| migrations.outbox_end >= throttle.limit && txn.now() < throttle.expires);
+    if !is_limited || !migrations.records_changes_to(slot) {
+        return Ok(());
+    }
+    let detail = format!("writes to slot {slot} are throttled until its migration has caught up");
+    Err(Failure::Retry(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment")))
+}

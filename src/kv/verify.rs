@@ -1,6 +1,6 @@
 //! Online verification: checks that every value of one replica is complete and matches its checksum.
 
-use super::Keyspace;
+use super::machine::Keyspace;
 use crate::cluster::slots::slot;
 use crate::cluster::verification::VerificationStats;
 use crate::error::Result;

@@ -5,7 +5,8 @@
 
 use super::blocking::{Interest, interest_of};
 use super::entry::encoding_error;
-use super::{Key, Request};
+use super::key::Key;
+use super::request::Request;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::Ticket;

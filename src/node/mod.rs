@@ -100,13 +100,13 @@ pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
     })
 }
 
-/// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output. `parser` parses the commands
+/// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output. `handler` parses the commands
 /// that scripts call.
 ///
 /// # Errors
 ///
 /// Fails under the same conditions as [`run_master`]. A new worker also fails if no master is reachable.
-pub fn run_worker(options: WorkerOptions, listen: Listen, parser: kv::ScriptParser) -> Result<()> {
+pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<()> {
     options.node.check()?;
     let peers = Arc::new(Peers::new(&options.node)?);
     let WorkerOptions { quorum_reads, reserve, max_value, .. } = options;
@@ -120,7 +120,7 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, parser: kv::ScriptPars
         history,
     };
     let scripts = kv::ScriptConfig {
-        parser: (!options.node.no_scripts).then_some(parser),
+        handler: (!options.node.no_scripts).then_some(handler),
         real_time: true,
         isolates_compiler: true,
     };

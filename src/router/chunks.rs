@@ -197,7 +197,7 @@ impl Router {
             let (replica, value, range) = (self.replica()?, Arc::clone(&value), range.clone());
             let read = blocking(move || {
                 let (_permit, snapshot) = (permit, replica.snapshot()?);
-                read_chunk(&snapshot, &value, number, range)
+                read_chunk(&*snapshot.view, &value, number, range)
                     .map_err(|error| replica.report_failure(&snapshot, &error))
             });
             match read.await {

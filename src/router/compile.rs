@@ -61,7 +61,7 @@ impl Router {
         Request { caller, transactions, .. }: &Request,
         deadline: Instant,
     ) -> Result<usize> {
-        if replica.snapshot()?.published.config.scripts.parser.is_none() {
+        if replica.snapshot()?.published.config.scripts.handler.is_none() {
             return Ok(transactions.len());
         }
         let (pipeline_deadline, mut attempted) =

@@ -35,7 +35,7 @@ use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
 /// Parses the commands that scripts call.
-pub const SCRIPT_PARSER: crate::kv::ScriptParser = super::resp::parse_script_call;
+pub const SCRIPT_HANDLER: crate::kv::ScriptHandler = super::resp::execute_script_call;
 
 /// Length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 4096;

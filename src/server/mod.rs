@@ -14,4 +14,4 @@ mod listener;
 pub mod resp;
 mod socket;
 
-pub use listener::{SCRIPT_PARSER, listen};
+pub use listener::{SCRIPT_HANDLER, listen};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
 use catstore::cluster::slots::{SLOT_COUNT, slot};
 use catstore::kv::migration::{Import, MigratedRow, Step, TransferPosition as Position};
-use catstore::kv::{self, CommandError, InternalCommand, KeyCommand, Reply, ScriptCall, Transaction};
+use catstore::kv::{self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction, Txn};
 use catstore::store::keys::{RECORDS, chunk, decode_member, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
 use catstore::store::record::decode_meta;
@@ -78,11 +78,15 @@ pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
     }
 }
 
-/// [`Bug::ScriptWriteLost`]: parses a command issued by a script, but turns `SET` into a no-op.
-pub fn parse_without_sets(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
+/// [`Bug::ScriptWriteLost`]: executes a command issued by a script, but turns `SET` into a no-op.
+pub fn call_without_sets(
+    txn: &mut Txn<'_>,
+    scope: &mut ScriptScope,
+    arguments: &[Bytes],
+) -> Result<Reply, Failure> {
     match &arguments[0][..] {
-        b"SET" => Ok(ScriptCall::Reply(Reply::Ok)),
-        _ => catstore::server::SCRIPT_PARSER(database, arguments),
+        b"SET" => Ok(Reply::Ok),
+        _ => catstore::server::SCRIPT_HANDLER(txn, scope, arguments),
     }
 }
 

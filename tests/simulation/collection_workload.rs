@@ -11,7 +11,7 @@ use catstore::kv::{
     Command, ExpireFlags, Key, KeyCommand, ListCommand, ScriptCall, SortedSetCommand, StreamCommand,
     Transaction,
 };
-use catstore::server::SCRIPT_PARSER;
+use catstore::server::resp::parse_script_call;
 
 /// The number of distinct member names in most commands. It is small, so that lookups often succeed.
 const MEMBERS: u64 = 12;
@@ -21,7 +21,7 @@ const BULK_MEMBERS: u64 = 140;
 /// Parses a Redis command whose arguments are separated by spaces.
 pub fn parse(line: &str) -> Command {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-    match SCRIPT_PARSER(0, &arguments) {
+    match parse_script_call(0, &arguments) {
         Ok(ScriptCall::Command(command)) => command,
         other => unreachable!("{line} is parsed as {other:?}"),
     }

@@ -18,10 +18,10 @@ use crate::world::World;
 use catstore::cluster::topology::Secret;
 use catstore::error::ErrorCode;
 use catstore::kv::changes::{
-    Batch, ChangeKind, Cursor, CursorKey, Cut, Event, EventKind, Filter, Head, Listing, MAX_VALUE_BYTES,
-    Merge, Need, Query, ReadOutcome, ResetReason,
+    Batch, ChangeKind, Cursor, CursorKey, Cut, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge,
+    Need, Query, ReadOutcome, ResetReason,
 };
-use catstore::kv::{KeyspaceCommand, ListQuery, Page, Reply};
+use catstore::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 

@@ -16,7 +16,7 @@ use catstore::kv::{
     StringCommand, Transaction, ValueData, checksum,
 };
 use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
-use catstore::server::SCRIPT_PARSER;
+use catstore::server::SCRIPT_HANDLER;
 
 /// A client's request that a worker is handling.
 pub struct Incoming {
@@ -51,9 +51,9 @@ struct ChunkReader {
 /// Returns random keyspace settings. For most seeds, the budgets are so small that ordinary transactions exceed
 /// them.
 pub fn random_config(sys: &mut System) -> kv::Config {
-    let parser =
-        if sys.bug == Bug::ScriptWriteLost { crate::bug_hooks::parse_without_sets } else { SCRIPT_PARSER };
-    let scripts = kv::ScriptConfig { parser: Some(parser), real_time: false, isolates_compiler: false };
+    let handler =
+        if sys.bug == Bug::ScriptWriteLost { crate::bug_hooks::call_without_sets } else { SCRIPT_HANDLER };
+    let scripts = kv::ScriptConfig { handler: Some(handler), real_time: false, isolates_compiler: false };
     let defaults = kv::Config { scripts, ..kv::Config::default() };
     if sys.one_in(4) {
         return defaults;
@@ -277,7 +277,7 @@ impl Node<Instrumented> {
 
     fn read_next_chunk(&self, sys: &mut System, mut reader: ChunkReader) -> Result<()> {
         let Some(process) = &self.process else { return Ok(()) };
-        match read_chunk(&process.keyspace_snapshot(), &reader.value, reader.next, None) {
+        match read_chunk(&*process.keyspace_snapshot().view, &reader.value, reader.next, None) {
             Ok(chunk) => reader.bytes.extend_from_slice(&chunk),
             Err(error) if error.code() == ErrorCode::Conflict => {
                 let is_leader = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);

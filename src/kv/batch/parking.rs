@@ -7,8 +7,12 @@
 use super::Batch;
 use crate::kv::blocking::{self, Wait};
 use crate::kv::budget::Budget;
+use crate::kv::command::Command;
+use crate::kv::failure::Failure;
+use crate::kv::reply::Outcome;
+use crate::kv::request::Request;
+use crate::kv::response::{Response, Stop};
 use crate::kv::waiters::{Candidate, QueueId};
-use crate::kv::{Command, Failure, Outcome, Request, Response, Stop};
 use crate::replica::{Callers, Effort, Evaluator, Ticket};
 
 /// Maximum number of unsuccessful waiter evaluations per batch. The limit applies separately to the evaluations

@@ -5,54 +5,16 @@
 //! since the cut, so the feed reports them instead. This works across migrations, because the target raises its
 //! version counter to match the source's.
 
-use super::{ChangeKind, Filter, KeyChange, OwnershipPeriod};
+use super::{ChangeKind, Filter, KeyChange};
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{SLOT_COUNT, slot};
 use crate::codec::Blob;
-use crate::kv::types::keyspace::migrated_to;
-use crate::kv::{ListQuery, Page, Published};
-use serde::{Deserialize, Serialize};
+use crate::kv::summary::{Head, Page};
+use crate::kv::types::keyspace::ListQuery;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const PAGE_KEYS: usize = 1000;
-
-/// The end of a group's log.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
-    /// The incarnation of the group.
-    pub incarnation: u64,
-    /// The index of the last applied entry.
-    pub index: u64,
-    /// The version counter.
-    pub version: u64,
-    /// The slots that the group owns.
-    pub slots: SlotSet,
-    /// Whether any of these slots are frozen, in which case another group may already be serving them.
-    pub is_frozen: bool,
-    /// The target of the group's last migration, which may not be in the routing table yet.
-    pub migrated_to: Option<u32>,
-    /// The IDs of the group's latest outgoing and incoming migrations.
-    pub migrations: (u64, u64),
-    /// The start of the group's current period of slot ownership.
-    pub ownership_period: OwnershipPeriod,
-}
-
-/// Returns the head that corresponds to a member's applied state.
-pub fn head(applied: &Published) -> Head {
-    let migrations = &*applied.migrations;
-    let outgoing = migrations.outgoing.as_ref().map_or(0, |outgoing| outgoing.id);
-    Head {
-        incarnation: migrations.incarnation(),
-        index: applied.counters.index,
-        version: applied.counters.version,
-        slots: applied.slots.assigned_slots(),
-        is_frozen: migrations.has_frozen_slots(),
-        migrated_to: migrated_to(migrations),
-        migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
-        ownership_period: migrations.ownership_period,
-    }
-}
 
 /// The heads of groups that together own every slot exactly once.
 #[derive(Debug, Clone, PartialEq, Eq)]

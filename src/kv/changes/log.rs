@@ -1,16 +1,20 @@
 //! Decodes a member's committed log entries into records.
 
-use super::{ChangeKind, Filter, KeyChange, Position, ResetReason, Source};
+use super::{ChangeKind, Filter, KeyChange, Position, ResetReason};
 use crate::access::Caller;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::entry::{self, Change, Instruction, Item, Mutation};
-use crate::kv::{
-    self, KeyspaceCommand, ListQuery, Outcome, ReadBudget, Reply, Request, Response, Snapshot, Transaction,
-    ValueType,
-};
+use crate::kv::migration::state::Source;
+use crate::kv::read::ReadBudget;
+use crate::kv::reply::{Outcome, Reply};
+use crate::kv::request::{Request, Transaction};
+use crate::kv::response::Response;
+use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
+use crate::kv::{self, Snapshot};
 use crate::replica::parse_payload;
-use crate::store::{keys, record};
+use crate::store::keys;
+use crate::store::record::{self, ValueType};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -1,8 +1,12 @@
 //! Merges the records of all groups into the feed of one watcher.
 
-use super::cursor::{GroupProgress, hash};
-use super::{Batch, Cursor, Cut, Event, EventKind, Head, Position, Record, ResetReason, Source};
+use super::cursor::{Cursor, GroupProgress, hash};
+use super::listing::Cut;
+use super::log::{Batch, Record};
+use super::{Event, EventKind, Position, ResetReason};
 use crate::error::Result;
+use crate::kv::migration::state::Source;
+use crate::kv::summary::Head;
 use std::collections::BTreeMap;
 
 /// What a [`Merge`] needs from a group to continue.

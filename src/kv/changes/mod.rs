@@ -25,15 +25,15 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
-pub use self::log::{Batch, Query, ReadOutcome, Record, read};
 pub use cursor::{Cursor, CursorKey};
-pub use listing::{Cut, Head, Listing, head};
+pub use listing::{Cut, Listing};
+pub use log::{Batch, Query, ReadOutcome, Record, read};
 pub use merge::{Merge, Need};
 
-use super::{CHUNK_SIZE, ValueType};
 use crate::cluster::slots::{DATABASE_MARKER, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
+use crate::store::record::{CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -58,26 +58,6 @@ impl Position {
     fn successor(self) -> Position {
         Position { offset: self.offset.saturating_add(1), ..self }
     }
-}
-
-/// An entry in the log of a migration's source group.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
-    /// The group.
-    pub group: u32,
-    /// The group's incarnation.
-    pub incarnation: u64,
-    /// The index of the entry.
-    pub index: u64,
-}
-
-/// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnershipPeriod {
-    /// The ID of the migration that started the period.
-    pub migration: u64,
-    /// The index of the entry that started the period.
-    pub index: u64,
 }
 
 /// Selects keys by their stored form.

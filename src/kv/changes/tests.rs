@@ -3,11 +3,22 @@ use crate::access::Caller;
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::SlotTable;
 use crate::cluster::topology::Secret;
+use crate::kv::Snapshot;
+use crate::kv::command::Command;
+use crate::kv::config::Config;
+use crate::kv::key::Key;
+use crate::kv::machine::{Keyspace, initial_rows};
+use crate::kv::migration::Source;
 use crate::kv::migration::{Adopt, Import, Step, TransferPosition, read_chunk};
-use crate::kv::{
-    Command, Config, InternalCommand, Key, KeyCommand, Keyspace, KeyspaceCommand, Reply, Request, Set,
-    Snapshot, StringCommand, Transaction, Ttl, initial_rows,
-};
+use crate::kv::published::head;
+use crate::kv::reply::Reply;
+use crate::kv::request::{Request, Transaction};
+use crate::kv::summary::Head;
+use crate::kv::types::internal::InternalCommand;
+use crate::kv::types::key::KeyCommand;
+use crate::kv::types::keyspace::KeyspaceCommand;
+use crate::kv::types::string::{Set, StringCommand};
+use crate::kv::types::ttl::Ttl;
 use crate::replica::{
     BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, StateMachine as _,
 };

@@ -6,12 +6,11 @@
 //! The migrator never cancels a migration before the target has reported an abort, and never finishes one before
 //! the target has reported that it owns the slots.
 
-use super::{
-    Adopt, Import, Migrations, OutPhase, Outgoing, Step, TargetState, TransferChunk, TransferPosition,
-};
+use super::state::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
+use super::steps::{Adopt, Import, Step};
+use super::transfer::TransferChunk;
 use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
 use crate::cluster::slots::SlotTable;
-use crate::kv::changes::Source;
 
 /// The slots are frozen only if at most this many changes are left to send.
 const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
@@ -73,7 +72,7 @@ pub enum Action {
     WaitUntil(u64),
     /// Submit the step to this group, then call [`Migrator::on_applied`].
     Propose(Step),
-    /// Call [`read_chunk`](super::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
+    /// Call [`read_chunk`](super::transfer::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
     /// as for [`Action::CallTarget`].
     Send(Outgoing, TransferPosition),
     /// Submit the step to the leader of the given group, then call [`Migrator::on_reply`].

@@ -45,14 +45,17 @@
 
 mod migrator;
 mod outbox;
-mod state;
+pub mod state;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod transfer;
 
 pub use migrator::{Action, Inputs, Migrator};
-pub use outbox::{record_changes, throttle};
-pub use state::{InPhase, Incoming, Migrations, OutPhase, Outgoing, TargetState, Throttle, TransferPosition};
+pub use outbox::record_changes;
+pub use state::{
+    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, TargetState, Throttle,
+    TransferPosition,
+};
 pub use steps::{Adopt, Import, Step, execute};
 pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

@@ -1,8 +1,8 @@
-//! Records the changes that client transactions make to migrating slots, and throttles them if necessary.
+//! Records the changes that client transactions make to migrating slots.
 
-use super::OutPhase;
-use crate::error::{Error, ErrorCode};
-use crate::kv::{Failure, Txn};
+use super::state::OutPhase;
+use crate::kv::failure::Failure;
+use crate::kv::txn::Txn;
 use crate::store::keys;
 
 /// Appends to the outbox the migrating rows that `txn` has written since the last call.
@@ -31,22 +31,4 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let first = txn.migrations().outbox_end;
     txn.migrations_mut().outbox_end += rows.len() as u64;
     (first..).zip(rows).try_for_each(|(number, row)| txn.put(&keys::outbox(number), row))
-}
-
-/// Checks whether a client may write to `slot` now.
-///
-/// # Errors
-///
-/// Returns [`Failure::Retry`] if the slot is migrating and the outbox has reached the limit set by its
-/// [`Throttle`](super::Throttle).
-pub fn throttle(txn: &Txn<'_>, slot: u16) -> Result<(), Failure> {
-    let migrations = txn.migrations();
-    let is_limited = migrations
-        .throttle
-        .is_some_and(|throttle| migrations.outbox_end >= throttle.limit && txn.now() < throttle.expires);
-    if !is_limited || !migrations.records_changes_to(slot) {
-        return Ok(());
-    }
-    let detail = format!("writes to slot {slot} are throttled until its migration has caught up");
-    Err(Failure::Retry(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment")))
 }

@@ -3,7 +3,6 @@
 use crate::cluster::slot_migration::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::changes::OwnershipPeriod;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the encoded row.
@@ -206,7 +205,7 @@ impl Migrations {
         self.active_outgoing().map(|out| out.id).or(self.active_incoming().map(|incoming| incoming.id))
     }
 
-    /// Returns `true` if finished migrations have left rows that [`Step::Purge`](super::Step::Purge) must delete.
+    /// Returns `true` if finished migrations have left rows that [`Step::Purge`](super::steps::Step::Purge) must delete.
     pub fn needs_purge(&self) -> bool {
         !self.purge.is_empty() || self.outbox_start < self.first_needed_change()
     }
@@ -260,6 +259,31 @@ impl Migrations {
             Some(Incoming { at, .. }) => TargetState::Receiving(at.clone()),
         }
     }
+}
+
+pub(crate) fn migrated_to(migrations: &Migrations) -> Option<u32> {
+    let outgoing = migrations.outgoing.as_ref()?;
+    migrations.new_owner_of(outgoing.slots.spans().first()?.first)
+}
+
+/// An entry in the log of a migration's source group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The group.
+    pub group: u32,
+    /// The group's incarnation.
+    pub incarnation: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+/// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnershipPeriod {
+    /// The ID of the migration that started the period.
+    pub migration: u64,
+    /// The index of the entry that started the period.
+    pub index: u64,
 }
 
 #[cfg(test)]

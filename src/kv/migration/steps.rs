@@ -2,17 +2,19 @@
 //!
 //! Each step is checked against the group's state. A step that does not match is late or repeated, and is ignored.
 
-use super::transfer::resume_after;
-use super::{
-    InPhase, Incoming, MigratedRow, Migrations, OutPhase, Outgoing, Throttle, TransferPosition,
-    record_changes,
+use super::outbox::record_changes;
+use super::state::{
+    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
 };
+use super::transfer::{MigratedRow, resume_after};
 use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use crate::cluster::slots::SlotTable;
 use crate::error::{Error, ErrorCode};
-use crate::kv::changes::{OwnershipPeriod, Source};
 use crate::kv::entry::Instruction;
-use crate::kv::{Failure, Reply, Txn, rows};
+use crate::kv::failure::Failure;
+use crate::kv::reply::Reply;
+use crate::kv::rows;
+use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_kinds;
 use serde::{Deserialize, Serialize};

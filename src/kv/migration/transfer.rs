@@ -2,10 +2,10 @@
 //!
 //! The table of row kinds defines which rows migrate. The target derives the others, such as the expiry index.
 
-use super::{Outgoing, TransferPosition};
+use super::state::{Outgoing, TransferPosition};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Counters;
+use crate::kv::counters::Counters;
 use crate::store::state::{View, scan_kinds, try_scan};
 use crate::store::{keys, record};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ impl MigratedRow {
     }
 }
 
-/// The rows of one [`Import`](super::Import).
+/// The rows of one [`Import`](super::steps::Import).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransferChunk {
     /// The rows.

@@ -2,24 +2,23 @@
 
 use super::library::Context;
 use super::meter::Stopped;
-use super::{ScriptCall, ScriptCommand, ScriptParser, convert};
-use crate::cluster::slots::{SLOT_COUNT, database_prefix, database_slot};
+use super::{ScriptCommand, convert};
 use crate::error::{Error, ErrorCode};
-use crate::kv::glob::fixed_prefix;
-use crate::kv::{
-    Command, CommandError, Failure, KeyspaceCommand, ListQuery, MAX_KEY_LEN, MAX_TRANSACTION_BYTES,
-    MAX_TRANSACTION_KEYS, Reply, Txn, check_value_size, too_many_bytes, too_many_keys,
-};
+use crate::kv::config::{ScriptHandler, ScriptScope};
+use crate::kv::failure::Failure;
+use crate::kv::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, too_many_bytes, too_many_keys};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
 
 /// The connection between a running script and its transaction.
 pub(super) struct Calls<'a, 't> {
     script: &'a ScriptCommand,
-    parser: ScriptParser,
+    handler: ScriptHandler,
     context: &'a Context,
     txn: &'a mut Txn<'t>,
-    database: u8,
+    scope: ScriptScope,
     /// If set, the transaction is aborted with this failure regardless of what the script does next.
     failure: Option<Failure>,
 }
@@ -27,11 +26,12 @@ pub(super) struct Calls<'a, 't> {
 impl<'a, 't> Calls<'a, 't> {
     pub(super) fn new(
         script: &'a ScriptCommand,
-        parser: ScriptParser,
+        handler: ScriptHandler,
         context: &'a Context,
         txn: &'a mut Txn<'t>,
     ) -> Calls<'a, 't> {
-        Calls { script, parser, context, txn, database: script.database, failure: None }
+        let scope = ScriptScope { database: script.database, read_only: script.read_only };
+        Calls { script, handler, context, txn, scope, failure: None }
     }
 
     pub(super) fn into_failure(self) -> Option<Failure> {
@@ -41,7 +41,8 @@ impl<'a, 't> Calls<'a, 't> {
     /// Executes the command passed to `redis.call`. Returns the reply, and whether it is an error.
     pub(super) fn call(&mut self, lua: &Lua, arguments: MultiValue) -> mlua::Result<(Value, bool)> {
         self.context.meter.check()?;
-        let reply = match to_arguments(arguments).and_then(|arguments| self.execute(&arguments)) {
+        let execute = |arguments: Vec<Bytes>| (self.handler)(self.txn, &mut self.scope, &arguments);
+        let reply = match to_arguments(arguments).and_then(execute) {
             Ok(reply) => reply,
             Err(Failure::Command(error)) => Reply::Error(error),
             Err(Failure::NotOwner(slot)) => return Err(self.abort(self.foreign_slot(slot))),
@@ -59,71 +60,6 @@ impl<'a, 't> Calls<'a, 't> {
     fn abort(&mut self, failure: Failure) -> mlua::Error {
         self.failure.get_or_insert(failure);
         self.context.meter.stop(Stopped::Aborted)
-    }
-
-    fn execute(&mut self, arguments: &[Bytes]) -> Result<Reply, Failure> {
-        match (self.parser)(self.database, arguments)? {
-            ScriptCall::Command(command) => self.execute_command(&command),
-            ScriptCall::Reply(reply) => Ok(reply),
-            ScriptCall::Select(database) => {
-                self.database = database;
-                Ok(Reply::Ok)
-            }
-            ScriptCall::Time => {
-                let now = self.txn.wall_clock();
-                let parts = [now / 1000, now % 1000 * 1000];
-                Ok(Reply::Array(parts.map(|part| Reply::Bytes(part.to_string().into())).into()))
-            }
-            ScriptCall::Keys(pattern) => self.keys(&pattern),
-        }
-    }
-
-    fn execute_command(&mut self, command: &Command) -> Result<Reply, Failure> {
-        if command.is_exclusive() || matches!(command, Command::Script(_) | Command::Internal(_)) {
-            return Err(CommandError::new("ERR This Redis command is not allowed from script").into());
-        }
-        if self.script.read_only && !command.is_read() {
-            return Err(
-                CommandError::new("ERR Write commands are not allowed from read-only scripts.").into()
-            );
-        }
-        check_value_size(command.value_size(), self.txn.config().max_value)?;
-        self.txn.with_savepoint(|txn| command.execute(txn))
-    }
-
-    /// Executes `KEYS`, which requires this group to own the whole database.
-    fn keys(&mut self, pattern: &[u8]) -> Result<Reply, Failure> {
-        let slots = self.txn.slots();
-        let is_local = match database_slot(self.database) {
-            Some(slot) => slots.owner(slot).is_some(),
-            None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
-        };
-        if !is_local {
-            let error =
-                Error::new(ErrorCode::CrossSlot, "KEYS in a script needs the whole database in one group");
-            return Err(error.hint("select a database from 1 to 15 before running the script").into());
-        }
-        let database = database_prefix(self.database);
-        let prefix = [&database[..], self.txn.caller().narrow(fixed_prefix(pattern))?].concat();
-        let (mut matcher, mut found) = (self.txn.budget.matcher(), Vec::new());
-        if prefix.len() > MAX_KEY_LEN {
-            return Ok(Reply::Array(found));
-        }
-        let mut query = ListQuery { prefix: prefix.into(), after: None, limit: usize::MAX, values: false };
-        while let Reply::Page(page) = KeyspaceCommand::List(query.clone()).execute(self.txn)? {
-            for entry in page.entries {
-                let name = entry.key.0.slice(database.len()..);
-                if matcher.matches(pattern, &name)? {
-                    found.push(Reply::Bytes(name.into()));
-                }
-            }
-            query.after = page.after;
-            // If the script has been stopped, the error is raised later, when the reply is converted.
-            if query.after.is_none() || self.context.meter.check().is_err() {
-                break;
-            }
-        }
-        Ok(Reply::Array(found))
     }
 
     /// Returns the failure for an access to an undeclared key in another group. Redirecting the script would not

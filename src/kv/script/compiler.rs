@@ -11,7 +11,7 @@ pub use child::{COMPILER_SUBCOMMAND, run_compiler};
 
 use super::{Script, ScriptDigest, bytecode};
 use crate::error::{Error, ErrorCode};
-use crate::kv::CommandError;
+use crate::kv::reply::CommandError;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 use quick_cache::sync::Cache;

@@ -4,10 +4,13 @@ use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
 use super::meter::Stopped;
-use super::{Script, ScriptCommand, ScriptDigest, ScriptParser, convert};
+use super::{Script, ScriptCommand, ScriptDigest, convert};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::{Failure, Reply, Txn};
+use crate::kv::config::ScriptHandler;
+use crate::kv::failure::Failure;
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
 use foldhash::HashMap;
 use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
 use std::cell::RefCell;
@@ -37,7 +40,7 @@ thread_local! {
 /// Runs `command` in the virtual machine that belongs to the caller's token.
 pub(super) fn run(
     command: &ScriptCommand,
-    parser: ScriptParser,
+    handler: ScriptHandler,
     txn: &mut Txn<'_>,
 ) -> Result<Reply, Failure> {
     let token_id = txn.caller().token_id;
@@ -45,7 +48,7 @@ pub(super) fn run(
         idle.iter().rposition(|engine| engine.context.token_id == token_id).map(|index| idle.remove(index))
     });
     let mut engine = idle.map_or_else(|| Engine::new(token_id), Ok).map_err(|error| internal(&error))?;
-    let result = engine.run(command, parser, txn);
+    let result = engine.run(command, handler, txn);
     if engine.lua.used_memory() <= MAX_IDLE_BYTES {
         IDLE.with_borrow_mut(|idle| {
             idle.push(engine);
@@ -87,7 +90,7 @@ impl Engine {
     fn run(
         &mut self,
         command: &ScriptCommand,
-        parser: ScriptParser,
+        handler: ScriptHandler,
         txn: &mut Txn<'_>,
     ) -> Result<Reply, Failure> {
         let context = Rc::clone(&self.context);
@@ -100,7 +103,7 @@ impl Engine {
         self.lua.set_memory_limit(self.lua.used_memory() + memory).map_err(|error| internal(&error))?;
 
         let function = self.load(&command.script, txn)?;
-        let mut calls = Calls::new(command, parser, &context, txn);
+        let mut calls = Calls::new(command, handler, &context, txn);
         let result = function.and_then(|function| self.call(function, command, &mut calls));
         let failure = calls.into_failure();
         txn.budget.limit_remaining_us(context.meter.remaining_us());

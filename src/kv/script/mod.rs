@@ -25,12 +25,14 @@ mod meter;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 
-use self::compiler::CompileError;
-use super::{Command, CommandError, Failure, Key, Keys, Reply, Txn};
+use super::failure::Failure;
+use super::key::{Key, Keys};
+use super::reply::{CommandError, Reply};
+use super::txn::Txn;
 use crate::cluster::slots::database_slot;
 use crate::codec::Blob;
 use crate::error::Error;
-use bytes::Bytes;
+use compiler::CompileError;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 
@@ -40,39 +42,8 @@ const MAX_SOURCE_BYTES: usize = 256 << 10;
 /// The error returned by a node that was started with `--no-scripts`.
 pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts");
 
-/// Parses the arguments of `redis.call`, resolving keys in the given database. The argument list is never empty.
-pub type ScriptParser = fn(u8, &[Bytes]) -> Result<ScriptCall, CommandError>;
-
 /// The SHA-1 digest of a script, as lowercase hexadecimal digits.
 pub type ScriptDigest = String;
-
-/// A replica's settings for running scripts.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ScriptConfig {
-    /// The parser for the commands that scripts call. If `None`, scripts are disabled.
-    pub parser: Option<ScriptParser>,
-    /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
-    /// executed steps, which is deterministic.
-    pub real_time: bool,
-    /// Whether scripts are compiled in a child process; see [`COMPILER_SUBCOMMAND`]. Otherwise they are compiled in
-    /// this process and without limits, which is deterministic, but safe only for trusted scripts.
-    pub isolates_compiler: bool,
-}
-
-/// A parsed `redis.call`.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ScriptCall {
-    /// Execute a command in the script's transaction.
-    Command(Command),
-    /// Return this reply, which does not depend on any state.
-    Reply(Reply),
-    /// `SELECT`: use this database for the rest of the script.
-    Select(u8),
-    /// `TIME`.
-    Time,
-    /// `KEYS` with this pattern.
-    Keys(Blob),
-}
 
 /// The text of a script. It is sent with each command, so that any leader can run it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,7 +187,7 @@ impl ScriptCommand {
     }
 
     pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        let parser = txn.config().scripts.parser.ok_or(SCRIPTS_DISABLED)?;
+        let handler = txn.config().scripts.handler.ok_or(SCRIPTS_DISABLED)?;
         // These checks ensure that the script was routed to the right group.
         for key in &self.keys {
             txn.check_access(key)?;
@@ -225,7 +196,7 @@ impl ScriptCommand {
             return Err(Failure::NotOwner(slot));
         }
         txn.inlines_values = true;
-        let result = engine::run(self, parser, txn);
+        let result = engine::run(self, handler, txn);
         txn.inlines_values = false;
         result
     }

@@ -5,8 +5,8 @@
 use super::*;
 use crate::cluster::slot_migration::MigrationTask;
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
-use crate::kv::changes::Source;
 use crate::kv::entry::{self, Change, Instruction, Item};
+use crate::kv::migration::state::Source;
 use crate::kv::migration::{InPhase, OutPhase, Step, TargetState, TransferPosition};
 use crate::server::resp::parse_script_call;
 use crate::store::disk::SystemDisk;

@@ -1,13 +1,13 @@
 //! Tests for script semantics, the Lua libraries, and attacks on the sandbox.
 
 use super::*;
-use crate::server::resp::parse_script_call;
+use crate::server::resp::execute_script_call;
 use std::time::{Duration, Instant};
 
 fn group_with(real_time: bool, time_us: u64) -> Group {
     let (defaults, scripts) = (
         Config::default(),
-        ScriptConfig { parser: Some(parse_script_call), real_time, isolates_compiler: false },
+        ScriptConfig { handler: Some(execute_script_call), real_time, isolates_compiler: false },
     );
     Group::with_config(Config { scripts, full: Limits { time_us, ..defaults.full }, ..defaults })
 }

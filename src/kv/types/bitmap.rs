@@ -2,7 +2,10 @@
 
 use super::blocks::{BLOCK_SIZE, Editor, Reader, check_rewrite, count_ones};
 use crate::kv::entry::Change;
-use crate::kv::{CommandError, Failure, Key, Keys, Reply, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::key::{Key, Keys};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeMap;

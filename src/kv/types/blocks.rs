@@ -10,14 +10,16 @@
 //! Blocks that contain only zeros are not stored. The header holds the checksum and the number of set bits of the
 //! whole string.
 
-use super::string::store_plain;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::collection::{Collection, Order, Space, State, malformed};
-use crate::kv::records::Entry;
-use crate::kv::{
-    CHUNK_SIZE, CommandError, Failure, Meta, Reply, Txn, ValueData, ValueType, check_value_size, checksum,
-};
+use crate::kv::collection::{Collection, Order, State, malformed};
+use crate::kv::failure::Failure;
+use crate::kv::limits::check_value_size;
+use crate::kv::records::{Entry, store_plain};
+use crate::kv::reply::{CommandError, Reply, ValueData};
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
+use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
 use crc32fast::Hasher;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, ControlFlow, Range};

@@ -3,8 +3,11 @@
 use super::dictionary::{Dictionary, Field};
 use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::codec::Blob;
-use crate::kv::hashed::scan_reply;
-use crate::kv::{CommandError, Failure, Key, Keys, Reply, ScanOptions, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::hashed::{ScanOptions, scan_reply};
+use crate::kv::key::{Key, Keys};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 

@@ -1,7 +1,10 @@
 //! Commands that nodes issue internally. They require the admin role.
 
 use crate::kv::entry::Instruction;
-use crate::kv::{Failure, Reply, Txn, cleanup, migration};
+use crate::kv::failure::Failure;
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
+use crate::kv::{cleanup, migration};
 use serde::{Deserialize, Serialize};
 
 /// A command that performs maintenance on a group.

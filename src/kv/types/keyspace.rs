@@ -7,11 +7,17 @@ use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{DATABASE_MARKER, slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::migration::Migrations;
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::migration::state::migrated_to;
+use crate::kv::published::head;
 use crate::kv::records::is_expired;
-use crate::kv::{CHUNK_SIZE, DatabaseCounts, Failure, Key, Reply, Txn, ValueType, changes, sessions};
+use crate::kv::reply::Reply;
+use crate::kv::sessions;
+use crate::kv::summary::{GroupCounts, ListEntry, Page};
+use crate::kv::txn::Txn;
 use crate::store::keys;
-use crate::store::record;
+use crate::store::record::{self, CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -58,61 +64,6 @@ pub struct ListQuery {
     pub values: bool,
 }
 
-/// A page of one group's keys.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
-    /// The keys, in byte order.
-    pub entries: Vec<ListEntry>,
-    /// The key after which the next page begins, or `None` on the last page. It need not be among `entries`:
-    /// a page can be short or empty without being the last.
-    pub after: Option<Blob>,
-    /// The slots that the page covers.
-    pub slots: SlotSet,
-    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
-    pub migrated_to: Option<u32>,
-}
-
-/// A key in a [`Page`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListEntry {
-    /// The key in its stored form.
-    pub key: Blob,
-    /// The type of its value.
-    pub value_type: ValueType,
-    /// Its version.
-    pub version: u64,
-    /// The size of its value in bytes.
-    pub size: u64,
-    /// The modification time, in milliseconds since the Unix epoch.
-    pub modified: u64,
-    /// The content type, without the content encoding.
-    pub content_type: String,
-    /// The value, if it was requested and is a string of at most [`CHUNK_SIZE`] bytes that is not chunked.
-    pub value: Option<Blob>,
-}
-
-impl ListEntry {
-    /// Returns the approximate size of the entry in a response, in bytes.
-    pub fn weight(&self) -> usize {
-        const OVERHEAD: usize = 96;
-        OVERHEAD
-            + self.key.len()
-            + self.content_type.len()
-            + self.value.as_ref().map_or(0, |value| value.len())
-    }
-}
-
-/// The key counts of one group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupCounts {
-    /// The number of keys in `slots`, per database.
-    pub databases: DatabaseCounts,
-    /// The slots that the group owned when the keys were counted.
-    pub slots: SlotSet,
-    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
-    pub migrated_to: Option<u32>,
-}
-
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
@@ -126,7 +77,7 @@ impl KeyspaceCommand {
             txn.caller().check_key(if let Self::List(query) = self { &query.prefix } else { &[] })?;
         }
         match self {
-            Self::Head => Ok(Reply::Head(Box::new(changes::head(txn.environment.applied)))),
+            Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
             Self::Count => Ok(Reply::Counts(Box::new(GroupCounts {
                 databases: txn.database_counts(),
@@ -137,11 +88,6 @@ impl KeyspaceCommand {
             Self::Clear => clear(txn),
         }
     }
-}
-
-pub(in crate::kv) fn migrated_to(migrations: &Migrations) -> Option<u32> {
-    let outgoing = migrations.outgoing.as_ref()?;
-    migrations.new_owner_of(outgoing.slots.spans().first()?.first)
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {

@@ -6,8 +6,13 @@
 
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::collection::{Collection, Order, Row, Space, State, malformed};
-use crate::kv::{CommandError, Failure, Key, Keys, Reply, Txn, ValueType};
+use crate::kv::collection::{Collection, Order, Row, State, malformed};
+use crate::kv::failure::Failure;
+use crate::kv::key::{Key, Keys};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
+use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::{Bound, ControlFlow, Range};

@@ -9,6 +9,7 @@ pub mod key;
 pub mod keyspace;
 pub mod list;
 pub mod number;
+pub mod script_call;
 pub mod set;
 pub mod sorted_set;
 pub mod stream;

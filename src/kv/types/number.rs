@@ -1,6 +1,6 @@
 //! Redis-compatible parsing and formatting of numbers.
 
-use crate::kv::CommandError;
+use crate::kv::reply::CommandError;
 
 /// The length of the longest 64-bit integer in decimal.
 pub const MAX_INTEGER_LEN: usize = 20;

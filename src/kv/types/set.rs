@@ -3,9 +3,12 @@
 use super::dictionary::{Dictionary, Field};
 use super::number::parse_integer;
 use crate::codec::Blob;
-use crate::kv::hashed::scan_reply;
+use crate::kv::failure::Failure;
+use crate::kv::hashed::{ScanOptions, scan_reply};
+use crate::kv::key::{Key, Keys};
 use crate::kv::records::Entry;
-use crate::kv::{Failure, Key, Keys, Reply, ScanOptions, Txn};
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeSet;

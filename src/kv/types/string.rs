@@ -2,12 +2,17 @@
 
 use super::blocks::{self, Editor};
 use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use super::ttl::Ttl;
+use crate::cluster::view::Condition;
 use crate::codec::Blob;
+use crate::kv::command::{Command, Gather};
 use crate::kv::entry::Change;
-use crate::kv::records::Entry;
-use crate::kv::{
-    Command, CommandError, Condition, Failure, Gather, Key, Keys, Meta, Reply, Ttl, Txn, checksum,
-};
+use crate::kv::failure::Failure;
+use crate::kv::key::{Key, Keys};
+use crate::kv::records::{Entry, store_plain};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
+use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::Range;
@@ -298,16 +303,6 @@ fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
     };
     let version = txn.store(&entry, meta, set.value.clone())?;
     Ok(previous.unwrap_or(Reply::Stored { version, created: !entry.exists() }))
-}
-
-/// Stores a value without a content type. `expires` is a timestamp on the group clock.
-pub(super) fn store_plain(
-    txn: &mut Txn<'_>,
-    entry: &Entry<'_>,
-    value: Blob,
-    expires: Option<u64>,
-) -> Result<(), Failure> {
-    txn.store(entry, Meta { expires, checksum: checksum(&value), ..Meta::default() }, value).map(drop)
 }
 
 fn set_many(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<(), Failure> {

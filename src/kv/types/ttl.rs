@@ -1,6 +1,6 @@
 //! Expiry times as clients specify them.
 
-use crate::kv::Txn;
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 
 /// When a key expires.

@@ -4,38 +4,23 @@
 //! verified like small ones. One row per upload tracks its progress, and the last command turns the chunks
 //! into the value of a key.
 
-use crate::access::Tenant;
+use super::ttl::Ttl;
+use crate::cluster::view::Condition;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::chunks::{Garbage, MAX_CHUNKS_AHEAD, ReceivedChunk, Upload};
-use crate::kv::counters::{self, Quota};
-use crate::kv::{CHUNK_SIZE, ChunkLayout, Condition, Failure, Key, Keys, Meta, Reply, Ttl, Txn, checksum};
+use crate::kv::chunks::{MAX_CHUNKS_AHEAD, ReceivedChunk, Upload, UploadId, discard_upload, remove_upload};
+use crate::kv::failure::Failure;
+use crate::kv::key::{Key, Keys};
+use crate::kv::quotas::{Quota, adjust_quota};
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
 use crate::store::keys;
+use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 
 /// An idle upload expires after this many milliseconds of the group clock.
 pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
-
-/// Identifies an upload: 8 bytes for its tenant, and 8 bytes of a hash of its key and name.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct UploadId(pub [u8; 16]);
-
-impl UploadId {
-    /// Derives the ID of an upload from its tenant, its key and its client-chosen `name`.
-    pub fn new(tenant: Tenant, key: &[u8], name: &str) -> UploadId {
-        let (mut hasher, mut id) = (blake3::Hasher::new(), [0; 16]);
-        hasher.update(&(key.len() as u64).to_be_bytes()).update(key).update(name.as_bytes());
-        hasher.finalize_xof().fill(&mut id);
-        id[..8].copy_from_slice(&tenant.0.to_be_bytes());
-        UploadId(id)
-    }
-
-    /// Returns the tenant whose quota the upload counts against.
-    pub fn tenant(self) -> Tenant {
-        Tenant((u128::from_be_bytes(self.0) >> 64) as u64)
-    }
-}
 
 /// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
 /// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`].
@@ -83,7 +68,7 @@ pub struct FinishUpload {
     pub size: u64,
     /// The CRC-32 of the value, if the client supplied it.
     pub checksum: Option<u32>,
-    /// The content type, as in [`crate::kv::Set`].
+    /// The content type, as in [`super::string::Set`].
     pub content_type: String,
     /// The new TTL.
     pub ttl: Ttl,
@@ -131,7 +116,7 @@ impl UploadCommand {
             Self::Finish(arguments) => finish(txn, arguments),
             Self::Abort { key, upload } => {
                 let (slot, state) = find(txn, key, *upload)?;
-                discard(txn, slot, *upload, &state.ok_or_else(not_found)?).map(|()| Reply::Ok)
+                discard_upload(txn, slot, *upload, &state.ok_or_else(not_found)?).map(|()| Reply::Ok)
             }
             Self::NextChunk { key, upload } => {
                 Ok(Reply::Integer(find(txn, key, *upload)?.1.ok_or_else(not_found)?.next.into()))
@@ -181,7 +166,7 @@ fn put_chunk(
 }
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
-    if counters::adjust_quota(txn, Quota::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
+    if adjust_quota(txn, Quota::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
         let detail = "this token has too many unfinished uploads in the group \
                       (the limit is 1024 for tokens restricted to a prefix, and 4096 otherwise)";
         let hint = "complete or delete some of them; an idle upload expires after an hour";
@@ -198,7 +183,7 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
         return Err(unexpected_chunk(upload.next));
     }
     if upload.uneven || finish.checksum.is_some_and(|checksum| checksum != upload.checksum) {
-        discard(txn, slot, finish.upload, &upload)?;
+        discard_upload(txn, slot, finish.upload, &upload)?;
         let detail = "the uploaded chunks do not match the value's size or checksum; nothing was written";
         let hint = "all chunks except the last must have the same size; if the file changed, start again with a \
                     new ID";
@@ -206,10 +191,10 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
     }
     let entry = txn.lookup(&finish.key)?;
     if !entry.satisfies(finish.condition) {
-        discard(txn, slot, finish.upload, &upload)?;
+        discard_upload(txn, slot, finish.upload, &upload)?;
         return Ok(Reply::ConditionFailed { current: entry.version() });
     }
-    remove(txn, slot, finish.upload, &upload)?;
+    remove_upload(txn, slot, finish.upload, &upload)?;
     let meta = Meta {
         expires: finish.ttl.resolve(txn, entry.expires()),
         checksum: upload.checksum,
@@ -220,20 +205,6 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
     };
     let version = txn.store_chunked(&entry, meta)?;
     Ok(Reply::Stored { version, created: !entry.exists() })
-}
-
-/// Removes an upload and schedules its chunks for background deletion.
-pub(crate) fn discard(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
-    remove(txn, slot, id, upload)?;
-    // The chunks were never part of a stored value, so no reader can have seen them.
-    let end = upload.next.saturating_add(MAX_CHUNKS_AHEAD);
-    Garbage { end, bytes: upload.bytes(), ..Garbage::default() }.create(txn, slot, upload.number)
-}
-
-fn remove(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
-    counters::adjust_quota(txn, Quota::Uploads, id.tenant(), -1)?;
-    txn.counters_mut().remove_unreferenced(1, upload.bytes());
-    txn.delete_row(&keys::upload(slot, &id.0))
 }
 
 fn not_found() -> Error {

@@ -6,7 +6,7 @@
 use super::feed::Feed;
 use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use crate::access::Caller;
-use crate::kv::changes::Head;
+use crate::kv::Head;
 use crate::limits::QuotaShare;
 use crate::router::Router;
 use parking_lot::Mutex;

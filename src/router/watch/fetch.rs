@@ -2,8 +2,8 @@
 
 use crate::access::{Caller, Tenant};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::changes::{self, Batch, Head, MAX_VALUE_BYTES, Query, ReadOutcome, ResetReason};
-use crate::kv::{KeyspaceCommand, Reply, Transaction};
+use crate::kv::changes::{self, Batch, MAX_VALUE_BYTES, Query, ReadOutcome, ResetReason};
+use crate::kv::{Head, KeyspaceCommand, Reply, Transaction};
 use crate::limits::blocking;
 use crate::replica::Leader;
 use crate::router::errors::{moved, no_leader};

@@ -12,10 +12,9 @@ use super::session::{ReplyMode, Session};
 use super::transaction::{COMMAND_TIMEOUT, TransactionState};
 use super::transport::{Transport, UNCHARGED_BYTES};
 use crate::error::Result;
-use crate::kv::wall_clock_ms;
 use crate::kv::{
     CHUNK_SIZE, Command, CommandError, Condition, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS,
-    Outcome, Reply, Set, StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys,
+    Outcome, Reply, Set, StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys, wall_clock_ms,
 };
 use crate::limits::GaugeGuard;
 use crate::node::Node;

@@ -21,5 +21,5 @@ mod session;
 mod transaction;
 mod transport;
 
-pub use commands::parse_script_call;
+pub use commands::{execute_script_call, parse_script_call};
 pub(super) use connection::serve;

@@ -3,18 +3,26 @@
 use crate::access::Caller;
 use crate::cluster::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::migration::Step;
-use crate::kv::{
-    ChunkLayout, Config, InternalCommand, Key, KeyCommand, Keyspace, Outcome, Published, Reply, Request, Set,
-    Stop, StringCommand, Transaction, Ttl, initial_rows,
-};
+use crate::kv::config::Config;
+use crate::kv::key::Key;
+use crate::kv::machine::{Keyspace, initial_rows};
+use crate::kv::migration::steps::Step;
+use crate::kv::published::Published;
+use crate::kv::reply::{Outcome, Reply};
+use crate::kv::request::{Request, Transaction};
+use crate::kv::response::Stop;
+use crate::kv::types::internal::InternalCommand;
+use crate::kv::types::key::KeyCommand;
+use crate::kv::types::string::{Set, StringCommand};
+use crate::kv::types::ttl::Ttl;
 use crate::replica::{
     BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Position, StateMachine as _,
 };
 use crate::store::doubles::empty_value_log;
+use crate::store::keys;
+use crate::store::record::{self, ChunkLayout};
 use crate::store::state::{Batch, State, View, Visitor};
 use crate::store::value_log::ValueLog;
-use crate::store::{keys, record};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::iter::successors;

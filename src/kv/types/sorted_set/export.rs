@@ -5,7 +5,9 @@ use super::table::{MEMBERS, Member, SortedSet};
 use crate::cluster::view::{Item, JsonBytes};
 use crate::kv::collection::Order;
 use crate::kv::export::{Cursor, PageBuilder, invalid_cursor};
-use crate::kv::{Failure, Key, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::txn::Txn;
 use std::ops::ControlFlow;
 
 /// The maximum number of bytes of a member name that a cursor holds, because a cursor must fit into a URL. A member

@@ -1,6 +1,6 @@
 //! Commands on sorted sets.
 //!
-//! Each member has two rows in [`Space::Index`](crate::kv::collection::Space::Index):
+//! Each member has two rows in [`Space::Index`](crate::store::keys::Space::Index):
 //!
 //! | Subkey | Value | Used for |
 //! |---|---|---|
@@ -22,10 +22,14 @@ pub(in crate::kv) use export::export;
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
 
 use super::list::is_cheaper_to_rebuild;
+use super::number::format_double;
 use crate::codec::Blob;
 use crate::kv::collection::Order;
-use crate::kv::hashed::scan_reply;
-use crate::kv::{CommandError, Failure, Key, Keys, Reply, ScanOptions, Txn, format_double};
+use crate::kv::failure::Failure;
+use crate::kv::hashed::{ScanOptions, scan_reply};
+use crate::kv::key::{Key, Keys};
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use table::{MEMBERS, Member, SortedSet};

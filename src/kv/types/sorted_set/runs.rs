@@ -168,8 +168,8 @@ impl Runs {
 
 #[cfg(test)]
 mod tests {
-    use super::super::position::position;
     use super::*;
+    use crate::kv::types::sorted_set::position::position;
     use std::collections::BTreeSet;
 
     /// An index that keeps its deleted rows, and counts how many of them are stepped over.

@@ -4,9 +4,12 @@ use super::position::{SCORE_LEN, encode_score, position, score_of};
 use super::range::continue_if;
 use super::runs::{Run, Runs};
 use crate::codec::Blob;
-use crate::kv::collection::{Collection, Order, Row, Space, State, check_member, malformed};
+use crate::kv::collection::{Collection, Order, Row, State, check_member, malformed};
+use crate::kv::failure::Failure;
 use crate::kv::hashed::Hashed;
-use crate::kv::{Failure, Txn, ValueType};
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
+use crate::store::record::ValueType;
 use std::ops::{Bound, ControlFlow, Range};
 
 /// The rows that map members to scores.

@@ -1,12 +1,14 @@
 //! Adding, reading and removing entries.
 
-use super::id::{Extent, Table};
-use super::{
-    Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, StreamId, check_removals, decode, encode, integer,
-};
+use super::id::{Extent, StreamId, Table};
+use super::{Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, check_removals, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row, Space};
-use crate::kv::{CommandError, Failure, Key, Reply, Txn};
+use crate::kv::collection::{Order, Row};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 

@@ -2,12 +2,15 @@
 
 use super::entries::ENTRIES;
 use super::group::{Group, Pending};
-use super::{Stream, StreamId, decode};
+use super::id::StreamId;
+use super::{Stream, decode};
 use crate::cluster::view::{Item, JsonBytes};
 use crate::codec::Blob;
 use crate::kv::collection::Order;
 use crate::kv::export::{Cursor, GroupItem, PageBuilder, invalid_cursor};
-use crate::kv::{Failure, Key, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::txn::Txn;
 use std::ops::ControlFlow;
 
 /// Fills `page` and returns the cursor for the next page. See [`Item`] for the order of the items.

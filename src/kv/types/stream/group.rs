@@ -1,10 +1,14 @@
 //! Consumer groups, their consumers, and the rows that record deliveries.
 
-use super::id::{Extent, Table};
-use super::{Deferred, Stream, StreamId, check_removals, decode, encode, integer};
+use super::id::{Extent, StreamId, Table};
+use super::{Deferred, Stream, check_removals, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row, Space, check_member, malformed};
-use crate::kv::{CommandError, Failure, Key, Reply, Txn};
+use crate::kv::collection::{Order, Row, check_member, malformed};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -2,8 +2,11 @@
 
 use super::Stream;
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row, Space, malformed};
-use crate::kv::{Failure, Reply, Txn};
+use crate::kv::collection::{Order, Row, malformed};
+use crate::kv::failure::Failure;
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
+use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::{Bound, ControlFlow, RangeInclusive};

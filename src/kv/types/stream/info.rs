@@ -1,11 +1,14 @@
 //! The `XINFO` command.
 
-use super::entries;
 use super::group::{Consumer, Group, no_group};
-use super::{Deferred, NO_SUCH_KEY, Stream, StreamId, integer};
+use super::id::StreamId;
+use super::{Deferred, NO_SUCH_KEY, Stream, entries, integer};
 use crate::codec::Blob;
 use crate::kv::collection::Order;
-use crate::kv::{Failure, Key, Reply, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::reply::Reply;
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 
 /// A subcommand of `XINFO`.

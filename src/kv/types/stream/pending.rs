@@ -2,10 +2,14 @@
 
 use super::entries::{self, ENTRIES};
 use super::group::{Delivery, Group, Pending, no_key_or_group};
-use super::{Deferred, Stream, StreamId, StreamRead, integer};
+use super::id::StreamId;
+use super::{Deferred, Stream, StreamRead, integer};
 use crate::codec::Blob;
 use crate::kv::collection::{Order, Row};
-use crate::kv::{CommandError, Failure, Key, Reply, Txn};
+use crate::kv::failure::Failure;
+use crate::kv::key::Key;
+use crate::kv::reply::{CommandError, Reply};
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 

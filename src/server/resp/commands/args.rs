@@ -2,8 +2,9 @@
 
 use crate::cluster::slots::DATABASE_COUNT;
 use crate::codec::Blob;
-use crate::kv::wall_clock_ms;
-use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer};
+use crate::kv::{
+    CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer, wall_clock_ms,
+};
 use crate::server::resp::errors::SYNTAX;
 use crate::server::resp::session::Session;
 use bytes::Bytes;

@@ -1,8 +1,8 @@
 //! Commands on lists.
 
 use super::{Args, KeyPositions, NO_KEYS, ONE_KEY, ParseResult, Spec, TWO_KEYS, data};
-use crate::kv::types::list::{End, ListCommand, Search};
-use crate::kv::{CommandError, Key};
+use crate::kv::types::list::{End, Search};
+use crate::kv::{CommandError, Key, ListCommand};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const PUSH: &str = "write denyoom fast";

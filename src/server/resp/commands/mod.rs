@@ -21,7 +21,7 @@ mod stream;
 mod string;
 
 pub(super) use args::{Args, excerpt};
-pub use script::parse_script_call;
+pub use script::{execute_script_call, parse_script_call};
 
 use super::session::Session;
 use crate::access::Role;

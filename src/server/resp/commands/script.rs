@@ -7,7 +7,8 @@ use super::{
     Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
 };
 use crate::kv::{
-    Command, CommandError, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
+    Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
+    ScriptScope, Txn,
 };
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
@@ -166,11 +167,17 @@ fn function(_: &mut Session, args: &Args<'_>) -> CommandResult {
     if args.option(1) == "FLUSH" { Ok(Reply::Ok) } else { Err(args.unknown_subcommand()) }
 }
 
-/// Parses the arguments of `redis.call`. This is the [`crate::kv::ScriptParser`] of a worker.
-///
-/// # Errors
-///
-/// The command is unknown or not available to scripts, or its arguments are invalid.
+/// The [`ScriptHandler`](crate::kv::ScriptHandler) of a worker.
+pub fn execute_script_call(
+    txn: &mut Txn<'_>,
+    scope: &mut ScriptScope,
+    arguments: &[Bytes],
+) -> Result<Reply, Failure> {
+    parse_script_call(scope.database, arguments)?.execute(txn, scope)
+}
+
+/// Parses the arguments of `redis.call`. Fails if the command is unknown or not available to scripts, or if its
+/// arguments are invalid.
 pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
     const NOT_ALLOWED: CommandError = CommandError::new("ERR This Redis command is not allowed from script");
     let args = Args::in_script(arguments, database);

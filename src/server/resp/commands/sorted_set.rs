@@ -5,9 +5,9 @@ use super::{Args, NO_KEYS, ONE_KEY, ParseResult, Spec, TWO_KEYS, data};
 use crate::codec::Blob;
 use crate::kv::types::sorted_set::{
     AddOptions, Aggregate, Combination, Extreme, Interval, LexBound, Operation, Output, RangeQuery,
-    ScoreBound, SortedSetCommand,
+    ScoreBound,
 };
-use crate::kv::{CommandError, parse_double, parse_double_leniently};
+use crate::kv::{CommandError, SortedSetCommand, parse_double, parse_double_leniently};
 use crate::server::resp::errors::SYNTAX;
 
 const READ: &str = "readonly fast";
